@@ -13,7 +13,7 @@ import pytest
 from p2pfl.group.loop.recorder import HistoryIncomplete
 from p2pfl.group.status import history_file, pooled
 from p2pfl.group.status.curves import PooledCurves
-from p2pfl.group.status.history_file import HISTORY, HistoryFile, read_history
+from p2pfl.group.status.history_file import HISTORY, HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal import json_lines
 from tests.group.members import Hosts, until
@@ -24,6 +24,12 @@ THREE = ["host0", "host1", "host2"]
 
 def values(history, name):
     return [(each["round"], round(each["value"], 3)) for each in history if each["name"] == name]
+
+
+def stored(home):
+    reader = HistoryReader(home)
+    reader.update()
+    return reader.history
 
 
 def training(count=3, **options):
@@ -117,7 +123,7 @@ async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, 
             assert values(history, "rows") == [(None, 3)]
     assert not hosts.told(HistoryIncomplete)
     lines = (tmp_path / "0" / HISTORY).read_text().splitlines()
-    assert len(lines) == len(read_history(tmp_path / "0")[0].results)
+    assert len(lines) == len(stored(tmp_path / "0").results)
 
 
 async def test_a_member_that_was_away_has_a_gap_and_the_others_say_who_was_counted(tmp_path):
@@ -159,7 +165,7 @@ async def test_a_new_run_does_not_inherit_the_history_of_a_deleted_one(tmp_path)
         if file.name not in (HISTORY, "group.lock"):
             file.unlink()
     assert values((await Hosts(3, tmp_path).run(training(1)))[0], "before") == [(1, 0)]
-    assert values(read_history(tmp_path / "0")[0].numbers(), "before") == [(1, 0)]
+    assert values(stored(tmp_path / "0").numbers(), "before") == [(1, 0)]
 
 
 async def test_the_history_outlasts_the_loss_of_a_majority(tmp_path):
@@ -198,12 +204,15 @@ def test_the_file_is_bounded_and_keeps_the_latest_rounds_whole(tmp_path, monkeyp
     monkeypatch.setattr(pooled, "MOST_BYTES", 20_000)
     history = PooledHistory()
     file = HistoryFile(tmp_path, history, is_equal=False)
+    follower = HistoryReader(tmp_path)
     for n in range(1, 2001):
         history.add(result := PooledResult(n, 1, n, {name.format(n): 0.5}, ("a", "b")))
         file.add(result)
         assert (tmp_path / HISTORY).stat().st_size <= 20_000
+        follower.update()
+        assert n in follower.history and not follower.fault
     file.close()
-    assert read_history(tmp_path)[0].numbers() == history.numbers()
+    assert stored(tmp_path).numbers() == history.numbers()
     rounds = [each["round"] for each in history.numbers()]
     assert rounds[-100:] == list(range(1901, 2001))
     assert (rounds[0] == 1) == (name == "loss")

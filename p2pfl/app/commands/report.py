@@ -15,13 +15,14 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
-from p2pfl.app.runs.summaries import Result, Summary, check_metric, common_metric, read_all, summarise
+from p2pfl.app.runs.summaries import Result, Summary, check_metric, goal_for, read_all, summarise, unranked_note
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.status.words import number
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec
 from p2pfl.rounds.stopping import Goal
@@ -30,6 +31,7 @@ from p2pfl.text import json_line, name_cell, one_line
 __all__ = ["report_command"]
 
 _ANY_WIDTH = 10_000
+_DIGITS = 4  # of a metric
 _SHOWN = ("std", "min", "bottom10")  # columns for the spread over clients
 
 
@@ -38,7 +40,7 @@ class ReportOptions(GoalOptions):
     """Compare runs by the results in their folders: quality, speed and cost."""
 
     runs: Positional[tuple[Path, ...]]
-    """The folders of runs, such as runs/NAME."""
+    """The folders of runs, such as runs/NAME. The folder of a group's member stands for all its runs."""
     tolerance: float = 0.01
     """Without --target, a run has converged when it is so close to its best value."""
     html: Path | bool = False
@@ -53,15 +55,48 @@ def report_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ReportOptions, arguments, "p2pfl report")
     require(options.tolerance >= 0, f"--tolerance is {options.tolerance}; it must not be negative")
-    results = read_all(options.runs)
+    results = _read(options.runs)
+    if all(result.group and not result.rows for result in results):
+        _tell_of_empty(options, results[0])
+        return 0
+    results = [result for result in results if result.rows or not result.group]
     if any(method_of(result.report) for result in results):
         _describe(options, results)
         return 0
-    goal = Goal(options.metric or common_metric(results), options.best, target=options.target)
+    goal = goal_for(results, Goal(options.metric, options.best, target=options.target))
     if options.metric or not all(result.verdict for result in results):  # a peer that never led has only its verdict
         check_metric(goal.by, results)
+    if note := unranked_note(results, goal):
+        sys.stderr.write(f"note: {one_line(note)}\n")
     _tell(options, results, [summarise(result, goal, options.tolerance) for result in results], goal)
     return 0
+
+
+def _read(paths: Sequence[Path]) -> list[Result]:
+    """Says what the history of a group's run lacks."""
+    from p2pfl.app.runs.group_runs import group_runs, is_in_group  # noqa: PLC0415 - --help needs neither
+    from p2pfl.app.status.stored import read_result  # noqa: PLC0415
+
+    found = [run for path in paths for run in group_runs(path) or [path]]
+    results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=is_in_group(path)))
+    for result in results:
+        if result.group is not None:
+            notes = [row.meaning for row in result.group.troubles if row.key == "history"]
+            for note in notes or [f"{result.name} has no pooled number yet"] * (not result.rows):
+                sys.stderr.write(f"note: {one_line(note)}\n")
+    return results
+
+
+def _tell_of_empty(options: ReportOptions, result: Result) -> None:
+    """Show what is known of a group's run without a history."""
+    from p2pfl.app.status.stored import status_of  # noqa: PLC0415 - see `_read`
+    from p2pfl.app.status.text import status_text  # noqa: PLC0415
+
+    require(not options.json and options.csv is None, f"{result.name} has no numbers; use p2pfl status --json")
+    if options.html:
+        _write("--html", options.html, _document(result))
+    if str(options.html) != "-":
+        sys.stdout.write(f"{status_text(status_of(result))}\n")
 
 
 def _describe(options: ReportOptions, results: list[Result]) -> None:
@@ -104,16 +139,26 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
+        _print_pooled(results)
         print_result(Display(as_json=False, total=0), results[0].report if len(results) == 1 else {})
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
 
 
+def _print_pooled(results: Sequence[Result]) -> None:
+    """Print all numbers of a group's run, if it is alone."""
+    if len(results) == 1 and results[0].group is not None:
+        from p2pfl.app.status.text import pooled_blocks  # noqa: PLC0415 - see `_read`
+
+        sys.stdout.writelines("\n".join(["", *block, ""]) for block in pooled_blocks(results[0].group))
+
+
 def _document(result: Result) -> str:
     from p2pfl.app.report.document import report_document  # noqa: PLC0415 - loads numpy
+    from p2pfl.app.report.group_document import group_document  # noqa: PLC0415
 
-    return report_document(result)
+    return report_document(result) if result.group is None else group_document(result.name, result.group)
 
 
 def _fitting(console: Console, title: str, columns: list[str], rows: list[list[str]]) -> Table:
@@ -150,8 +195,8 @@ def _row(one: Summary, reached: str) -> dict[str, str]:
     }
 
 
-def _number(value: float | None, digits: int = 4) -> str:
-    return "" if value is None else f"{value:.{digits}f}"
+def _number(value: float | None, digits: int = _DIGITS) -> str:
+    return "" if value is None else number(value) if digits == _DIGITS else f"{value:.{digits}f}"
 
 
 def _csv(summaries: Sequence[Summary]) -> str:
@@ -169,12 +214,12 @@ def _csv(summaries: Sequence[Summary]) -> str:
 def _over_nodes(results: Sequence[Result]) -> dict[str, dict[str, dict[str, float]]]:
     """The spread of the last metrics over the nodes of one run on hosts. Each node has a run folder of its own."""
     nodes: defaultdict[str, dict[int, dict[str, float]]] = defaultdict(dict)
-    for number, result in enumerate(results):
+    for place, result in enumerate(results):
         if result.run:
             last = {
                 name: row["metrics"][name] for row in result.rows for name in result.metrics if name in row["metrics"]
             }
-            nodes[result.run][number] = last
+            nodes[result.run][place] = last
     spec = MetricsSpec(clients=("fairness",))
     return {run: spreads(summaries(found, spec)) for run, found in nodes.items() if len(found) > 1}
 

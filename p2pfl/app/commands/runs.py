@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from rich.filesize import decimal
 
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.reservation import reserved
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -25,6 +27,8 @@ from p2pfl.text import json_line, one_line
 __all__ = ["runs_command"]
 
 _DAY = 86_400
+_GROUP = "group"  # in place of an algorithm
+_OF_A_GROUP = ("kept-*", "group.*", "after-loss-*/*")  # a run without a name shares its folder with others
 _TAIL = 1 << 20  # bytes at the end of metrics.jsonl in which the last round is looked for
 _PRECIOUS = ("*.key", "*.ledger", "*/course.json")  # identities, privacy budgets, other runs
 
@@ -53,7 +57,7 @@ class RunsOptions:
     names: Positional[tuple[str, ...]] = ()
     """Only the runs with these names."""
     runs: Path = Path("runs")
-    """The folder with the runs."""
+    """The folder with the runs, or that of a group's member."""
     older_than: float | None = None
     """Only runs that have not changed for so many days."""
     keep: int | None = None
@@ -87,6 +91,7 @@ def _chosen(options: RunsOptions) -> list[RunEntry]:
     base = options.runs
     folders = (file.parent for file in base.glob("*/course.json"))
     runs = [_read(each) for each in folders if not each.is_symlink() and (each / "log.txt").is_file()]
+    runs += (_read_group(path, base) for path in group_runs(base))
     runs.sort(key=lambda run: (-run.changed, run.name))
     names = {
         Path(name).name if Path(name).parent.resolve() in (base.resolve(), Path.cwd()) else name
@@ -102,16 +107,33 @@ def _read(folder: Path) -> RunEntry:
     with reserved(folder) as free:
         over = (folder / REPORT).exists() and "stopped_after" not in object_of(folder / REPORT)  # else it is endless
         state = "running" if not free else "finished" if over else "unfinished"
-    files, rows = [], []
-    for path in folder.rglob("*"):
-        with suppress(FileNotFoundError):  # a running node replaces its files
-            files.append(path.lstat())
+    rows = []
     with suppress(FileNotFoundError), (folder / "metrics.jsonl").open("rb") as metrics:
         metrics.seek(max(0, metrics.seek(0, 2) - _TAIL))
         rows = rows_of(metrics.read())
     algorithm = CourseShape(object_of(folder / "course.json")).algorithm
-    changed, size = max(file.st_mtime for file in files), sum(file.st_size for file in files)
+    changed, size = _changed_and_size(folder.rglob("*"))
     return RunEntry(folder.name, state, algorithm, rows[-1]["round"] if rows else None, changed, size)
+
+
+def _read_group(path: Path, base: Path) -> RunEntry:
+    from p2pfl.app.status.stored_group import group_result  # noqa: PLC0415 - loads a whole node
+
+    result = group_result(path, path.name)
+    status, home = result.group, result.path
+    assert status is not None, "it is the run of a group"
+    state = {"finished": "finished", "stopped": "unfinished"}.get(status.state, "running")
+    patterns = _OF_A_GROUP if path == base else ("**/*",)
+    changed, size = _changed_and_size(file for pattern in patterns for file in home.glob(pattern))
+    return RunEntry("." if path == base else path.name, state, _GROUP, status.round, changed, size)
+
+
+def _changed_and_size(paths: Iterable[Path]) -> tuple[float, int]:
+    files = []
+    for path in paths:
+        with suppress(FileNotFoundError):  # a running node replaces its files
+            files.append(path.lstat())
+    return max(file.st_mtime for file in files), sum(file.st_size for file in files)
 
 
 def _show(runs: list[RunEntry], options: RunsOptions) -> None:
@@ -141,7 +163,9 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
     found = []
     for run in runs:
         precious = next((file for each in _PRECIOUS for file in (options.runs / run.name).rglob(each)), None)
-        if run.state == "running":
+        if run.algorithm == _GROUP:
+            why = "the other members of its group rely on its votes; delete its folder by hand, on every host"
+        elif run.state == "running":
             why = "a running process uses it; stop that first"
         elif precious is not None:
             why = f"it contains {precious}; move that away first"

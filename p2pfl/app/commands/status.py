@@ -17,6 +17,7 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
+from p2pfl.app.runs.group_runs import is_in_group
 from p2pfl.app.status.stored import saved_status, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
@@ -25,7 +26,7 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.host.status.status import NodeStatus
-from p2pfl.host.status.status_file import SILENT_SECONDS, aged, is_of_group, silent
+from p2pfl.host.status.status_file import SILENT_SECONDS, aged, silent
 from p2pfl.host.token_file import read_token
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.web.pages import system_words
@@ -81,7 +82,7 @@ def status_command(arguments: list[str]) -> int:
 def _statuses(options: StatusOptions) -> Statuses:
     """Raises ConfigError."""
     means_course = not options.target and any(options.runs.glob("*/course.json"))
-    if not means_course and is_of_group(Path(options.target)):
+    if not means_course and is_in_group(Path(options.target)):
         return _of_group(Path(options.target))
     folder = _folder(options.target, options.runs)
     return _of_node(options) if folder is None else _of_folder(folder)
@@ -126,10 +127,11 @@ async def _of_folder(folder: Path) -> Statuses:
 
 
 async def _of_group(folder: Path) -> Statuses:
-    from p2pfl.app.status.stored_group import group_status  # noqa: PLC0415 - loads a whole node
+    from p2pfl.app.status.stored_group import FolderStatus  # noqa: PLC0415 - loads a whole node
 
+    status = FolderStatus(folder)
     while True:
-        yield group_status(folder)
+        yield status()
         await asyncio.sleep(_EVERY_SECONDS)
 
 

@@ -15,9 +15,10 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
+from p2pfl.app.runs.group_runs import group_runs, is_in_group
 from p2pfl.app.runs.summaries import run_names
 from p2pfl.app.status.sent import read_sent
-from p2pfl.app.status.stored_group import group_status
+from p2pfl.app.status.stored_group import FolderStatus
 from p2pfl.app.status.stored_runs import answer_about, folder_named, runs_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -25,7 +26,6 @@ from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import require
 from p2pfl.forks import handle_signals
 from p2pfl.host.status.routes import live_routes
-from p2pfl.host.status.status_file import is_of_group
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.local_users import tells_users
@@ -40,7 +40,7 @@ class ViewOptions(GoalOptions):
     """Show a stored run in the browser, or compare several. The page is served until you press Ctrl-C."""
 
     runs: Positional[tuple[Path, ...]] = (Path("runs"),)
-    """The folders of runs, a folder of runs to list, or the folder of a group's member."""
+    """The folders of runs, a folder of runs to list, or the folder of a group's member, or runs/NAME in it."""
     listen: str = ":0"
     """The address of the page, as HOST:PORT; by default a free port for this host only."""
     browser: bool = True
@@ -53,9 +53,8 @@ def view_command(arguments: list[str]) -> int:
     require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this host")
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
     token = "" if is_loopback(address.host) and tells_users() else new_token()
-    if any(map(is_of_group, options.runs)):
-        require(len(options.runs) == 1, "the folder of a group cannot be compared with others; give it alone")
-        status = partial(group_status, options.runs[0])
+    if len(options.runs) == 1 and is_in_group(options.runs[0]) and len(group_runs(options.runs[0])) <= 1:
+        status = FolderStatus(options.runs[0])
         status()  # a mistake is reported here, not in the browser
         routes = live_routes(status, None, token=token)
         fragment = "now"
@@ -77,9 +76,15 @@ def view_command(arguments: list[str]) -> int:
 
 def _folders(paths: Sequence[Path]) -> tuple[dict[str, Path], list[str]]:
     """All runs that the page may show by name, and the names of those that it opens with."""
-    found = [run for path in paths for run in list(runs_in(path).values()) or [path]]
+    found: list[Path] = []
+    named: list[Path] = []
+    for path in paths:
+        inside = list(runs_in(path).values())
+        found += inside or [path]
+        if not inside or (len(inside) == 1 and is_in_group(path)):
+            named.append(found[-1])
     folders = dict(zip(run_names(found), found, strict=True))
-    return folders, [name for name, path in folders.items() if path in paths]
+    return folders, [name for name, path in folders.items() if path in named]
 
 
 async def _serve(where: Address, pages: Pages, path: str, *, browser: bool) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
@@ -17,7 +18,13 @@ from p2pfl.learn.evaluation.fairness import spread_names, spreads
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
 
-__all__ = ["Result", "Summary", "check_metric", "common_metric", "read_all", "run_names", "summarise"]
+if TYPE_CHECKING:
+    from p2pfl.host.status.status import NodeStatus
+
+__all__ = [
+    "Result", "Summary", "check_metric", "common_metric", "goal_for", "read_all", "run_names", "summarise",
+    "unranked_note",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +42,7 @@ class Result:
     run: str = ""  # the run's name, equal on all hosts; empty for a simulation
     torn: int = 0  # lines of metrics.jsonl that cannot be read
     config: Mapping[str, Any] = field(default_factory=dict)  # from course.json
+    group: NodeStatus | None = None  # only for a run of a group
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -60,7 +68,7 @@ class Result:
     def metrics(self) -> list[str]:
         """The names of all metrics in any round, without their spread over clients."""
         names = dict.fromkeys(name for row in self.rows for name in row["metrics"])
-        spread = spread_names(names)
+        spread = {} if self.group else spread_names(names)  # a script may name its own recall@10
         return [name for name in names if name not in spread]
 
     @property
@@ -118,9 +126,9 @@ class Summary:
     spread: Mapping[str, float]  # of the metric over nodes or clients, in the last round that has it
 
 
-def read_all(paths: Sequence[Path]) -> list[Result]:
+def read_all(paths: Sequence[Path], read: Callable[[Path, str], Result] = Result.read) -> list[Result]:
     """Read several runs. Raises ConfigError."""
-    return [Result.read(path, name) for path, name in zip(paths, run_names(paths), strict=True)]
+    return [read(path, name) for path, name in zip(paths, run_names(paths), strict=True)]
 
 
 def run_names(paths: Sequence[Path]) -> list[str]:
@@ -145,7 +153,31 @@ def common_metric(results: Iterable[Result]) -> str:
     runs = list(results)
     of_clients = any(CourseShape(run.config).is_judged_by_clients for run in runs)
     names = (*Goal(of_clients=of_clients).names, *USUAL)
-    return max(names, key=lambda name: sum(name in run.metrics for run in runs))
+    metrics = [set(run.metrics) for run in runs]
+    pooled = {name for run in runs if run.group for name in run.metrics}
+    own = sorted(pooled - {"round.average"} or pooled, key=lambda name: (not _pooled_direction(name), name))
+    return max((*names, *own), key=lambda name: sum(name in each for each in metrics))
+
+
+def goal_for(results: Sequence[Result], goal: Goal) -> Goal:
+    """The goal with its metric. For a number that a script has named, also with the direction that its name shows."""
+    by = goal.by or common_metric(results)
+    if goal.better == "auto" and any(result.group for result in results):
+        return replace(goal, by=by, better=_pooled_direction(by) or "auto")
+    return replace(goal, by=by)
+
+
+def unranked_note(results: Sequence[Result], goal: Goal) -> str:
+    """A sentence if nobody knows which value is best, or else empty. `goal`: from `goal_for`."""
+    if goal.better != "auto" or not any(result.group for result in results):
+        return ""
+    return f"The name {goal.by!r} does not show which value is best; pass --best lowest or --best highest"
+
+
+def _pooled_direction(name: str) -> str:
+    from p2pfl.learn.metrics.definitions import direction_of  # noqa: PLC0415 - commands start without numpy
+
+    return direction_of(re.sub(r"\W+", "_", name))
 
 
 def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
@@ -158,9 +190,11 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
     measured = [row for row in result.rows if name in row["metrics"]]
     sign = -1.0 if goal.falls(name) else 1.0
     merits = [sign * row["metrics"][name] for row in measured]
+    if unranked_note([result], goal):
+        merits = []
     best = max(range(len(merits)), key=merits.__getitem__, default=None)
     enough = sign * goal.target if goal.target else max(merits, default=math.inf) - tolerance
-    reached = next((row for row, merit in zip(measured, merits, strict=True) if merit >= enough), {})
+    reached = next((row for row, merit in zip(measured, merits, strict=False) if merit >= enough), {})
     report, last = result.report, result.rows[-1]
     found = (spreads(row["metrics"]) for row in result.rows)
     spread = [each for one in found if (each := one.get(name) or one.get(f"{CLIENT}{name}"))]

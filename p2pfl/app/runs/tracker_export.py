@@ -5,7 +5,7 @@ broken tracker never disturbs the run. It ends when its standard input does, whi
 nothing if it can be resumed. What it prints is for the user.
 
 All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy` for what clients have measured, and
-`round/bytes` for measurements of a round. The step is the round.
+`round/bytes` for measurements of a round. The step is the round. The numbers of a group are `pooled/NAME`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import select
 import sys
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from itertools import islice
@@ -25,6 +26,8 @@ from typing import Any, Protocol
 import orjson
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.group_runs import is_in_group, rows_of_history, the_group_run
+from p2pfl.errors import UserError
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.journal.owned import close_to_others, write_owned
 from p2pfl.learn.specs import metric_name
@@ -127,7 +130,7 @@ class _MLflow:
 def _for_mlflow(name: str) -> str:
     """A name without the characters that MLflow refuses, such as the @ before the name of a group."""
     group, slash, rest = name.partition("/")
-    return re.sub(r"[^\w.\- :]", "-", group) + slash + re.sub(r"[^\w.\- :]", "-", rest)
+    return re.sub(r"[^\w.\- :]", "-", group) + slash + re.sub(r"[^\w.\- :]|^\.+$", "-", rest)
 
 
 class _WandB:
@@ -211,7 +214,7 @@ def _name(metric: str, evaluated: Iterable[str]) -> str:
     return f"{'eval' if of_evaluation else 'round'}/{metric}"
 
 
-class _Following:
+class _Following(ABC):
     """Reads a run folder, and sends each round once, also after a restart."""
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -220,20 +223,27 @@ class _Following:
         self._course = object_of(folder / "course.json")
         self._memory = folder / f"tracker-{name}.json"
         self._known = {"id": "", "round": 0, **object_of(self._memory)}
-        self._lines = (folder / "metrics.jsonl").open("rb")
         self._waiting: list[Point] = []
         self.tracker: Tracker | None = None
 
-    def send(self) -> Tracker:
+    @abstractmethod
+    def _take_news(self, *, is_last: bool) -> None:
+        """Add the rounds after `_last_round` to those that wait."""
+
+    @abstractmethod
+    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
+        """See `Tracker.end`. `has_ended`: what the process that has started this one says."""
+
+    @property
+    def _last_round(self) -> int:
+        return self._waiting[-1][0] if self._waiting else int(self._known["round"])
+
+    def send(self, *, is_last: bool = False) -> Tracker:
         """Send the rounds that have ended since. Raises whatever the tracker does, and then sends them next time."""
         if self.tracker is None:
             self.tracker = self._kind(self._folder, self._course, self._known["id"])
             self._remember()
-        if os.fstat(self._lines.fileno()).st_nlink == 0:  # an endless course has replaced it by a shorter file
-            self._waiting += self._read()
-            self._lines.close()
-            self._lines = (self._folder / "metrics.jsonl").open("rb")
-        self._waiting += self._read()
+        self._take_news(is_last=is_last)
         if self._waiting:
             self.tracker.log(self._waiting)
             self._known["round"] = self._waiting[-1][0]
@@ -241,23 +251,60 @@ class _Following:
             self._remember()
         return self.tracker
 
-    def _read(self) -> Iterable[Point]:
-        content = self._lines.read()
-        torn = len(content) - (content.rfind(b"\n") + 1)
-        self._lines.seek(-torn, os.SEEK_CUR)
-        last = self._waiting[-1][0] if self._waiting else self._known["round"]
-        new = (row for row in rows_of(content[: len(content) - torn]) if row["round"] > last)
-        return points_of(new, CourseShape(self._course).own_metrics)
-
     def _remember(self) -> None:
         assert self.tracker is not None, "the run is known"
         self._known["id"] = self.tracker.id
         write_owned(self._memory, orjson.dumps(self._known))
 
 
+class _FollowingCourse(_Following):
+    def __init__(self, name: str, folder: Path) -> None:
+        super().__init__(name, folder)
+        self._lines = (folder / "metrics.jsonl").open("rb")
+
+    def _take_news(self, *, is_last: bool) -> None:
+        if os.fstat(self._lines.fileno()).st_nlink == 0:  # an endless course has replaced it by a shorter file
+            self._waiting += self._read()
+            self._lines.close()
+            self._lines = (self._folder / "metrics.jsonl").open("rb")
+        self._waiting += self._read()
+
+    def _read(self) -> Iterable[Point]:
+        content = self._lines.read()
+        torn = len(content) - (content.rfind(b"\n") + 1)
+        self._lines.seek(-torn, os.SEEK_CUR)
+        new = (row for row in rows_of(content[: len(content) - torn]) if row["round"] > self._last_round)
+        return points_of(new, CourseShape(self._course).own_metrics)
+
+    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
+        return object_of(self._folder / "report.json") if has_ended else {}
+
+
+class _FollowingGroup(_Following):
+    def __init__(self, name: str, path: Path) -> None:
+        from p2pfl.group.status.history_file import HistoryReader  # noqa: PLC0415 - a course needs none
+
+        super().__init__(name, the_group_run(path).home)
+        self._reader = HistoryReader(self._folder)
+
+    def _take_news(self, *, is_last: bool) -> None:
+        self._reader.update()
+        if self._reader.fault and not self._reader.history.results:
+            raise UserError(self._reader.fault)
+        rows = rows_of_history(self._reader.history.numbers())
+        for row in rows if is_last else rows[:-1]:  # the latest round may get further numbers
+            if row["round"] > self._last_round:
+                numbers = {f"pooled/{one_line(name)}": float(value) for name, value in row["metrics"].items()}
+                self._waiting.append((row["round"], numbers))
+
+    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
+        return {"ended": "all its rounds were sent"}
+
+
 def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     """Follow a run until standard input ends. Yields sentences for the user, each with "note" or "warning"."""
-    following, ended, told, failing = _Following(name, folder), False, False, False
+    following = _FollowingGroup(name, folder) if is_in_group(folder) else _FollowingCourse(name, folder)
+    ended, told, failing = False, False, False
     while not ended:
         try:
             where = following.send().where
@@ -274,7 +321,7 @@ def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     overdue.start()
     try:
         is_final = sys.stdin.read() == ENDED  # otherwise the run can be resumed
-        following.send().end(object_of(folder / "report.json") if is_final else {})
+        following.send(is_last=True).end(following.report(has_ended=is_final))
     except Exception as error:  # noqa: BLE001 - see above
         yield "warning", f"{name} lacks the last rounds of {folder}: {error}"
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.summaries import Result, check_metric, common_metric
+from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
-from p2pfl.host.status.words import counted, short
+from p2pfl.host.status.words import counted, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
@@ -78,7 +78,7 @@ class RunComparison(Struct, frozen=True, kw_only=True):
 
 def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Compare two or more runs. Without a target, it takes a round value that all reach. Raises ConfigError."""
-    goal = replace(goal, by=goal.by or common_metric(results))
+    goal = goal_for(results, goal)
     check_metric(goal.by, results)
     sign = -1 if goal.falls(goal.by) else 1
     virtual = {"virtual_seconds" in result.rows[0] for result in results}
@@ -104,6 +104,10 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
             sentence, detail = "Training rows cannot tell which run is better", ""
         detail = f"{detail} Note: {note}.".lstrip()
+    if note := unranked_note(results, goal):
+        sentence, detail = f"{short(goal.by)} in {len(runs)} runs", f"{detail} {note}."
+        runs = [replace(run, reached=None, best=None) for run in runs]
+        columns = [_column(f"last {goal.by}", [run.points[-1].value if run.points else None for run in runs], ".3f", 0)]
     return RunComparison(
         title=f"{len(runs)} {'finished ' * all(result.report for result in results)}runs",
         about=_about(results),
@@ -224,7 +228,7 @@ def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
 def _detail(runs: Sequence[ComparedRun], clients: Sequence[ComparedClient], metric: str, sign: int) -> str:
     if not clients:
         last = sorted((-sign * run.points[-1].value, short(run.name)) for run in runs if run.points)
-        return f"The last {metric} is {', '.join(f'{-sign * loss:.3f} with {name}' for loss, name in last[:3])}."
+        return f"The last {metric} is {', '.join(f'{number(-sign * loss, 3)} with {name}' for loss, name in last[:3])}."
     ours, theirs = (f"{sign * min(sign * client.values[n] for client in clients):.2f}" for n in (0, 1))
     served = f"{sum(client.gains for client in clients):,} of {counted(len(clients), 'client')}"
     weakest = f"{ours}, {'as' if ours == theirs else f'and {theirs}'} with {short(runs[1].name)}"
@@ -252,11 +256,15 @@ def _held_out_column(results: Sequence[Result]) -> ComparedColumn | None:
 
 
 def _column(title: str, values: Sequence[float | None], form: str, sign: int) -> ComparedColumn | None:
-    """A column, unless no value is known. Values that look the same are equally good."""
+    """A column, unless no value is known. Values that look the same are equally good; with `sign=0` all are."""
+
+    def text(value: float) -> str:
+        return number(value, 3) if form == ".3f" else format(value, form)
+
     known = [value for value in values if value is not None]
     if not known:
         return None
-    cells = ["not known" if value is None else format(value, form) for value in values]
-    best = format(max(known, key=lambda value: sign * value), form)
-    differ = len({format(value, form) for value in known}) > 1
+    cells = ["not known" if value is None else text(value) for value in values]
+    best = text(max(known, key=lambda value: sign * value))
+    differ = sign and len(set(map(text, known))) > 1
     return ComparedColumn(title, cells, [place for place, cell in enumerate(cells) if differ and cell == best])

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.group_runs import is_in_group
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
+from p2pfl.errors import ConfigError
 from p2pfl.host.status.status import (
     BudgetStatus,
     MachineStatus,
@@ -32,12 +34,25 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.tables.results.drawings import drawn
 
-__all__ = ["saved_status", "status_of", "stored_status"]
+__all__ = ["read_result", "saved_status", "status_of", "stored_status"]
 
 
 def saved_status(folder: Path) -> NodeStatus | None:
     """The last status that a node wrote to a run folder; None if it is missing or damaged."""
     return read_status(folder / STATUS)
+
+
+def read_result(path: Path, name: str, *, may_be_empty: bool = False) -> Result:
+    """`Result.read`, also for a run of a group. Raises ConfigError and JournalError."""
+    if not is_in_group(path):
+        return Result.read(path, name, may_be_empty=may_be_empty)
+    from p2pfl.app.status.stored_group import group_result  # noqa: PLC0415 - loads a whole node
+
+    result = group_result(path, name)
+    if not result.rows and not may_be_empty:
+        why = next((row.meaning for row in status_of(result).troubles if row.key == "history"), "leave it out")
+        raise ConfigError(f"{name} has no pooled number to compare; {why}")
+    return result
 
 
 def stored_status(folder: Path) -> NodeStatus:
@@ -47,6 +62,8 @@ def stored_status(folder: Path) -> NodeStatus:
 
 def status_of(result: Result) -> NodeStatus:
     """The status of a stored run. Members and what was sent are known only if the folder has a status.json."""
+    if result.group is not None:
+        return result.group
     folder, report = result.path, result.report
     saved = _saved(result)
     status = saved or _rebuilt(result)

@@ -8,15 +8,18 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.group_runs import group_runs
+from p2pfl.app.runs.summaries import Result, common_metric
 from p2pfl.app.status.comparison import RunComparison, comparison_of
-from p2pfl.app.status.stored import status_of
+from p2pfl.app.status.stored import read_result, status_of
 from p2pfl.errors import ConfigError
 from p2pfl.host.status.status import NodeStatus
-from p2pfl.host.status.words import clock
+from p2pfl.host.status.words import clock, number, short
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["RunsAnswer", "answer_about", "folder_named", "runs_answer", "runs_in"]
+
+_MAX_OTHERS = 32  # each reads all rounds again; --metric reaches the rest
 
 
 class ListedRun(Struct, frozen=True):
@@ -36,11 +39,14 @@ class RunsAnswer(Struct, frozen=True):
     runs: list[ListedRun] = []
     status: NodeStatus | None = None
     comparison: RunComparison | None = None
+    others: list[RunComparison] = []
+    """Beside the comparison of a group's runs: those by their other numbers."""
 
 
 def runs_in(root: Path) -> dict[str, Path]:
     """The run folders in a folder, by name."""
-    return {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
+    courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
+    return {"." if path == root else path.name: path for path in group_runs(root)} | courses
 
 
 def folder_named(folders: Mapping[str, Path], name: str) -> Path:
@@ -58,21 +64,32 @@ def runs_answer(root: Path, names: Sequence[str]) -> RunsAnswer:
 def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal | None = None) -> RunsAnswer:
     """The answer about these runs. `goal`: how to compare them. Raises LookupError or ConfigError."""
     chosen = {name: folder_named(folders, name) for name in names}
-    results = [Result.read(path, name, may_be_empty=len(chosen) == 1) for name, path in chosen.items()]
+    results = [read_result(path, name, may_be_empty=len(chosen) == 1) for name, path in chosen.items()]
     if len(results) > 1:
-        return RunsAnswer(comparison=comparison_of(results, goal or Goal()))
+        comparison = comparison_of(results, goal or Goal())
+        pooled = {name for result in results if result.group for name in result.metrics} - {comparison.metric}
+        others = [comparison_of(results, Goal(name)) for name in sorted(pooled)[:_MAX_OTHERS]]
+        return RunsAnswer(comparison=comparison, others=others)
     return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
+
+
+def _last_value(result: Result, status: NodeStatus) -> str:
+    if result.group is None:
+        return f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
+    metric = common_metric([result])
+    points = result.points(metric, lambda row: row["round"])
+    return f"{short(metric)} {number(points[-1][1], 3)}" if points else "not known"
 
 
 def _listing(folders: Mapping[str, Path]) -> list[ListedRun]:
     rows = []
     for name, path in folders.items():
         with suppress(ConfigError, FileNotFoundError):  # it was just removed, or belongs to another user
-            result = Result.read(path, name, may_be_empty=True)
+            result = read_result(path, name, may_be_empty=True)
             status = status_of(result)
             last = status.last_round_ended or status.ends or 0.0
             state = "finished" if result.report else "not finished"
-            value = f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
+            value = _last_value(result, status)
             when = clock(last) if last else "not known"
             rows.append((last, ListedRun(name, result.course, state, when, status.round, value)))
     return [row for _, row in sorted(rows, key=lambda pair: -pair[0])]

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, bars, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.host.status.status import MemberStatus, NodeStatus
 from p2pfl.host.status.words import clock, round_of, short, size, span
 from p2pfl.text import one_line
 
-__all__ = ["status_text"]
+__all__ = ["pooled_blocks", "status_text"]
 
 _UNKNOWN = "not known"
 _MAX_MEMBERS = 24
+_MAX_CURVES = 12
+_NAME_CHARACTERS = 40
 _MARKS = {"missing": "x", "warning": "!", "over": " "}
 
 
@@ -22,8 +25,22 @@ def status_text(status: NodeStatus) -> str:
     if status.command:
         sentence.append(f"Others join with: {status.command}")
     numbers = _aligned([*_numbers(status)])
-    blocks = (head, sentence, status.verdict, [*_troubles(status)], numbers, _members(status), _changes(status))
+    blocks = [head, sentence, status.verdict, [*_troubles(status)], numbers, *pooled_blocks(status, _MAX_CURVES)]
+    blocks += _members(status), _changes(status)
     return "\n\n".join("\n".join(one_line(line) for line in block if line) for block in blocks if any(block))
+
+
+def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[str]]:
+    """The lines about each loop of a group: so many of its numbers, and the members that have missed a mean."""
+    loops = [] if status.group is None else status.group.pooled
+    for loop in loops:
+        unit, curves = unit_of(loop), loop.curves[:most]
+        rows = [(one_line(each.name)[:_NAME_CHARACTERS], *number_cells(each, unit), bars(each)) for each in curves]
+        lines = _aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows])
+        if len(curves) < len(loop.curves):
+            lines.append(f"and {len(loop.curves) - len(curves):,} more; p2pfl report lists them")
+        absent = [(name, missed) for name, _, missed in counted_rows(loop) if missed != "none"]
+        yield lines + [one_line(f"{name} was not counted in {unit}{'s' * (not at.isdecimal())} {at}") for name, at in absent]
 
 
 def _troubles(status: NodeStatus) -> Iterator[str]:

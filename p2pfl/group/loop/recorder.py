@@ -11,7 +11,7 @@ from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.counts import member_names
-from p2pfl.group.status.history_file import HISTORY, HistoryFile, read_history
+from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
 from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.layout import TreeLayout, values_of
@@ -45,15 +45,20 @@ class HistoryRecorder:
         self._taken = Counter([MEAN])  # the names in this round
         self._has_told_of_size = False
         if (home := member.site.run.home) is not None:
-            is_equal = False
-            if not member.is_new or member.site.run.former_runs():  # otherwise the file is that of a deleted run
-                self.history, fault = read_history(home)
-                is_equal = not fault
-                had_none = member.state.tally is None or not member.state.step  # 0.6.0 had no tally either
-                if fault and ((home / HISTORY).exists() or not had_none):
-                    member.node.emit(HistoryIncomplete(fault))
+            is_resumed = not member.is_new or bool(member.site.run.former_runs())  # else a file is a deleted run's
+            is_equal = is_resumed and self._read(HistoryReader(home))
             self._file = HistoryFile(home, self.history, is_equal=is_equal)
         self.history.follow(member.script.curves.add)
+
+    def _read(self, reader: HistoryReader) -> bool:
+        """Take over the stored history. Returns whether all of it could be read."""
+        reader.update()
+        self.history = PooledHistory(reader.history.results)
+        state = self._member.state
+        had_none = state.tally is None or not state.step  # 0.6.0 had no tally either
+        if reader.fault and (reader.path.exists() or not had_none):
+            self._member.node.emit(HistoryIncomplete(reader.fault))
+        return not reader.fault and not reader.history.thinnings
 
     def begin_round(self) -> None:
         self._taken = Counter([MEAN])

@@ -3,37 +3,66 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import os
 from pathlib import Path
 
 import msgspec
 
 from p2pfl.atomic import whole_file
+from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal.json_lines import Lines, ends_within_a_line
 
-__all__ = ["HISTORY", "HistoryFile", "read_history"]
+__all__ = ["HISTORY", "HistoryFile", "HistoryReader"]
 
 log = logging.getLogger("p2pfl.events")
 HISTORY = "group.history.jsonl"
-_CURE = "to get the numbers back, copy that file from another member while this one is stopped"
+_CURE = "stop this member, and copy that file from the folder of another one"
 
 
-def read_history(home: Path) -> tuple[PooledHistory, str]:
-    """What can be read of the history in a run's home, and a sentence if that is not all."""
-    path = home / HISTORY
-    try:
-        *lines, _ = path.read_bytes().split(b"\n")  # the rest is being written, or a crash has cut it
-    except FileNotFoundError:
-        return PooledHistory(), f"{path} is missing, as in all runs of p2pfl 0.6.0 or earlier; if it was lost: {_CURE}"
-    except OSError as error:
-        return PooledHistory(), f"{path} cannot be read ({error.strerror}); check its owner and its permissions"
-    results = []
-    for line in lines:
-        with suppress(ValueError):
-            results.append(msgspec.json.decode(line, type=PooledResult))
-    damage = f"{path} is damaged in {len(lines) - len(results)} of its {len(lines)} lines; {_CURE}"
-    return PooledHistory(results), damage if len(results) < len(lines) else ""
+class HistoryReader:
+    """Follows the file in a run's home while it grows."""
+
+    def __init__(self, home: Path) -> None:
+        self.path = home / HISTORY
+        self.fault = ""
+        """A sentence if the history lacks a part of the file."""
+        self._begin(inode=0)
+
+    def _begin(self, inode: int) -> None:
+        self.history = PooledHistory()
+        self.curves = PooledCurves()
+        self.history.follow(self.curves.add)
+        self._inode = inode
+        self._position = 0
+        self._damaged = 0
+
+    def update(self) -> None:
+        """Read the lines that are new."""
+        try:
+            lines = self._new_lines()
+        except FileNotFoundError:
+            self.fault = f"{self.path} is missing. Runs of p2pfl 0.6.0 or earlier have none. If it was lost, {_CURE}"
+            return
+        except OSError as error:
+            self.fault = f"{self.path} cannot be read ({error.strerror}); check its owner and its permissions"
+            return
+        for line in lines:
+            try:
+                self.history.add(msgspec.json.decode(line, type=PooledResult))
+            except ValueError:
+                self._damaged += 1
+        self.fault = f"{self.path} is damaged in {self._damaged:,} of its lines; {_CURE}" if self._damaged else ""
+
+    def _new_lines(self) -> list[bytes]:
+        with self.path.open("rb") as file:
+            found = os.fstat(file.fileno())
+            if found.st_ino != self._inode or found.st_size < self._position:  # it was thinned or replaced
+                self._begin(found.st_ino)
+            file.seek(self._position)
+            *lines, rest = file.read().split(b"\n")  # the rest is being written, or a crash has cut it
+            self._position = file.tell() - len(rest)
+        return lines
 
 
 class HistoryFile:
@@ -45,7 +74,7 @@ class HistoryFile:
         self._history = history
         self._thinnings = history.thinnings
         self._lines: Lines | None = None
-        self._open(rewrite=not is_equal or history.thinnings > 0)
+        self._open(rewrite=not is_equal)
 
     def add(self, result: PooledResult) -> None:
         """Write the result that the history has just got."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-__all__ = ["as_sentence", "clock", "counted", "listed", "round_of", "short", "size", "span"]
+__all__ = ["as_sentence", "clock", "counted", "listed", "number", "round_of", "short", "size", "span"]
 
 _NAME_CHARACTERS = 24
 _TODAY_SECONDS = 12 * 3600
@@ -40,6 +40,17 @@ def size(count: float) -> str:
         if count >= scale:
             return f"{count / scale:.{1 if count < 10 * scale else 0}f} {unit}"
     return f"{count:.0f} B"
+
+
+def number(value: float, digits: int = 4) -> str:
+    """A measured value with so many decimals, unless those would show too little of it or far too much.
+
+    >>> number(0.25), number(3), number(-1e29), number(2e-7), number(0.0, 2)
+    ('0.2500', '3', '-1.000e+29', '2.000e-07', '0.00')
+    """
+    if abs(value) >= 1e12 or 0 < abs(value) < 10.0**-digits:
+        return f"{value:.3e}"
+    return str(value) if isinstance(value, int) else f"{value:.{digits}f}"
 
 
 def short(name: str) -> str:

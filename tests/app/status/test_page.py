@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
+from p2pfl.app.status.stored_group import FolderStatus
 from p2pfl.app.status.stored_runs import runs_answer
 from p2pfl.host.status.elements import TextTable
 from p2pfl.host.status.routes import live_routes
@@ -37,6 +38,7 @@ from p2pfl.journal.sent import SentItem
 from p2pfl.tables.results.drawings import drawn
 from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves
 from tests.app.status.browser import Browser, serving
+from tests.app.status.group_folders import HOSTILE, write_runs
 from tests.app.status.run_folders import two_runs
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.xdist_group("browser")]
@@ -363,3 +365,18 @@ def test_an_open_course_shows_who_came_and_went(browser: Browser, show: Show) ->
     assert browser.each(".turnover .answer") == ["1", "0.432"]
     assert browser.each(".turnover .urgent") == ["<b>Oslo</b> was lost"]
     assert browser.each("#history .row text") == ["Oslo", "node-734015"]
+
+
+def test_a_groups_page_shows_each_pooled_number_with_its_round_and_who_was_counted(browser: Browser, tmp_path: Path):
+    with serving(live_routes(FolderStatus(write_runs(tmp_path) / "runs" / "_b_spoilt"), None)) as url:
+        browser.get(url)
+        browser.sees("#history .extreme", "1.00e+29 in round 4")
+        browser.click("#history svg.picture")
+        browser.press(Keys.HOME, Keys.RIGHT, Keys.RIGHT)
+        browser.sees("#history .values", "Round 3: loss 1.000, 3 took part, without host3")
+        titles = ["loss", "..", HOSTILE, "Members in the mean", "test.accuracy, outside of rounds"]
+        assert browser.each("#history option") == titles
+        for place, last in enumerate(["0.250", "4.000", "-20.000", "4.000", "0.500"], 1):
+            browser.click(f"#history option:nth-child({place})")
+            browser.sees("#history text.value", last)
+            assert not browser.each("img") and "NaN" not in browser.each("#history", "it.innerHTML")[0]

@@ -15,8 +15,8 @@ __all__ = ["common_style", "drawing_style", "page_html", "page_policy", "source_
 
 _STYLES = ("layout.css", "pictures.css")
 _SCRIPTS = (
-    "dom.js", "words.js", "figure.js", "round.js", "round_large.js", "peers.js", "history.js", "turnover.js",
-    "privacy.js", "run.js", "compare.js", "main.js",
+    "dom.js", "words.js", "figure.js", "round.js", "round_large.js", "peers.js", "history.js", "pooled.js",
+    "turnover.js", "privacy.js", "run.js", "compare.js", "main.js",
 )  # fmt: skip
 
 

@@ -28,7 +28,10 @@ function listView({ runs }) {
   };
 }
 
-function comparisonView(comparison, width) {
+/** `comparisons`: the same runs by one or several metrics. */
+function comparisonView(comparisons, width) {
+  const choices = comparisons.map((each) => ({ ...each, key: each.metric, label: cutChoice(each.metric) }));
+  const [comparison, chooser] = chosenOf(choices);
   const { title, about, sentence, detail, runs, clients, columns } = comparison;
   const [left, right] = clients.length ? columnWidths(width, 630 / 1120) : [width];
   const rows = runs.map((run, n) => [
@@ -41,7 +44,7 @@ function comparisonView(comparison, width) {
     sentence: [{ text: sentence }],
     footnote: `Bold is the ${runs.length > 2 ? "best" : "better one"}.`,
     body: [
-      el("div.pictures", {}, curvesFigure(comparison, left), clients.length > 0 && clientsFigure(comparison, right)),
+      el("div.pictures", {}, curvesFigure(comparison, left, chooser), clients.length > 0 && clientsFigure(comparison, right)),
       scrolling("The runs in figures", table(["run", ...columns.map((column) => column.title)], rows)),
     ],
   };
@@ -52,16 +55,17 @@ function runCurve({ colour, dashes }, points) {
   return el("g", { "stroke-dasharray": dashes || null }, line(`curve.s${colour}`, ...points));
 }
 
-function curvesFigure({ metric, runs, time_unit }, width) {
+function curvesFigure({ metric, runs, time_unit }, width, chooser) {
   const known = (field) => runs.every((run) => run.points.every((point) => point[field] !== null));
   const tabs = Object.entries({ round: "by round", seconds: "by time", megabytes: "by traffic" });
   const by = known(comparedBy) ? comparedBy : "round";
   const unit = { round: "round", seconds: time_unit, megabytes: "MB" }[by];
   const narrow = width < NARROW;
   const room = narrow ? 0 : Math.min(170, Math.max(...runs.map((run) => textWidth(shortName(run.name), "650 14px"))));
-  const [left, right, bottom] = [46, width - room - 12, narrow ? 220 : 350];
+  const [right, bottom] = [width - room - 12, narrow ? 220 : 350];
   const points = runs.flatMap((run) => run.points);
   const up = axis(points.map((point) => point.value), bottom, 10, 34);
+  const left = Math.max(46, tickWidth(up));
   const across = axis([0, ...points.map((point) => point[by])], left, right, 56, by === "round" ? 1 : 0);
   const place = (point) => ({ x: across.at(point[by]), y: up.at(point.value) });
   const measured = runs.filter((run) => run.points.length);
@@ -77,7 +81,7 @@ function curvesFigure({ metric, runs, time_unit }, width) {
     render();
   };
   return figure({
-    id: "curves", title: capitalised(metric), width, height: bottom + 40,
+    id: "curves", title: [capitalised(metric), chooser], width, height: bottom + 40,
     note: el("div.tabs", {}, tabs.filter(([field]) => known(field)).map(([field, name]) =>
       el("button", { "aria-pressed": field === by, onclick: choose(field) }, name))),
     summary: `${measured.map((run) => `${run.name} ends at ${metricValue(run.points.at(-1).value)}`).join("; ")}.`,

@@ -47,8 +47,16 @@ function axis(values, start, end, apart, leastStep = 0) {
   const step = Math.max(leastStep, roundStep((most - least) / Math.max(2, Math.abs(end - start) / apart)));
   const ticks = sequence(Math.floor(least / step + 1e-9), Math.ceil(most / step - 1e-9)).map((n) => n * step);
   const digits = Math.max(0, -Math.floor(Math.log10(step) + 1e-9));
-  const format = (tick) => (tick && (digits > 4 || step >= 1e5) ? tick.toExponential(1) : tick.toFixed(digits));
+  const largest = Math.max(...ticks.map(Math.abs));
+  const places = clamp(Math.floor(Math.log10(largest)) - Math.floor(Math.log10(step)), 1, 10); // so that ticks differ
+  const isShort = digits > 4 || step >= 1e5;
+  const format = (tick) => (tick && isShort ? tick.toExponential(places) : tick.toFixed(digits));
   return { ticks, format, at: linear(ticks[0], ticks.at(-1), start, end) };
+}
+
+/** The room that the labels of a vertical axis need. */
+function tickWidth({ ticks, format }) {
+  return Math.max(...ticks.map((tick) => textWidth(format(tick), "12.5px"))) + 10;
 }
 
 function gridRows({ ticks, format, at }, left, right) {

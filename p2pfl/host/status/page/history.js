@@ -8,14 +8,16 @@ const hasEnded = (status) => ["finished", "stopped"].includes(status.state);
 const roundWord = (status) => status.group?.unit ?? "round";
 const roundsMissed = (member) => sum(member.missed.map(([first, last]) => last - first + 1));
 
-function historyFigure(status, width) {
+function historyFigure(whole, width) {
+  const [status, chooser] = withChosenCurve(whole);
   const members = followedMembers(status);
   const many = members.length > MOST_NAMED;
   const rows = many ? absentRows(members) : members;
   const room = ROW_HEIGHT * (many ? MOST_ABSENT + 1 : rows.length); // fixed, so that nothing jumps
   const longest = Math.max(0, ...members.slice(-50).map((each) => textWidth(shortName(memberName(each)), ROW_FONT)));
-  const left = clamp(longest + 10, 56, width / 4);
   const bottom = width < NARROW ? 180 : clamp(380 - room, 190, 290);
+  const ticks = status.isPooled ? tickWidth(axis(status.curve.map((point) => point.value), bottom, 14, 32)) : 0;
+  const left = clamp(Math.max(longest + 10, ticks), 56, width / 4);
   const rounds = Math.max(status.rounds ?? (hasEnded(status) ? 1 : roundStep(status.round + 10)), status.round, 1);
   const right = width - (hasEnded(status) && width > 600 ? 130 : 4);
   const plot = { width, left, right, bottom, rounds, x: linear(0.5, rounds + 0.5, left, right) };
@@ -24,11 +26,12 @@ function historyFigure(status, width) {
   const [last, empty] = [curve.at(-1), status.curve_note || "No value is known"];
   const axisY = bottom + 32 + (many ? ROW_HEIGHT * Math.max(1, rows.length) : room);
   return figure({
-    id: "history", title: hasEnded(status) ? "The whole run" : "The run so far", width, height: bottom + room + 42,
+    id: "history", width, height: bottom + room + 42,
+    title: [hasEnded(whole) ? "The whole run" : "The run so far", chooser],
     note: historyNote(status, name, members, curve),
     summary: last ? `${name}: ${metricValue(last.value)} after ${roundWord(status)} ${last.round}.` : empty,
     shapes: [
-      metricCurve(curve, plot, status.group ? [0] : []), // a group's curve has seconds
+      metricCurve(status, curve, plot),
       !last && label("middle halo", { x: width / 2 + 20, y: bottom / 2 + 10 }, empty),
       rows.map((member, n) => memberRow(status, member, plot, bottom + 22 + n * ROW_HEIGHT)),
       many && !rows.length && label("", { x: left, y: bottom + 25 }, "Nobody has missed a round."),
@@ -45,7 +48,7 @@ function historyFigure(status, width) {
 
 /** The members whose part in the rounds this node can see. */
 function followedMembers(status) {
-  if (status.peers) return status.members;
+  if (status.peers || status.group) return status.members;
   if (status.view === "client") return status.members.filter((member) => member.own);
   const known = (member) => member.took_part.length || member.missed.length;
   const present = status.members.filter((member) => known(member) || (member.distance === 1 && !hasEnded(status)));
@@ -74,7 +77,7 @@ function absentRows(members) {
 function historyNote(status, name, members, curve) {
   const spread = curve.some((point) => point.low !== null) && !name.includes("tenth");
   const ofView = { client: "when it took part", gossip: "which neighbours took part" }[status.view];
-  const who = (!status.peers && ofView) || "who took part";
+  const who = (!status.peers && ofView) || (status.isPooled ? "who was counted" : "who took part");
   return [
     name,
     spread && "from the worst to the best served tenth",
@@ -97,15 +100,16 @@ function roundStops(status, members, curve, plot) {
       points.has(round) && `${status.metric} ${pointText(points.get(round))}`,
       present > 0 && (status.view === "client" && !status.peers ? "this node took part" : `${grouped(present)} took part`),
       absent.length > 0 && `without ${absent.length > 3 ? `${grouped(absent.length)} nodes` : absent.join(", ")}`,
+      points.get(round)?.without && `this number lacks ${points.get(round).without}`,
     ].filter(Boolean).join(", ");
     return `${capitalised(roundWord(status))} ${round}: ${facts || (round === status.round && !hasEnded(status) ? "going on" : "not known")}`;
   };
   return rounds.map((round) => ({ key: round, x: plot.x(round), text: () => text(round) }));
 }
 
-/** The curve, in the range between the tenths. Early values of the worst tenth may lie outside of the axis.
- * `shown`: further values that the axis covers. */
-function metricCurve(curve, plot, shown) {
+/** The curve, in the range between the tenths. Early values of the worst tenth may lie outside of the axis. */
+function metricCurve(status, curve, plot) {
+  const shown = status.group && !status.isPooled ? [0] : []; // the axis of seconds begins at 0
   const { width, left, right, bottom, x } = plot;
   const spread = curve.filter((point) => point.low !== null && point.high !== null);
   const values = [...shown, ...curve.map((point) => point.value), ...spread.map((point) => point.high)];
@@ -117,6 +121,7 @@ function metricCurve(curve, plot, shown) {
       line("range", ...along(spread, "high"), ...along(spread, "low").reverse()),
       line("lowest", ...along(spread, "low"))),
     line("curve.s0", ...along(curve, "value")),
+    status.isPooled && extremeLabels(curve, up, plot, roundWord(status)),
     curve.length > 0 && latestValues(curve.at(-1), up, plot),
   ];
 }

@@ -101,7 +101,7 @@ function runsView(width) {
   const { answer, error } = stored;
   if (error) return messageView("The runs cannot be shown", error);
   if (!answer) return messageView("Reading the runs…");
-  if (answer.comparison) return comparisonView(answer.comparison, width);
+  if (answer.comparison) return comparisonView([answer.comparison, ...answer.others], width);
   return answer.status ? runView(answer.status, width) : listView(answer);
 }
 

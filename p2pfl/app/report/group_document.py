@@ -1,0 +1,48 @@
+"""Makes the report on a run of a group: its pooled numbers, who was counted, and what was sent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
+from p2pfl.app.status.html_page import document, grid
+from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, counted_rows, loop_title, number_cells, unit_of
+from p2pfl.app.status.svg_charts import ChartLine, chart
+from p2pfl.host.status.status import NodeStatus, PooledLoop
+
+__all__ = ["group_document"]
+
+_LIMITS = (
+    "The script has computed and named these numbers. p2pfl does not know on which data.",
+    "These are the results that this member has got. Rounds that it has missed have no point.",
+    "Rounds count from 1. A number belongs to the round in which it was pooled, before or after that round's mean.",
+)
+_MOST_DOTS = 60  # more would hide the line
+
+
+def group_document(name: str, status: NodeStatus) -> str:
+    """The whole HTML file."""
+    loops = [] if status.group is None else status.group.pooled
+    answers = {"What has left this host": status.privacy.left, "Who could read it": status.privacy.readers}
+    parts = [
+        bullets(f"{row.title}: {row.meaning}" for row in status.troubles),
+        *(section(loop_title(loop, loops).capitalize(), _loop(loop)) for loop in loops),
+        section("What was sent", [facts({title: f"{each.answer}. {each.detail}" for title, each in answers.items()})]),
+        section("Limits", [bullets(_LIMITS)]),
+    ]
+    sentence = "".join(phrase.text for phrase in status.sentence)
+    return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", STYLE)
+
+
+def _loop(loop: PooledLoop) -> Iterator[str]:
+    unit = unit_of(loop)
+    yield grid(["name", *NUMBER_COLUMNS], ([curve.name, *number_cells(curve, unit)] for curve in loop.curves))
+    yield paragraph("round.average is the number of members in the mean of the models." * (loop.loop is not None))
+    charts = []
+    for curve in loop.curves:
+        points = [(point.round, point.value) for point in curve.points]
+        if len(points) > 1:
+            line = ChartLine(curve.name, points, 0, dots=len(points) <= _MOST_DOTS)
+            charts.append(figure(curve.name, "", chart(curve.name, unit, [line])))
+    yield f'<div class="figures">{"".join(charts)}</div>'
+    yield figure("Who was counted", "", grid(["member", f"in {unit}s", f"not in {unit}s"], counted_rows(loop)))

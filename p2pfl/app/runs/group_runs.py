@@ -1,0 +1,69 @@
+"""Reads the runs in the folder of a group's member, in the terms of a course's. Loads the group's code only for one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.errors import ConfigError, require
+from p2pfl.host.status.status_file import is_of_group
+
+if TYPE_CHECKING:
+    from p2pfl.group.member.stored_runs import StoredRun
+    from p2pfl.group.status.pooled import PooledNumber
+
+__all__ = ["group_runs", "is_in_group", "rows_of_history", "the_group_run"]
+
+
+def is_in_group(path: Path) -> bool:
+    """Whether this is a member's folder, or has the place of a run in one. A course may lie there too."""
+    is_below = path.parent.name == "runs" and is_of_group(path.parent.parent)
+    return is_of_group(path) or (is_below and not (path / "course.json").exists())
+
+
+def group_runs(path: Path) -> dict[Path, StoredRun]:
+    """The group's runs that a path names, the latest first, each by its shortest path. Raises ConfigError."""
+    if path.name == "runs" and is_of_group(path.parent):
+        return {each: run for each, run in group_runs(path.parent).items() if each != path.parent}
+    if not is_in_group(path):
+        return {}
+    from p2pfl.group.member.stored_runs import stored_runs  # noqa: PLC0415 - loads a whole node
+
+    try:
+        runs = [run for run in stored_runs(path) if not (run.home / "course.json").exists()]
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read ({error.strerror}); ask as the user who runs it") from error
+    if not is_of_group(path):
+        require(bool(runs), f"{path} is no run; p2pfl runs --runs {path.parent.parent} lists those of that folder")
+        return {path if len(runs) == 1 else run.home: run for run in runs}
+    names = Counter(run.name for run in runs)
+    return {run.home.with_name(run.name) if run.name and names[run.name] == 1 else run.home: run for run in runs}
+
+
+def the_group_run(path: Path) -> StoredRun:
+    """The run that has this path in `group_runs`, or else the latest one there. Raises ConfigError."""
+    runs = group_runs(path)
+    require(bool(runs), f"{path} has no run yet; wait until its member has joined one")
+    return runs.get(path) or next(iter(runs.values()))
+
+
+def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:
+    """The rounds of the latest loop, as metrics.jsonl has a course's. Without a loop, each step is a round.
+
+    The last round also gets the numbers after the loop, such as a test's accuracy, unless the loop has their names.
+    """
+    loop = max((each["loop"] or 0 for each in numbers), default=0) or None
+    inside = [each for each in numbers if each["loop"] == loop]
+    rows: dict[int, dict[str, Any]] = {}
+    for each in inside:
+        round = each["round"] or each["step"]
+        row = rows.setdefault(round, {"round": round, "participants": len(each["counted"]), "metrics": {}})
+        row["metrics"][each["name"]] = each["value"]
+        row["participants"] = row["metrics"].get("round.average", row["participants"])
+    names = {each["name"] for each in inside}
+    for each in numbers:
+        if each["step"] > inside[-1]["step"] and each["name"] not in names:
+            rows[max(rows)]["metrics"][each["name"]] = each["value"]
+    return [row for _, row in sorted(rows.items())]

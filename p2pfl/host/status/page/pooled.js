@@ -1,0 +1,60 @@
+// The pooled numbers of a group in the picture "The run so far", and the list from which the reader chooses one.
+
+const MEAN = "round.average";
+const LONGEST_CHOICE = 60; // characters
+let chosenNumber = null; // the key of a choice
+
+const cutChoice = (name) => [...name].slice(0, LONGEST_CHOICE).join("");
+
+/** The one of `choices` that the reader has chosen, and the list in which to do that. Each has a key and a label. */
+function chosenOf(choices) {
+  const chosen = choices.find(({ key }) => key === chosenNumber) ?? choices[0];
+  const onchange = (event) => {
+    chosenNumber = event.target.value;
+    render();
+  };
+  const option = ({ key, label }) => el("option", { key, value: key, selected: key === chosen.key ? "" : null }, label);
+  const list = el("select", { "aria-label": "The curve to show", onchange }, choices.map(option));
+  return [chosen, choices.length > 1 && list];
+}
+
+/** The curves of a group: {key, label, loop, curve}. The one of the seconds has no `loop`. */
+function curveChoices({ group, curve, curve_title }) {
+  const loops = group?.pooled ?? [];
+  const where = ({ loop }) => (loop === null ? ", outside of rounds" : `, loop ${loop}`);
+  const named = (name) => (name === MEAN ? "Members in the mean" : cutChoice(name));
+  const pooled = loops.flatMap((loop, n) => loop.curves.map((each) =>
+    ({ key: `${loop.loop} ${each.name}`, label: named(each.name) + (n ? where(loop) : ""), loop, curve: each })));
+  const seconds = curve.length > 0 ? [{ key: "seconds", label: curve_title }] : [];
+  return pooled[0]?.curve.name === MEAN ? [...seconds, ...pooled] : [...pooled, ...seconds];
+}
+
+/** The status with the chosen curve in place of its own, and the list to choose from. */
+function withChosenCurve(status) {
+  const [chosen, chooser] = chosenOf(curveChoices(status));
+  if (!chosen?.loop) return [status, chooser];
+  const { loop, curve, label: title } = chosen;
+  const unit = loop.loop === null ? "step" : "round";
+  const isCurrent = loop === status.group.pooled[0] && unit === status.group.unit;
+  const stateOf = (name) => (isCurrent && status.members.find((each) => each.name === name)?.state) || "unknown";
+  return [{
+    ...status,
+    ...(isCurrent ? { round: Math.max(status.round, loop.last) } : { state: "finished", round: loop.last, rounds: null }),
+    isPooled: true, group: { unit }, metric: title, curve_title: title,
+    curve: curve.points.map((point) => ({ ...point, low: null, high: null })),
+    members: loop.members.map((member) => ({ ...member, state: stateOf(member.name) })),
+  }, chooser];
+}
+
+/** Names the rounds of the highest and the lowest value, unless the curve begins or ends with them. */
+function extremeLabels(curve, up, { x, left, right }, word) {
+  const values = curve.map((point) => point.value);
+  return [[Math.max(...values), -9], [Math.min(...values), 17]].map(([value, shift]) => {
+    if (value === values[0] || value === values.at(-1)) return null;
+    const { round } = curve[values.indexOf(value)];
+    const [at, text] = [{ x: x(round), y: up.at(value) }, `${metricValue(value)} in ${word} ${grouped(round)}`];
+    const half = textWidth(text, "11.5px") / 2;
+    const place = { x: clamp(at.x, left + half, right - half), y: Math.max(10, at.y + shift) };
+    return [circle("point.s0", at, 3), label("halo small middle extreme", place, text)];
+  });
+}

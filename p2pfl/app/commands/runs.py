@@ -21,6 +21,7 @@ from p2pfl.app.runs.reservation import reserved
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.host.status.status_file import is_of_group
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.text import json_line, one_line
 
@@ -28,7 +29,8 @@ __all__ = ["runs_command"]
 
 _DAY = 86_400
 _GROUP = "group"  # in place of an algorithm
-_OF_A_GROUP = ("kept-*", "group.*", "after-loss-*/*")  # a run without a name shares its folder with others
+# The files of a group's run without a name, which shares its folder with other runs.
+_OF_A_GROUP = ("kept-*", "group.*", "older-model-*", "local-state-*", "after-loss-*/*")
 _TAIL = 1 << 20  # bytes at the end of metrics.jsonl in which the last round is looked for
 _PRECIOUS = ("*.key", "*.ledger", "*/course.json")  # identities, privacy budgets, other runs
 
@@ -123,7 +125,7 @@ def _read_group(path: Path, base: Path) -> RunEntry:
     status, home = result.group, result.path
     assert status is not None, "it is the run of a group"
     state = {"finished": "finished", "stopped": "unfinished"}.get(status.state, "running")
-    patterns = _OF_A_GROUP if path == base else ("**/*",)
+    patterns = _OF_A_GROUP if is_of_group(home) else ("**/*",)
     changed, size = _changed_and_size(file for pattern in patterns for file in home.glob(pattern))
     return RunEntry("." if path == base else path.name, state, _GROUP, status.round, changed, size)
 

@@ -17,6 +17,7 @@ _LIMITS = (
     "These are the results that this member has got. Rounds that it has missed have no point.",
     "Rounds count from 1. A number belongs to the round in which it was pooled, before or after that round's mean.",
 )
+_STYLE = STYLE + "tbody th { overflow-wrap: anywhere; } th { min-width: 9em; }"  # a name may be long
 _MOST_DOTS = 60  # more would hide the line
 
 
@@ -31,7 +32,7 @@ def group_document(name: str, status: NodeStatus) -> str:
         section("Limits", [bullets(_LIMITS)]),
     ]
     sentence = "".join(phrase.text for phrase in status.sentence)
-    return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", STYLE)
+    return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)
 
 
 def _loop(loop: PooledLoop) -> Iterator[str]:

@@ -37,16 +37,16 @@ def group_runs(path: Path) -> dict[Path, StoredRun]:
         raise ConfigError(f"{path} cannot be read ({error.strerror}); ask as the user who runs it") from error
     if not is_of_group(path):
         require(bool(runs), f"{path} is no run; p2pfl runs --runs {path.parent.parent} lists those of that folder")
-        return {path if len(runs) == 1 else run.home: run for run in runs}
+        return {path if len(runs) == 1 else run.path: run for run in runs}
     names = Counter(run.name for run in runs)
-    return {run.home.with_name(run.name) if run.name and names[run.name] == 1 else run.home: run for run in runs}
+    return {run.home.with_name(run.name) if run.name and names[run.name] == 1 else run.path: run for run in runs}
 
 
 def the_group_run(path: Path) -> StoredRun:
-    """The run that has this path in `group_runs`, or else the latest one there. Raises ConfigError."""
+    """The run that a path names, or the latest of several. Raises ConfigError."""
     runs = group_runs(path)
     require(bool(runs), f"{path} has no run yet; wait until its member has joined one")
-    return runs.get(path) or next(iter(runs.values()))
+    return next(iter(runs.values()))
 
 
 def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:

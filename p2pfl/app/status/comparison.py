@@ -14,14 +14,13 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import verdict_value
-from p2pfl.app.status.svg_charts import COLOURS, dash_pattern
+from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
 from p2pfl.host.status.words import counted, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["RunComparison", "comparison_of"]
 
-_MAX_POINTS = 400
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
 
 
@@ -165,7 +164,7 @@ def _run(name: str, folder: str, points: list[ComparedPoint], target: float, sig
     return ComparedRun(
         name=name,
         folder=folder,
-        points=points[: -1 : 1 + len(points) // _MAX_POINTS] + points[-1:],
+        points=thinned(points, lambda point: point.value),
         reached=next((point for point in points if point.round == round), None),
         best=-sign * loss if points else None,
         colour=place % COLOURS,

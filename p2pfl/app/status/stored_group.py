@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from functools import lru_cache
 from pathlib import Path
@@ -11,8 +10,8 @@ from msgspec.structs import replace
 
 from p2pfl.app.runs.group_runs import group_runs, rows_of_history, the_group_run
 from p2pfl.app.runs.summaries import Result
-from p2pfl.errors import ConfigError
-from p2pfl.group.member.runs import KeptRun, places_in
+from p2pfl.errors import ConfigError, JournalError
+from p2pfl.group.member.runs import home_in, places_in, program_end_in
 from p2pfl.group.member.stored_runs import StoredRun
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
@@ -32,10 +31,14 @@ def group_status(folder: Path) -> NodeStatus:
 
 
 def group_result(path: Path, name: str) -> Result:
-    """The results of the run that has this path in `group_runs`. Raises ConfigError and JournalError."""
+    """The results of the run that a path names, also if its votes are damaged. Raises ConfigError."""
     run = the_group_run(path)
     reader = HistoryReader(run.home)
-    status = _with_curves(_saved(run) or _rebuilt(run, run.written), reader)
+    try:
+        status = _saved(run) or _rebuilt(run, run.written)
+    except JournalError as error:
+        status = replace(_unjoined(), run=run.name, sentence=[Phrase("This run is damaged")], detail=str(error))
+    status = _with_curves(status, reader)
     report = {"ended": "the script has ended"} if status.state == "finished" else {}
     return Result(run.home, name, "group", rows_of_history(reader.history.numbers()), report, group=status)
 
@@ -64,20 +67,15 @@ class FolderStatus:
     def _found(self) -> tuple[StoredRun | None, NodeStatus]:
         run = self._named
         if run is None and (saved := read_status(self._path / GROUP_STATUS)) is not None:
-            home = _home_of(self._path, saved.run)
-            return None if home is None else StoredRun(self._path, home), aged(saved, self._path / GROUP_STATUS)
+            return StoredRun(self._path, home_in(self._path, saved.run)), aged(saved, self._path / GROUP_STATUS)
         run = run or next(iter(group_runs(self._path).values()), None)
         return run, _unjoined() if run is None else _saved(run) or _rebuilt(run, run.written)
-
-
-def _home_of(folder: Path, name: str) -> Path | None:
-    return next(folder.glob(f"runs/*-{KeptRun(None, name, ()).tag[:8]}"), None) if name else folder
 
 
 def _saved(run: StoredRun) -> NodeStatus | None:
     """A folder has only the status of the run that was started last."""
     saved = read_status(run.folder / GROUP_STATUS)
-    if saved is None or _home_of(run.folder, saved.run) != run.home:
+    if saved is None or home_in(run.folder, saved.run) != run.home:
         return None
     return aged(saved, run.folder / GROUP_STATUS)
 
@@ -107,11 +105,12 @@ def _unjoined() -> NodeStatus:
 def _rebuilt(run: StoredRun, written: float) -> NodeStatus:
     """The status of a run that was changed last at this time. Its members and its leader are not known."""
     status = _unjoined()
-    seat = Journal(Folder(places_in(run.home)[-1]), run="").intact("seat")
+    state = run.state()  # first, since its errors name the damaged file
+    journal = Journal(Folder(places_in(run.home)[-1]), run="")
+    seat = journal.intact("seat")
     if seat is None:
         return status
-    state = run.state()
-    left = Journal(Folder(run.home), run="").intact("left")
+    left = program_end_in(journal)
     status.id = str(seat["id"])
     status.name = status.id[:10]
     status.seat = int(seat["seat"])
@@ -121,9 +120,9 @@ def _rebuilt(run: StoredRun, written: float) -> NodeStatus:
     status.round, last = latest_sum(state)
     status.group = group = GroupSummary(step=state.step, unit="round" if state.has_loops else "step")
     status.ends = written
-    ended_loops = {} if left is None else json.loads(str(left.get("loops", "{}")))
-    is_abandoned = last is not None and last.loop is not None and str(last.call.position.stage) not in ended_loops
-    if left is not None and int(left["version"]) == state.version and not is_abandoned:
+    ended_loops = {} if left is None else left.loops
+    is_abandoned = last is not None and last.loop is not None and last.call.position.stage not in ended_loops
+    if left is not None and left.version == state.version and not is_abandoned:
         status.state = "finished"
         add_ending(status, group, written)
     else:

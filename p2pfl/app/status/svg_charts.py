@@ -7,19 +7,22 @@ patterns distinguish lines whose colours repeat.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from html import escape
+from typing import TypeVar
 
 from p2pfl.tables.results.layout import short_number, ticks
 
-__all__ = ["COLOURS", "ChartLine", "chart", "dash_pattern", "key"]
+__all__ = ["COLOURS", "ChartLine", "chart", "dash_pattern", "key", "thinned"]
 
+PointT = TypeVar("PointT")
 COLOURS = 8
 _DASHES = ("", "6 3", "2 3", "8 3 2 3")
 _WIDTH, _HEIGHT = 360, 250
 _LEFT, _RIGHT, _TOP, _BOTTOM = 48, 14, 14, 42  # margins of the plot
 _MAX_POINTS = 400  # per line: more would not be visible
+_CHARACTER_WIDTH = 7  # of a digit on an axis
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,17 +45,21 @@ def chart(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
     if not xs or not ys:
         raise ValueError("a chart needs points")
     across, up = ticks(min(xs), max(xs)), ticks(min(ys), max(ys))
+    labels = [short_number(tick) for tick in up]
+    if len(set(labels)) < len(labels):  # the values differ only in late digits
+        labels = [f"{tick:.12g}" for tick in up]
+    left = max(_LEFT, 6 + _CHARACTER_WIDTH * max(map(len, labels)))
 
     def place(x: float, y: float) -> tuple[float, float]:
-        right = _LEFT + (x - across[0]) / (across[-1] - across[0]) * (_WIDTH - _LEFT - _RIGHT)
+        right = left + (x - across[0]) / (across[-1] - across[0]) * (_WIDTH - left - _RIGHT)
         return right, _HEIGHT - _BOTTOM - (y - up[0]) / (up[-1] - up[0]) * (_HEIGHT - _TOP - _BOTTOM)
 
     parts = [
         f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{escape(_described(title, x_label, lines))}">',
-        *(_row(tick, place(across[0], tick)[1]) for tick in up),
+        *(_row(label, *place(across[0], tick)) for label, tick in zip(labels, up, strict=True)),
         *(_column(tick, place(tick, up[0])[0]) for tick in across),
-        *(_path(line, [place(x, y) for x, y in _thinned(line.points)]) for line in lines if line.points),
-        f'<text x="{(_LEFT + _WIDTH - _RIGHT) / 2:g}" y="{_HEIGHT - 6}" class="middle">{escape(x_label)}</text>',
+        *(_path(line, [place(x, y) for x, y in _visible(line.points)]) for line in lines if line.points),
+        f'<text x="{(left + _WIDTH - _RIGHT) / 2:g}" y="{_HEIGHT - 6}" class="middle">{escape(x_label)}</text>',
         "</svg>",
     ]
     return "\n".join(parts)
@@ -75,11 +82,20 @@ def _described(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
     return f"Line chart of {title} by {x_label}: {'; '.join(ends)}."
 
 
-def _thinned(points: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
-    every = max(1, len(points) // _MAX_POINTS)
-    for number, (x, y) in enumerate(points):
-        if (number % every == 0 or number + 1 == len(points)) and math.isfinite(x) and math.isfinite(y):
-            yield x, y
+def thinned(points: Sequence[PointT], value: Callable[[PointT], float]) -> list[PointT]:
+    """About as many points as can be seen: the ends, and the lowest and highest of each stretch, so no jump is lost."""
+    if len(points) <= _MAX_POINTS:
+        return [*points]
+    stretch = 2 * len(points) // _MAX_POINTS
+    kept = {0, len(points) - 1}
+    for start in range(0, len(points), stretch):
+        places = sorted(range(start, min(start + stretch, len(points))), key=lambda place: value(points[place]))
+        kept |= {places[0], places[-1]}
+    return [points[place] for place in sorted(kept)]
+
+
+def _visible(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+    return thinned([point for point in points if all(map(math.isfinite, point))], lambda point: point[1])
 
 
 def _path(line: ChartLine, points: Sequence[tuple[float, float]]) -> str:
@@ -94,10 +110,10 @@ def _dashes(place: int) -> str:
     return f' stroke-dasharray="{dash}"' if dash else ""
 
 
-def _row(value: float, y: float) -> str:
+def _row(label: str, left: float, y: float) -> str:
     right = _WIDTH - _RIGHT
-    text = f'<text x="{_LEFT - 6}" y="{y + 4:.1f}" class="end">{short_number(value)}</text>'
-    return f'<line x1="{_LEFT}" x2="{right}" y1="{y:.1f}" y2="{y:.1f}" class="grid"/>{text}'
+    text = f'<text x="{left - 6:g}" y="{y + 4:.1f}" class="end">{label}</text>'
+    return f'<line x1="{left:g}" x2="{right}" y1="{y:.1f}" y2="{y:.1f}" class="grid"/>{text}'
 
 
 def _column(value: float, x: float) -> str:

@@ -40,7 +40,9 @@ def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[
         if len(curves) < len(loop.curves):
             lines.append(f"and {len(loop.curves) - len(curves):,} more; p2pfl report lists them")
         absent = [(name, missed) for name, _, missed in counted_rows(loop) if missed != "none"]
-        yield lines + [one_line(f"{name} was not counted in {unit}{'s' * (not at.isdecimal())} {at}") for name, at in absent]
+        yield lines + [
+            one_line(f"{name} was not counted in {unit}{'s' * (not at.isdecimal())} {at}") for name, at in absent
+        ]
 
 
 def _troubles(status: NodeStatus) -> Iterator[str]:

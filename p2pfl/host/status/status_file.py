@@ -20,7 +20,7 @@ SILENT_SECONDS = 15.0
 
 def is_of_group(folder: Path) -> bool:
     """Whether a member of a group has used this folder."""
-    return (folder / "group.lock").is_file()
+    return (folder / "group.lock").is_file() or (folder / "group.status").is_file()  # people delete lock files
 
 
 def read_status(path: Path) -> NodeStatus | None:

@@ -139,3 +139,11 @@ def test_a_tracker_gets_each_round_of_a_stored_run_once(command):
     events = [event for file in Path().rglob("events.out.*") for event in loader(os.fspath(file)).Load()]
     losses = [(e.step, v.simple_value) for e in events for v in e.summary.value if v.tag == "pooled/loss"]
     assert losses == [(n + 1, pytest.approx(loss)) for n, loss in enumerate(SPOILT)]
+
+
+def test_a_run_with_damaged_votes_keeps_its_curves_and_hides_no_other_run(command):
+    (file,) = Path("state").glob("runs/_b_spoilt-*/kept-seat.safetensors")
+    file.write_bytes(b"damaged")
+    assert len(command("report", "state", "--json").out.splitlines()) == 2
+    command("report", "state/runs/_b_spoilt", "--html")
+    assert str(file) in Path("report.html").read_text()

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.app.status import svg_charts
-from p2pfl.app.status.svg_charts import ChartLine, chart, key
+from p2pfl.app.status.svg_charts import ChartLine, chart, key, thinned
 from p2pfl.tables.results.layout import ticks
 
 
@@ -61,3 +61,14 @@ def test_what_is_not_finite_is_left_out_and_long_lines_are_thinned() -> None:
 
 def test_runs_look_different() -> None:
     assert len({key(place) for place in range(32)}) == 32
+
+
+def test_a_thinned_line_keeps_its_jumps() -> None:
+    values = [{777: 9.0, 2222: -9.0}.get(place, 0.0) for place in range(5000)]
+    kept = thinned(values, float)
+    assert len(kept) <= 402 and [value for value in kept if value] == [9, -9]
+
+
+def test_long_labels_differ_and_get_their_room() -> None:
+    drawn = chart("rows", "round", [ChartLine("rows", [(1, -1234567), (2, -1234590)], 0)])
+    assert '<text x="56" ' in drawn and ">-1234585<" in drawn

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Annotated, TypedDict
+from typing import TypedDict
 
 import msgspec
 
@@ -34,7 +34,7 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     step: int
     stage: int
     """See `Position.stage`."""
-    round: Annotated[int, msgspec.Meta(ge=1)] | None
+    round: int | None
     """From 1; None outside of rounds."""
     numbers: dict[str, int | float]
     counted: tuple[str, ...]

@@ -42,9 +42,15 @@ class GroupLeader(MockLeader):
         self.stranger = IdentitySigner(Identity.from_seed(bytes(32)))
         self.told = hosts.told
         self.value_of = values.__getitem__
+        self._hosts = hosts
         self._maker = maker
         self._commits = maker._commits
         self._call = maker._member._call
+
+    def member(self, member_id):
+        """The role of an honest member, for a test that needs its secrets."""
+        (group,) = (group for group in self._hosts.groups.values() if group.node.id == member_id)
+        return group._entry.member.caller
 
     async def new_session(self, nonce):
         return self._commits.begin_sum(nonce, self._call.id, self._call.layout).session

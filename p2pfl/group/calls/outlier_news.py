@@ -58,7 +58,7 @@ def own_excess_words(excess: Excess) -> str:
     """What is wrong at this member, and what to check."""
     found = f"the change of this member's {excess.part} is about {excess.ratio:.3g} times as long as the others'"
     if excess.part == "weight":
-        found = f"this member's weight is about {excess.ratio:.3g} times that of all others together"
+        found = "this member's weight is over a thousand times that of all others together"
     elif excess.part == "numbers":
         found = "this member's model has numbers that are not finite, or too large to add"
     return f"{found}; check {_CAUSES[excess.part]}"

@@ -95,7 +95,7 @@ class SumSession(Generic[AggregatorT]):
         self.cover: float | None = None
         """It is found with the ranges, if a member asks for it; see protocols/cover.py."""
         self.finds_outliers = False
-        """Whether the members get the first ranges with all their digits too."""
+        """Whether the members get the first ranges with more digits too; see `exact_totals`."""
         self._exact_totals = b""
         self.check_size: Callable[[int], None] = lambda count: None
         """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""

@@ -10,7 +10,7 @@ factor, so attempts cannot average it out. The members get the totals as bfloat1
 
 The grid of narrow words has no bits to spare, so their *norms* are blurred less, and not rounded; see `norm_blur`.
 
-To find outliers, the members also get the first few totals with all their digits, and subtract their own parts.
+To find outliers, the members also get the first few totals with more digits, and subtract their own parts.
 
 The same sum can *compare* values. Each pair derives a mask from its secret and the digest of the value, so the masks
 cancel only if all members have the same one.
@@ -43,6 +43,7 @@ _SMALLEST_NORM = 2.0 ** (_SMALLEST + 4)  # so that the sum, which has no smaller
 _NORM_BLUR = 0.25
 _REAL_BYTES = 24  # of a number in an exact sum
 _BLURRED_BITS = 20  # the leading bits of an extent, which `blur` is sure to cover
+_WEIGHT_BITS = _BLURRED_BITS - 2  # enough to find the others' weight beside a thousand times as much
 _LARGEST_EXTENT = 2.0**100
 _LARGEST_RANGE = 2.0**120
 _TAG = np.dtype("<u8")  # of a comparison
@@ -156,15 +157,22 @@ def total_ranges(summands: Iterable[bytes], count: int) -> bytes:
 
 
 def exact_totals(summands: Iterable[bytes]) -> bytes:
-    """The first ranges with all their digits, from summands that `total_ranges` has accepted."""
+    """The first ranges with more digits, from summands that `total_ranges` has accepted.
+
+    The norms keep all. The weight is rounded up: its blur lasts and its `_low_bits` do not, so their spread over many
+    rounds would show the members' weights.
+    """
     words = _words(np.zeros(EXACT_RANGES))
     for summand in summands:
         words.add(summand[:EXACT_BYTES])
-    return words.content()
+    content = words.content()
+    weight = int.from_bytes(content[:_REAL_BYTES], "little")
+    dropped = max(0, weight.bit_length() - _WEIGHT_BITS)
+    return ((weight >> dropped) + 1 << dropped).to_bytes(_REAL_BYTES, "little") + content[_REAL_BYTES:]
 
 
 def own_and_others(own: Measurement, totals: bytes) -> tuple[list[Fraction], list[Fraction]]:
-    """A member's blurred part in `exact_totals`, and the rest. Nothing is rounded, so no part hides a smaller one."""
+    """A member's blurred part in `exact_totals`, and the rest. No norm is rounded, so none hides a smaller one."""
     part = _blurred(own.extents, own.factors, own.norms).content()[:EXACT_BYTES]
     mine = _words(np.zeros(EXACT_RANGES))
     mine.add(part)

@@ -2,6 +2,7 @@
 
 Each member trains in a plain torch loop, with the data, the optimizer and the steps of the course. `short` is overlap
 with four times the rounds, each a quarter as long, so that a weight is averaged as often as without overlap.
+`skip` passes `outliers="skip"`. The command exits with 1 if any member warns of an outlier, or sits a round out.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pfl import run_virtual
+from p2pfl import Trouble, run_virtual
 from p2pfl.app.course.build import Setup
+from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier, RoundSatOut
 from tests.benchmarks.real_models.comparison import WorkloadRuns
 from tests.benchmarks.real_models.workloads import WORKLOADS
 from tests.group.members import Hosts
@@ -32,11 +34,12 @@ WAYS = {
     "4": {"bits": 4},
     "overlap": {"overlap": True},
     "short": {"overlap": True},
+    "skip": {"outliers": "skip"},
 }
 
 
-def trained(setup: Setup, way: str, seed: int) -> nn.Module:
-    """The model with which all members end."""
+def trained(setup: Setup, way: str, seed: int) -> tuple[nn.Module, list[Trouble]]:
+    """The model with which all members end, and their warnings of outliers."""
     train = setup.config.train
     shards = list(setup.shards.values())
     parts = 4 if way == "short" else 1
@@ -59,10 +62,11 @@ def trained(setup: Setup, way: str, seed: int) -> nn.Module:
         return model
 
     torch.manual_seed(seed)
-    first, *others = run_virtual(Hosts(len(shards)).run(program))
+    hosts = Hosts(len(shards))
+    first, *others = run_virtual(hosts.run(program))
     for other in others:
         assert all(map(torch.equal, first.state_dict().values(), other.state_dict().values())), "all have one model"
-    return first
+    return first, hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)
 
 
 def _batches(rows: int, size: int, seed: int) -> Iterator[Tensor]:
@@ -70,24 +74,33 @@ def _batches(rows: int, size: int, seed: int) -> Iterator[Tensor]:
     return (batch for _ in count() for batch in torch.randperm(rows, generator=generator).split(size))
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
+def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.real_models.in_rounds", description=__doc__)
     parser.add_argument("--names", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     options = parser.parse_args(arguments)
-    print(f"| model | metric | seed | {' | '.join(options.ways)} | CPU seconds |")
-    print(f"|---|---|---:|{'---:|' * len(options.ways)}---:|")
+    print(f"| model | metric | seed | {' | '.join(options.ways)} | outliers | CPU seconds |")
+    print(f"|---|---|---:|{'---:|' * len(options.ways)}---:|---:|")
+    all_warnings = []
     for name, seed in product(options.names, options.seeds):
         began = time.process_time()
         with tempfile.TemporaryDirectory() as folder:
             runs = WorkloadRuns(WORKLOADS[name], Path(folder), lambda line: print(line, file=sys.stderr), seed)
             setup = runs.prepared({})
-            scores = [f"{runs.score(trained(setup, way, seed)):.3f}" for way in options.ways]
+            scores, warnings = [], []
+            for way in options.ways:
+                model, told = trained(setup, way, seed)
+                scores.append(f"{runs.score(model):.3f}")
+                warnings += [f"{name}, {way}, seed {seed}: {each}" for each in told]
+        all_warnings += warnings
+        scores.append(str(len(warnings)))
         cells = (f"`{name}`", WORKLOADS[name].metric, str(seed), *scores, f"{time.process_time() - began:.0f}")
         print(f"| {' | '.join(cells)} |", flush=True)
+    print(*all_warnings, sep="\n")
+    return 1 if all_warnings else 0
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    main()
+    sys.exit(main())

@@ -1,0 +1,116 @@
+"""The limits of the rule for outliers, and the norms that it compares."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from p2pfl.sums.outliers import NO_NORMS, Change, Peaks, coarse, excess_of, excess_of_mean
+from p2pfl.sums.protocols.ranges import EXACT_BYTES, EXACT_RANGES, exact_totals, masked_extents, own_and_others
+from p2pfl.sums.trees.changes import ChangeMeter
+from p2pfl.sums.trees.encoding import TreeEncoding
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.values import TreeAddend
+
+OTHERS = Change(300.0, (1.0, 2.0))
+
+
+@pytest.mark.parametrize(
+    ("weight", "peak", "limit"),
+    [(40, 0, 15), (48, 0, 12.5), (200, 0, 20), (3, 0, 200), (100, 7, 21)],
+    ids=["small", "less small", "large", "tiny", "peak"],
+)
+def test_a_norm_is_too_long_only_above_all_limits(weight, peak, limit):
+    def part(norms):
+        excess = excess_of(Change(weight, norms), OTHERS, 3, (peak, 2 * peak))
+        return excess and excess.part
+
+    assert part((0.99 * limit, 1.98 * limit)) is None
+    assert (part((1.01 * limit, 0)), part((0, 2.02 * limit))) == ("parameters", "buffers")
+
+
+def test_among_many_a_light_site_still_has_ten_times_the_typical_norm():
+    others = Change(3.0, (1.0, 0.0))
+    assert [bool(excess_of(Change(1, (norm, 0)), others, 1, NO_NORMS)) for norm in (9.9, 10.1)] == [False, True]
+
+
+def test_a_weight_is_too_large_from_a_thousand_times_the_others():
+    assert [bool(excess_of(Change(w, NO_NORMS), OTHERS, 3, NO_NORMS)) for w in (3e5, 3.1e5)] == [False, True]
+    means = (Change(total, NO_NORMS) for total in (3000, 3100))
+    assert [bool(excess_of_mean(mean, Change(1, NO_NORMS), 3, NO_NORMS)) for mean in means] == [False, True]
+
+
+def test_a_light_member_allows_the_mean_a_longer_change():
+    mean = Change(31, (20.0, 0.0))
+    assert excess_of_mean(mean, Change(10, (1.0, 0.0)), 3, NO_NORMS)
+    assert not excess_of_mean(mean, Change(1, (1.0, 0.0)), 3, NO_NORMS)
+
+
+def test_the_peak_of_a_whole_model_follows_from_those_of_its_fragments():
+    peaks = Peaks()
+    for norms, fragment in (((3, 0), 0), ((1, 0), 0), ((4, 1), 1)):
+        peaks.note(norms, fragment)
+    assert (peaks.of(0), peaks.of(2), peaks.of()) == ((3, 0), NO_NORMS, (5, 1))
+
+
+def measured(weight, norms, secret):
+    flat = FlatTree.of(np.ones(4, np.float32))
+    encoding = TreeEncoding(flat.layout, True, True, finds_outliers=True)
+    return encoding.measurement(TreeAddend(flat.content, weight), flat.content, secret, secret, norms)
+
+
+def test_a_member_subtracts_a_huge_part_without_losing_the_others():
+    parts = [measured(1e3, (1e18, 1e40), b"a"), measured(2.0, (1e-6, 0.0), b"b")]
+    totals = exact_totals(masked_extents(each.extents, "", {}, b"", *each[1:]) for each in parts)
+    _, rest = own_and_others(parts[0], totals)
+    others = Change.of(rest)
+    light, _ = own_and_others(parts[1], totals)
+    assert rest[1:] == light[1:] and 0 < rest[0] - light[0] < light[0] / 100
+    assert 2 < others.weight < 4 and 1e-6 < others.norms[0] < 1.5e-6 and others.norms[1] == 0
+
+
+def test_the_total_weight_does_not_vary_from_round_to_round():
+    flat = FlatTree.of(np.ones(4, np.float32))
+    encoding = TreeEncoding(flat.layout, True, True, finds_outliers=True)
+    weights = set()
+    for secret in range(20):
+        part = encoding.measurement(TreeAddend(flat.content, 700.0), flat.content, bytes([secret]), b"lasting")
+        weights.add(exact_totals([masked_extents(part.extents, "", {}, b"", *part[1:])])[: EXACT_BYTES // EXACT_RANGES])
+    assert len(weights) <= 2
+
+
+def test_a_part_shows_no_digits_of_a_norm_and_has_a_new_blur_for_each_secret():
+    assert coarse(6.8) == coarse(7.9) != coarse(8.1)
+    first, second, third = (measured(1.0, (norm, 1.0), key) for norm, key in ((6.8, b"a"), (7.9, b"a"), (7.9, b"b")))
+    assert np.array_equal(first.extents, second.extents)
+    assert len({*(first.factors[:EXACT_RANGES] / first.factors[0]), third.factors[1] / third.factors[0]}) == 4
+
+
+def meter_and_trees(change, dtype=np.float32):
+    mask = np.array([0, -math.inf], dtype)
+    old = FlatTree.of([np.zeros(len(change), dtype), mask, np.zeros(2, np.int64)])
+    new = FlatTree.of([change.astype(dtype), mask + np.array([3, 0], dtype), np.ones(2, np.int64)])
+    return ChangeMeter(old.layout, [1, 2]), new.content, old.content
+
+
+@pytest.mark.parametrize(("dtype", "scale"), [(np.float16, 100), (np.float32, 1e25), (np.float64, 1e-9)])
+def test_exact_and_sampled_norms_leave_out_masks_and_integers(dtype, scale):
+    change = scale * np.random.default_rng(0).standard_normal(300_000)
+    meter, new, old = meter_and_trees(change, dtype)
+    wanted = (np.linalg.norm(change), 3)
+    assert meter.norms(new, old) == pytest.approx(wanted, rel=1e-3)
+    sample = meter.sample(new, old)
+    assert sample.leaves[0].runs.size < len(change) / 50
+    assert sample.least_norms() == pytest.approx(wanted, rel=0.1)
+    assert meter.estimated_norms(sample, new, old) == pytest.approx(wanted, rel=0.05)
+
+
+@pytest.mark.parametrize("place", [0, 100], ids=["in the sample", "outside"])
+def test_a_sparse_change_never_looks_longer_and_its_member_knows_its_norm(place):
+    change = np.zeros(300_000)
+    change[place] = 5
+    meter, new, old = meter_and_trees(change)
+    sample = meter.sample(new, old)
+    assert (sample.least_norms()[0], meter.estimated_norms(sample, new, old)[0]) == (0, 5)

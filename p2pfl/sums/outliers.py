@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal, NamedTuple
 
-__all__ = ["NO_NORMS", "Change", "Excess", "Norms", "Peaks", "coarse", "excess_of", "excess_of_mean", "jump_of"]
+__all__ = ["NO_NORMS", "Excess", "Norms", "Peaks", "WeightedChange", "coarse", "excess_of", "excess_of_mean", "jump_of"]
 
 Norms = tuple[float, float]
 """Euclidean norms of a change: that of the parameters, and that of the float buffers."""
@@ -27,14 +27,14 @@ _ABOVE_PEAK = 3  # a change that the group has seen before does no harm
 _CLASSES = 4  # for each doubling of a norm; finer ones would show more of it, and coarser ones blunt the limits
 
 
-class Change(NamedTuple):
+class WeightedChange(NamedTuple):
     """What one member adds to a mean. For several, it is their total weight and the weighted mean of their norms."""
 
     weight: float
     norms: Norms
 
     @classmethod
-    def of(cls, totals: Sequence[float | Fraction]) -> Change:
+    def of(cls, totals: Sequence[float | Fraction]) -> WeightedChange:
         """The change with these totals: the weight, and the two weighted norms. Forged ones may give no change."""
         weight, parameters, buffers = map(float, totals)
         return cls(weight, (parameters / weight, buffers / weight)) if weight > 0 else cls(0.0, NO_NORMS)
@@ -49,13 +49,13 @@ class Excess:
     ratio: float = 0.0
 
 
-def excess_of(own: Change, others: Change, count: int, peak: Norms) -> Excess | None:
+def excess_of(own: WeightedChange, others: WeightedChange, count: int, peak: Norms) -> Excess | None:
     """What makes a member an outlier among `count` others, if anything. `peak`: their largest norms in earlier means.
 
-    >>> others = Change(300, (1.0, 0.0))
-    >>> excess_of(Change(100, (14.0, 1e12)), others, 3, NO_NORMS) is None
+    >>> others = WeightedChange(300, (1.0, 0.0))
+    >>> excess_of(WeightedChange(100, (14.0, 1e12)), others, 3, NO_NORMS) is None
     True
-    >>> excess_of(Change(100, (15.0, 0.0)), others, 3, NO_NORMS)
+    >>> excess_of(WeightedChange(100, (15.0, 0.0)), others, 3, NO_NORMS)
     Excess(part='parameters', ratio=15.0)
     """
     if not (own.weight and others.weight):
@@ -67,7 +67,7 @@ def excess_of(own: Change, others: Change, count: int, peak: Norms) -> Excess | 
     return _longer(own.norms, others.norms, max(_LONGER, of_large_site, of_small_site), peak)
 
 
-def excess_of_mean(mean: Change, own: Change, count: int, peak: Norms) -> Excess | None:
+def excess_of_mean(mean: WeightedChange, own: WeightedChange, count: int, peak: Norms) -> Excess | None:
     """What shows a member that one of `count` others is an outlier. `peak`: the largest norms of earlier means."""
     if mean.weight > _HEAVIER * count * own.weight:
         return Excess("weight", mean.weight / own.weight)

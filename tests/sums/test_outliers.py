@@ -7,14 +7,14 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl.sums.outliers import NO_NORMS, Change, Peaks, coarse, excess_of, excess_of_mean
+from p2pfl.sums.outliers import NO_NORMS, Peaks, WeightedChange, coarse, excess_of, excess_of_mean
 from p2pfl.sums.protocols.ranges import EXACT_BYTES, EXACT_RANGES, exact_totals, masked_extents, own_and_others
 from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend
 
-OTHERS = Change(300.0, (1.0, 2.0))
+OTHERS = WeightedChange(300.0, (1.0, 2.0))
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ OTHERS = Change(300.0, (1.0, 2.0))
 )
 def test_a_norm_is_too_long_only_above_all_limits(weight, peak, limit):
     def part(norms):
-        excess = excess_of(Change(weight, norms), OTHERS, 3, (peak, 2 * peak))
+        excess = excess_of(WeightedChange(weight, norms), OTHERS, 3, (peak, 2 * peak))
         return excess and excess.part
 
     assert part((0.99 * limit, 1.98 * limit)) is None
@@ -32,20 +32,20 @@ def test_a_norm_is_too_long_only_above_all_limits(weight, peak, limit):
 
 
 def test_among_many_a_light_site_still_has_ten_times_the_typical_norm():
-    others = Change(3.0, (1.0, 0.0))
-    assert [bool(excess_of(Change(1, (norm, 0)), others, 1, NO_NORMS)) for norm in (9.9, 10.1)] == [False, True]
+    others = WeightedChange(3.0, (1.0, 0.0))
+    assert [bool(excess_of(WeightedChange(1, (norm, 0)), others, 1, NO_NORMS)) for norm in (9.9, 10.1)] == [False, True]
 
 
 def test_a_weight_is_too_large_from_a_thousand_times_the_others():
-    assert [bool(excess_of(Change(w, NO_NORMS), OTHERS, 3, NO_NORMS)) for w in (3e5, 3.1e5)] == [False, True]
-    means = (Change(total, NO_NORMS) for total in (3000, 3100))
-    assert [bool(excess_of_mean(mean, Change(1, NO_NORMS), 3, NO_NORMS)) for mean in means] == [False, True]
+    assert [bool(excess_of(WeightedChange(w, NO_NORMS), OTHERS, 3, NO_NORMS)) for w in (3e5, 3.1e5)] == [False, True]
+    means = (WeightedChange(total, NO_NORMS) for total in (3000, 3100))
+    assert [bool(excess_of_mean(mean, WeightedChange(1, NO_NORMS), 3, NO_NORMS)) for mean in means] == [False, True]
 
 
 def test_a_light_member_allows_the_mean_a_longer_change():
-    mean = Change(31, (20.0, 0.0))
-    assert excess_of_mean(mean, Change(10, (1.0, 0.0)), 3, NO_NORMS)
-    assert not excess_of_mean(mean, Change(1, (1.0, 0.0)), 3, NO_NORMS)
+    mean = WeightedChange(31, (20.0, 0.0))
+    assert excess_of_mean(mean, WeightedChange(10, (1.0, 0.0)), 3, NO_NORMS)
+    assert not excess_of_mean(mean, WeightedChange(1, (1.0, 0.0)), 3, NO_NORMS)
 
 
 def test_the_peak_of_a_whole_model_follows_from_those_of_its_fragments():
@@ -65,7 +65,7 @@ def test_a_member_subtracts_a_huge_part_without_losing_the_others():
     parts = [measured(1e3, (1e18, 1e40), b"a"), measured(2.0, (1e-6, 0.0), b"b")]
     totals = exact_totals(masked_extents(each.extents, "", {}, b"", *each[1:]) for each in parts)
     _, rest = own_and_others(parts[0], totals)
-    others = Change.of(rest)
+    others = WeightedChange.of(rest)
     light, _ = own_and_others(parts[1], totals)
     assert rest[1:] == light[1:] and 0 < rest[0] - light[0] < light[0] / 100
     assert 2 < others.weight < 4 and 1e-6 < others.norms[0] < 1.5e-6 and others.norms[1] == 0

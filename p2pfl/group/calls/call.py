@@ -22,7 +22,7 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
-from p2pfl.sums.outliers import NO_NORMS, Change, Excess, Norms, excess_of
+from p2pfl.sums.outliers import NO_NORMS, Excess, Norms, WeightedChange, excess_of
 from p2pfl.sums.protocols.cover import most_share_beside
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement, own_and_others
@@ -179,7 +179,7 @@ class CallVector:
         test = self.call.outlier_test
         if self._measured is None or self.client.stage != SessionStage.SHARED:
             return None
-        own, others = map(Change.of, own_and_others(self._measured, totals))
+        own, others = map(WeightedChange.of, own_and_others(self._measured, totals))
         test.others = others.norms
         if self._scope in test.passed:
             return None

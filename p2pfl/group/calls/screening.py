@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import StepResult
-from p2pfl.sums.outliers import Change, Excess, Peaks, excess_of
+from p2pfl.sums.outliers import Excess, Peaks, WeightedChange, excess_of
 from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.values import TreeAddend
@@ -19,7 +19,7 @@ __all__ = ["PlainScreen", "changes_of"]
 
 def changes_of(
     addends: Mapping[str, TreeAddend], fragment: TreeFragment, common: StepResult, *, is_exact: bool
-) -> dict[str, Change]:
+) -> dict[str, WeightedChange]:
     """The changes of the members that have sent this fragment of their models without masks, by id."""
     assert common.loop is not None, "a common state has a loop"
     statistics = set(common.loop.terms.statistics)
@@ -28,7 +28,7 @@ def changes_of(
     changes = {}
     for member, (new, weight) in addends.items():
         norms = meter.norms(new, old) if is_exact else meter.estimated_norms(meter.sample(new, old), new, old)
-        changes[member] = Change(weight, norms)
+        changes[member] = WeightedChange(weight, norms)
     return changes
 
 
@@ -39,7 +39,7 @@ class PlainScreen:
         self._stage = 0
         self._peaks: dict[str, Peaks] = defaultdict(Peaks)  # by id
 
-    def outliers(self, call: CallId, changes: Mapping[str, Change], fragment: int | None) -> dict[str, Excess]:
+    def outliers(self, call: CallId, changes: Mapping[str, WeightedChange], fragment: int | None) -> dict[str, Excess]:
         """The outliers by id, also those that only a larger one has hidden."""
         if call.position.stage != self._stage:
             self._stage = call.position.stage
@@ -57,10 +57,10 @@ class PlainScreen:
         return {}
 
 
-def _others(changes: Mapping[str, Change]) -> dict[str, Change]:
+def _others(changes: Mapping[str, WeightedChange]) -> dict[str, WeightedChange]:
     """For each member, the change of all others. Subtracting an outlier from a total would leave only rounding."""
     parts = np.array([(weight, weight * norms[0], weight * norms[1]) for weight, norms in changes.values()])
     totals = np.zeros_like(parts)
     totals[1:] += np.cumsum(parts[:-1], axis=0)  # of the members before each, and then of those after it
     totals[:-1] += np.cumsum(parts[:0:-1], axis=0)[::-1]
-    return dict(zip(changes, map(Change.of, totals.tolist()), strict=True))
+    return dict(zip(changes, map(WeightedChange.of, totals.tolist()), strict=True))

@@ -236,7 +236,7 @@ class StepLeader:
             return False
         return await self._end(calls, withdrawn, "needed")
 
-    def _shortage(self, calls: Reports, beyond: Reports, idle: Collection[Phase] = ("watching",)) -> Shortage | None:
+    def _shortage(self, calls: Reports, beyond: Reports, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
         """The reason why too few members can still make these calls, if so.
 
         `beyond`: those in a later stage. `idle`: the phases in which a member does not count.

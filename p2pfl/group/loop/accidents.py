@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
 from p2pfl.group.calls.results import StepResult
-from p2pfl.sums.outliers import Change, Norms, Peaks, excess_of, excess_of_mean, jump_of
+from p2pfl.sums.outliers import Norms, Peaks, WeightedChange, excess_of, excess_of_mean, jump_of
 from p2pfl.sums.trees.changes import ChangeMeter, ChangeSample
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
@@ -27,7 +27,7 @@ _RECENT = 3  # means; with fewer, the first steps of a warm-up would look like a
 class OwnSample(NamedTuple):
     """What a member keeps of its change until the mean has come."""
 
-    change: Change
+    change: WeightedChange
     sample: ChangeSample
 
 
@@ -43,7 +43,7 @@ class AccidentCheck:
     def own_sample(self, own: TreeAddend, common: StepResult, fragment: int | None) -> OwnSample:
         meter = self._meters[fragment]
         sample = meter.sample(own.content, common.content)
-        return OwnSample(Change(own.weight, meter.estimated_norms(sample, own.content, common.content)), sample)
+        return OwnSample(WeightedChange(own.weight, meter.estimated_norms(sample, own.content, common.content)), sample)
 
     def warning(
         self, before: StepResult, after: StepResult, fragment: int | None, own: OwnSample | None, total_weight: float
@@ -56,10 +56,10 @@ class AccidentCheck:
         else:
             count = len(after.seats) - 1
             others = _change_of_others(mean, own, total_weight, count)
-            least = Change(own.change.weight, own.sample.least_norms())
+            least = WeightedChange(own.change.weight, own.sample.least_norms())
             if (excess := excess_of(least, others, count, self._peaks_of_others.of(fragment))) is not None:
                 return OwnIsOutlier(before.rounds, excess)
-            excess = excess_of_mean(Change(total_weight, mean.least_norms()), own.change, count, peak)
+            excess = excess_of_mean(WeightedChange(total_weight, mean.least_norms()), own.change, count, peak)
         if excess is not None:
             return OtherIsOutlier(before.rounds, excess.part)
         norms = mean.norms()
@@ -84,9 +84,9 @@ class AccidentCheck:
         return max(each[0] for each in recent), max(each[1] for each in recent)
 
 
-def _change_of_others(mean: ChangeSample, own: OwnSample, total_weight: float, count: int) -> Change:
+def _change_of_others(mean: ChangeSample, own: OwnSample, total_weight: float, count: int) -> WeightedChange:
     """The mean of `count` unrelated changes is shorter than a typical one, by the root of their number."""
     weight = max(total_weight - own.change.weight, total_weight * 2**-52)  # a double may have lost all of it
     parameters, buffers = mean.minus(own.change.weight / total_weight, own.sample).norms()
     scale = total_weight * math.sqrt(count)
-    return Change.of((weight, scale * parameters, scale * buffers))
+    return WeightedChange.of((weight, scale * parameters, scale * buffers))

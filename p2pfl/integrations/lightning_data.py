@@ -63,14 +63,14 @@ class DataPlace:
         self._loop.on_run_start = self._start_epoch
 
     def _own_place(self) -> tuple[int, int]:
-        epochs = self._fit.epoch_progress.current
+        epochs = self._fit.epoch_progress  # Lightning 2.4 has taken back the `current` starts
         progress = self._loop.batch_progress
         batches = progress.current.processed
         if not (self._trainer.ckpt_path and batches):
-            return epochs.processed, 0
+            return epochs.current.processed, 0
         if progress.is_last_batch and batches == progress.current.ready:
-            return epochs.started, 0
-        return epochs.started - 1, batches
+            return epochs.total.started, 0
+        return epochs.total.started - 1, batches
 
     def _begin_epoch(self, epoch: int) -> None:
         set_counts(self._fit.epoch_progress.total, epoch)

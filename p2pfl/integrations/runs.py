@@ -13,6 +13,7 @@ from p2pfl.group.group import BlockingGroup, Group
 from p2pfl.integrations.pace import TrainerLength
 from p2pfl.modules.masters import refresh_masters, without_engine
 from p2pfl.modules.names import named_tensors, plain_state
+from p2pfl.modules.personal import personal_tensors
 from p2pfl.modules.shards import local_part, write_part
 from p2pfl.sums.trees.flat import write_leaf
 
@@ -123,7 +124,7 @@ class TrainerGroup:
             self.rounds = agreed_rounds(group, self.rounds, self._steps)
         self._group = group
         self._step_before = group.step
-        self._trained = set(self._trainable())  # at the start, with the personal layers
+        self._trained = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
         self._rounds = group.rounds(self._model, self.rounds, **self._options)
         self._loop = iter(self._rounds)
 
@@ -166,9 +167,8 @@ class TrainerGroup:
         assert self._round is not None, "a round has begun"
         try:
             self._round.average(examples)
-        except InvalidTree as error:
-            unfrozen = [name for name in self._trainable() if name not in self._trained and name in str(error)]
-            if not unfrozen:
+        except InvalidTree:  # the loop's own cure is for a script that has the loop
+            if not (unfrozen := self._unfrozen()):
                 raise
             raise InvalidTree(
                 f"{unfrozen[0]} was frozen when the training began, so it is not shared; in a new run, freeze it only "
@@ -176,8 +176,11 @@ class TrainerGroup:
             ) from None
         return self._round.counted
 
-    def _trainable(self) -> list[str]:
-        return [each.name for each in named_tensors(self._model) if each.tensor.requires_grad]
+    def _unfrozen(self) -> list[str]:
+        """The parameters that have become trainable since the start, and are not personal."""
+        personal = set(map(id, personal_tensors(self._options.get("local", ()))))
+        others = (each for each in named_tensors(self._model) if id(each.tensor) not in personal)
+        return [each.name for each in others if each.tensor.requires_grad and each.name not in self._trained]
 
     def load_newest(self) -> None:
         self.restore_own()  # or the loop would take the global weights for a change that it drops

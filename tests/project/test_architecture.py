@@ -60,7 +60,8 @@ LEARNING = {
     "sim",
 }
 CONFINED = {  # library -> folders or modules that may import it
-    "torch": {"journal.state", "modules", *LEARNING},  # the journal loads it only for a state that has its tensors
+    # The journal loads torch only for a state that has its tensors.
+    "torch": {"journal.state", "modules", "integrations", *LEARNING},
     "numpy": {"wire.arrays", "topology", "journal", "modules", "sums", "privacy", "consensus", "group", *LEARNING},
     "nacl": {"crypto"},
     "networkx": {"topology"},

@@ -183,7 +183,7 @@ class TrainerGroup:
         return [each.name for each in others if each.tensor.requires_grad and each.name not in self._trained]
 
     def load_newest(self) -> None:
-        self.restore_own()  # or the loop would take the global weights for a change that it drops
+        self._own = {}
         self._loop = None  # as `break` does; the loop then loads the common weights
         tensors = {
             each.name: each.tensor

@@ -22,6 +22,8 @@ from p2pfl.group.status.watching import GROUP_STATUS
 from tests.app.status.group_folders import HOSTILE, SPOILT, write_runs
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory) -> Path:
@@ -130,7 +132,6 @@ def test_a_watched_folder_shows_new_rounds_also_without_a_loop_or_a_name(tmp_pat
     assert _folders([tmp_path / "0", tmp_path / "1"])[1] == ["0", "1"]
 
 
-@pytest.mark.slow
 def test_a_tracker_gets_each_round_of_a_stored_run_once(command):
     loader = pytest.importorskip("tensorboard.backend.event_processing.event_file_loader").LegacyEventFileLoader
     export = [sys.executable, "-m", "p2pfl.app.runs.tracker_export", "tensorboard", "state/runs/_b_spoilt"]

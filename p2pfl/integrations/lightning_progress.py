@@ -58,7 +58,7 @@ def set_counts(tracker: object, count: int) -> None:
 
 def skip_epochs(trainer: Trainer, epochs: int) -> None:
     """Count epochs as done. A layer that one of them would have unfrozen must not stay frozen."""
-    progress = trainer.fit_loop.epoch_progress
+    progress: Any = trainer.fit_loop.epoch_progress
     for _ in range(epochs):
         under_way = progress.current.started - progress.current.completed  # its start has had its hooks
         progress.current.completed += under_way

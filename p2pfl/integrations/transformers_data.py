@@ -68,5 +68,5 @@ class ContinuedEpochs:
 def _set_epoch(loader: Any, epoch: int) -> None:
     """On the loader, and on a batch sampler that accelerate has wrapped."""
     for each in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
-        if hasattr(each, "set_epoch"):
+        if each is not None and hasattr(each, "set_epoch"):
             each.set_epoch(epoch)

@@ -16,6 +16,7 @@ from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.parser import parse
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, MissingPackage, pip_install, require
+from p2pfl.host.status.status_file import is_in_group
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.text import one_line
 
@@ -51,9 +52,7 @@ class ExportOptions(ModelOptions):
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
-    with loading():
-        from p2pfl.group.member.stored_runs import is_group_run  # noqa: PLC0415 - --help needs none of it
-    if is_group_run(options.run):
+    if is_in_group(options.run):
         _export_of_group(options)
         return 0
     for name in ("round", "loop"):

@@ -17,7 +17,6 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
-from p2pfl.app.runs.group_runs import is_in_group
 from p2pfl.app.status.stored import saved_status, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
@@ -26,7 +25,7 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.host.status.status import NodeStatus
-from p2pfl.host.status.status_file import SILENT_SECONDS, aged, silent
+from p2pfl.host.status.status_file import SILENT_SECONDS, aged, is_in_group, silent
 from p2pfl.host.token_file import read_token
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.web.pages import system_words

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
-from p2pfl.app.runs.group_runs import group_runs, is_in_group
+from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.summaries import run_names
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.stored_group import FolderStatus
@@ -26,6 +26,7 @@ from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import require
 from p2pfl.forks import handle_signals
 from p2pfl.host.status.routes import live_routes
+from p2pfl.host.status.status_file import is_in_group
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.local_users import tells_users

@@ -9,7 +9,7 @@ from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.member.older_models import OlderModel, older_models_in
-from p2pfl.group.member.stored_runs import StoredRun, stored_runs
+from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
@@ -24,7 +24,7 @@ _OTHER_HOST = "take the model from another host's folder"
 class StoredModel:
     """The tensors that the members of a run have shared."""
 
-    run: StoredRun
+    run: StoredGroupRun
     tensors: Tensors
     description: str
     """Such as "the global model after 12 rounds"."""
@@ -61,7 +61,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     return StoredModel(run, _tensors(common, content), description, _warnings(run, state, common), [*older])
 
 
-def _only_run(path: Path) -> StoredRun:
+def _only_run(path: Path) -> StoredGroupRun:
     try:
         runs = stored_runs(path)
         there = runs or (stored_runs(path.parent.parent) if path.parent.name == "runs" else [])
@@ -73,7 +73,7 @@ def _only_run(path: Path) -> StoredRun:
     return runs[0]
 
 
-def _only_tree(run: StoredRun, state: GroupState) -> StepResult:
+def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     """Without a loop, the model is the tree of `start_from`. Without that, as in 0.5.0, it is the mean of arrays."""
     results = state.results.values()
     trees = [each for each in results if each.start is not None] or [*filter(_is_mean_of_arrays, results)]
@@ -109,7 +109,7 @@ def _tensors(result: StepResult, content: Vector) -> Tensors:
     return Tensors(specs, buffers)
 
 
-def _warnings(run: StoredRun, state: GroupState, result: StepResult) -> list[str]:
+def _warnings(run: StoredGroupRun, state: GroupState, result: StepResult) -> list[str]:
     warnings = []
     if not run.has_ended(state, result):
         warnings.append(f"{run.path} is unfinished: its script is still running, or has stopped early")

@@ -8,22 +8,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.host.status.status_file import is_of_group
+from p2pfl.host.status.status_file import is_in_group, is_of_group
 
 if TYPE_CHECKING:
-    from p2pfl.group.member.stored_runs import StoredRun
+    from p2pfl.group.member.stored_runs import StoredGroupRun
     from p2pfl.group.status.pooled import PooledNumber
 
-__all__ = ["group_runs", "is_in_group", "rows_of_history", "the_group_run"]
+__all__ = ["group_runs", "rows_of_history", "the_group_run"]
 
 
-def is_in_group(path: Path) -> bool:
-    """Whether this is a member's folder, or has the place of a run in one. A course may lie there too."""
-    is_below = path.parent.name == "runs" and is_of_group(path.parent.parent)
-    return is_of_group(path) or (is_below and not (path / "course.json").exists())
-
-
-def group_runs(path: Path) -> dict[Path, StoredRun]:
+def group_runs(path: Path) -> dict[Path, StoredGroupRun]:
     """The group's runs that a path names, the latest first, each by its shortest path. Raises ConfigError."""
     if path.name == "runs" and is_of_group(path.parent):
         return {each: run for each, run in group_runs(path.parent).items() if each != path.parent}
@@ -32,7 +26,7 @@ def group_runs(path: Path) -> dict[Path, StoredRun]:
     from p2pfl.group.member.stored_runs import stored_runs  # noqa: PLC0415 - loads a whole node
 
     try:
-        runs = [run for run in stored_runs(path) if not (run.home / "course.json").exists()]
+        runs = stored_runs(path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read ({error.strerror}); ask as the user who runs it") from error
     if not is_of_group(path):
@@ -42,7 +36,7 @@ def group_runs(path: Path) -> dict[Path, StoredRun]:
     return {run.home.with_name(run.name) if run.name and names[run.name] == 1 else run.path: run for run in runs}
 
 
-def the_group_run(path: Path) -> StoredRun:
+def the_group_run(path: Path) -> StoredGroupRun:
     """The run that a path names, or the latest of several. Raises ConfigError."""
     runs = group_runs(path)
     require(bool(runs), f"{path} has no run yet; wait until its member has joined one")

@@ -26,8 +26,9 @@ from typing import Any, Protocol
 import orjson
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.group_runs import is_in_group, rows_of_history, the_group_run
+from p2pfl.app.runs.group_runs import rows_of_history, the_group_run
 from p2pfl.errors import UserError
+from p2pfl.host.status.status_file import is_in_group
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.journal.owned import close_to_others, write_owned
 from p2pfl.learn.specs import metric_name

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.group_runs import is_in_group
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import verdict_value
@@ -28,7 +27,7 @@ from p2pfl.host.status.status import (
     PrivacyStatus,
     Viewpoint,
 )
-from p2pfl.host.status.status_file import read_status
+from p2pfl.host.status.status_file import is_in_group, read_status
 from p2pfl.host.status.words import clock, counted, size, span
 from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds

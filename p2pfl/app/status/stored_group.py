@@ -12,7 +12,7 @@ from p2pfl.app.runs.group_runs import group_runs, rows_of_history, the_group_run
 from p2pfl.app.runs.summaries import Result
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.group.member.runs import home_in, places_in, program_end_in
-from p2pfl.group.member.stored_runs import StoredRun
+from p2pfl.group.member.stored_runs import StoredGroupRun
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
@@ -64,15 +64,15 @@ class FolderStatus:
             self._reader = HistoryReader(run.home)
         return _with_curves(status, self._reader)
 
-    def _found(self) -> tuple[StoredRun | None, NodeStatus]:
+    def _found(self) -> tuple[StoredGroupRun | None, NodeStatus]:
         run = self._named
         if run is None and (saved := read_status(self._path / GROUP_STATUS)) is not None:
-            return StoredRun(self._path, home_in(self._path, saved.run)), aged(saved, self._path / GROUP_STATUS)
+            return StoredGroupRun(self._path, home_in(self._path, saved.run)), aged(saved, self._path / GROUP_STATUS)
         run = run or next(iter(group_runs(self._path).values()), None)
         return run, _unjoined() if run is None else _saved(run) or _rebuilt(run, run.written)
 
 
-def _saved(run: StoredRun) -> NodeStatus | None:
+def _saved(run: StoredGroupRun) -> NodeStatus | None:
     """A folder has only the status of the run that was started last."""
     saved = read_status(run.folder / GROUP_STATUS)
     if saved is None or home_in(run.folder, saved.run) != run.home:
@@ -102,7 +102,7 @@ def _unjoined() -> NodeStatus:
 
 
 @lru_cache(maxsize=64)  # a page asks each second, and the state has the whole model
-def _rebuilt(run: StoredRun, written: float) -> NodeStatus:
+def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     """The status of a run that was changed last at this time. Its members and its leader are not known."""
     status = _unjoined()
     state = run.state()  # first, since its errors name the damaged file

@@ -17,8 +17,8 @@ from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.member.runs import KeptRun
 from p2pfl.group.member.site_rules import RowsUncounted, checked_policy
-from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.own_port import listen_as_listed
+from p2pfl.host.status.status_file import is_of_group
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
@@ -216,7 +216,7 @@ def _taken(folder: Path) -> Iterator[None]:
             make_owned_folder(folder)
             names = sorted(path.name for path in folder.iterdir())
             foreign = [name for name in names if name.startswith("kept-") or name in (SENT, SENT_EARLIER, _SUMS)]
-            if foreign and _LOCK not in names and GROUP_STATUS not in names:  # people delete lock files
+            if foreign and not is_of_group(folder):
                 raise ConfigError(f"folder: {folder} has {foreign[0]}, which no group has written; name another folder")
             create_owned(folder / _LOCK)
             is_free = try_to_lock(folder / _LOCK, held)

@@ -8,19 +8,18 @@ from pathlib import Path
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.member.runs import home_in, last_state, places_in, program_end_in
-from p2pfl.group.status.watching import GROUP_STATUS
-from p2pfl.host.status.status_file import is_of_group
+from p2pfl.host.status.status_file import is_in_group, is_of_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
-__all__ = ["StoredRun", "is_group_run", "stored_runs"]
+__all__ = ["StoredGroupRun", "stored_runs"]
 
 _UNNAMED = "no.name"  # as `runs/no.name`, it stands for the run without a name; no run's folder has a dot
 _ATTEMPTS = 100  # a small model can make a round in about the time that it takes to read one
 
 
 @dataclass(frozen=True, slots=True)
-class StoredRun:
+class StoredGroupRun:
     """One run of a member, which may still be running."""
 
     folder: Path
@@ -80,28 +79,19 @@ def _changed_at(path: Path) -> float:
         return 0.0
 
 
-def is_group_run(path: Path) -> bool:
-    """Whether a path is a member's folder, or lies in its `runs/`."""
-    return _is_members(path) or (path.parent.name == "runs" and _is_members(path.parent.parent))
-
-
-def _is_members(folder: Path) -> bool:
-    return is_of_group(folder) or (folder / GROUP_STATUS).is_file()  # people delete lock files
-
-
-def stored_runs(path: Path) -> list[StoredRun]:
+def stored_runs(path: Path) -> list[StoredGroupRun]:
     """The runs that a path names, the one that was written last first; none if it is not a group's.
 
     `path`: a member's folder, or `runs/NAME-HASH` in it. `runs/NAME` stands for that too.
     """
-    if _is_members(path):
-        runs = [StoredRun(path, home) for home in (path, *path.glob("runs/*"))]
-    elif is_group_run(path):
+    if is_of_group(path):
+        runs = [StoredGroupRun(path, home) for home in (path, *path.glob("runs/*"))]
+    elif is_in_group(path):
         folder = path.parent.parent
         exact = folder if path.name == _UNNAMED else home_in(folder, path.name)
-        named = (home for home in path.parent.glob("*") if path.name in (home.name, StoredRun(folder, home).name))
-        runs = [StoredRun(folder, home) for home in ([exact] if exact.is_dir() else named)]
+        named = (home for home in path.parent.glob("*") if path.name in (home.name, StoredGroupRun(folder, home).name))
+        runs = [StoredGroupRun(folder, home) for home in ([exact] if exact.is_dir() else named)]
     else:
         return []
-    joined = [run for run in runs if any(run.home.glob("kept-*"))]
+    joined = [run for run in runs if is_in_group(run.home) and any(run.home.glob("kept-*"))]
     return sorted(joined, key=lambda run: run.written, reverse=True)

@@ -10,7 +10,7 @@ import msgspec
 from p2pfl.host.status.status import NodeStatus, Phrase
 from p2pfl.host.status.words import clock
 
-__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "is_of_group", "read_status", "silent"]
+__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "is_in_group", "is_of_group", "read_status", "silent"]
 
 SAVE_SECONDS = 2.0
 """The time between two writes of a running node's status."""
@@ -21,6 +21,12 @@ SILENT_SECONDS = 15.0
 def is_of_group(folder: Path) -> bool:
     """Whether a member of a group has used this folder."""
     return (folder / "group.lock").is_file() or (folder / "group.status").is_file()  # people delete lock files
+
+
+def is_in_group(path: Path) -> bool:
+    """Whether this is a member's folder, or has the place of a run in one. A course may lie there too."""
+    is_below = path.parent.name == "runs" and is_of_group(path.parent.parent)
+    return is_of_group(path) or (is_below and not (path / "course.json").exists())
 
 
 def read_status(path: Path) -> NodeStatus | None:

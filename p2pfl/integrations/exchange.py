@@ -158,7 +158,7 @@ class Exchange:
             self._run.load_newest()
 
     def steps_of_group(self) -> int:
-        """The count of a trainer that has made all of the group's rounds so far; 0 in a course, and on later ranks."""
+        """The count of a trainer that has made all of the group's rounds so far; 0 in a course."""
         if not isinstance(self._run, TrainerGroup):
             return 0
         return self._pace.steps_before(self._run.rounds_made() if self._number is None else self._number)

@@ -225,7 +225,7 @@ class FederatedCallback(Callback):
 
     def _catch_up(self, trainer: Trainer) -> None:
         """Count the last rounds even if they were missed, or made before a restart. The next fit begins after them."""
-        missed = trainer.strategy.broadcast(self._exchange.steps_of_group()) - self._count(trainer)
+        missed = self._exchange.steps_of_group() - self._count(trainer)
         if missed > 0 and self._counts_epochs:
             skip_epochs(trainer, missed)
         elif missed > 0:

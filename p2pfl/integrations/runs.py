@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.app.client.training_loop import Round, Rounds
@@ -142,10 +142,8 @@ class TrainerGroup:
         return None
 
     def rounds_made(self) -> int:
-        """The rounds of the loop that has ended. Only the first rank knows them; the others get 0."""
-        with suppress(AttributeError):
-            return self._rounds._rounds._taken.rounds
-        return 0
+        """The rounds of the loop that has ended."""
+        return self._rounds._rounds._global_rounds()
 
     def _show_global_model(self) -> None:
         """With overlap, a site trains on from its own weights. Checkpoints and scores must not get those."""

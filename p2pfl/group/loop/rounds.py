@@ -130,16 +130,15 @@ class GroupRounds(Generic[ModelT]):
         return round
 
     async def _restore(self, round: GroupRound[ModelT] | None) -> None:
-        place, rounds = await self._place()
-        if await self._script.restore(place, rounds if round is None else round.number, goes_on=round is not None):
+        rounds = self._global_rounds() if round is None else round.number
+        if await self._script.restore(await self._place(), rounds, goes_on=round is not None):
             self._script.load(*self._global_model())  # a local object may hold the model, or master weights
 
-    async def _place(self) -> tuple[LoopPlace, int]:
-        """The place of the loop's files, and the rounds that the global model has got."""
-        common = self._calls.common
-        assert common.loop is not None, "a common state has a loop"
+    async def _place(self) -> LoopPlace:
+        loop = self._calls.common.loop
+        assert loop is not None, "a common state has a loop"
         home = self._calls.program.member.site.run.home
-        return LoopPlace(None if home is None else str(home), self._calls.stage, common.loop.origin), common.rounds
+        return LoopPlace(None if home is None else str(home), self._calls.stage, loop.origin)
 
     async def _next_round(self) -> GroupRound[ModelT] | None:
         training = await self._next_training()
@@ -375,6 +374,10 @@ class GroupRounds(Generic[ModelT]):
     def _global_model(self) -> tuple[FlatTree[Any], Vector]:
         """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""
         return self._calls.form, self._taken.content
+
+    def _global_rounds(self) -> int:
+        """The number of rounds that have led to that model."""
+        return self._taken.rounds
 
 
 class _LoopTask:

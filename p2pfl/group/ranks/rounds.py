@@ -46,6 +46,7 @@ class RankRounds(GroupRounds[ModelT]):
         self._wanted: Vector | None = None  # the speaker's loop has put it into the model, during the present call
         self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
+        self._share_rounds = 0
         self._copies = voice.copies()
         self._has_left = False  # on this rank
 
@@ -77,15 +78,13 @@ class RankRounds(GroupRounds[ModelT]):
             self._round = GroupRound(self, number)
         return self._round
 
-    async def _place(self) -> tuple[LoopPlace, int]:
+    async def _place(self) -> LoopPlace:
         work = super()._place
 
         async def speak(_: GroupEntry) -> list[Any]:
-            place, rounds = await work()
-            return [*place, rounds]
+            return [*await work()]
 
-        *place, rounds = await self._voice.spoken("the next round", speak)
-        return LoopPlace(*place), rounds
+        return LoopPlace(*await self._voice.spoken("the next round", speak))
 
     async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
         if round is not self._round or self._has_left:
@@ -129,6 +128,9 @@ class RankRounds(GroupRounds[ModelT]):
         assert self._share is not None, "a round has begun"
         return self._share
 
+    def _global_rounds(self) -> int:
+        return self._share_rounds
+
     async def _gather(self, call: str) -> None:
         self._tree = SplitTree(self._voice.ranks, self._model.tree)
         await asyncio.to_thread(self._tree.gather, call)
@@ -147,10 +149,13 @@ class RankRounds(GroupRounds[ModelT]):
             self._wanted = None
             result = await work()
             common = self._taken.content
-            return [result, common is not self._given_out, self._wanted is not None, self._wanted is common]
+            loads = [common is not self._given_out, self._wanted is not None, self._wanted is common]
+            return [result, self._taken.rounds, *loads]
 
         try:
-            result, is_common_new, is_put, wants_common = await self._voice.spoken(call, speak, weight)
+            result, self._share_rounds, is_common_new, is_put, wants_common = await self._voice.spoken(
+                call, speak, weight
+            )
         finally:
             self._tree.release()
         if is_common_new or self._share is None:

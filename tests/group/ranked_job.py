@@ -267,6 +267,20 @@ def rank_0_may_take_part_alone():
     dist.barrier()
 
 
+def a_site_with_shards_sits_out_as_an_outlier():
+    model = parallel(network())
+    counted = []
+    with group_of("outlier", masked=False) as group:
+        for each in group.rounds(model, 2, outliers="skip"):
+            with torch.no_grad():
+                for weight in filter(lambda weight: weight.requires_grad, model.parameters()):
+                    weight += 100 if (RANK, each.number) == (1, 0) else 0.01
+            each.average()
+            counted.append(each.counted)
+    assert counted == [SITE != 0, True]
+    torch.testing.assert_close(whole(model)["1.bias"], network()[1].bias.detach() + 0.02)
+
+
 def a_dead_rank_ends_only_its_site():
     model = {"w": 0.0}
     with pytest.raises(RankLost) if SITE == 1 else nullcontext(), group_of("killed", masked=False) as group:
@@ -294,6 +308,7 @@ if __name__ == "__main__":
         waiting_outlasts_the_time_out_of_collectives,
         all_ranks_get_each_error,
         lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),
+        a_site_with_shards_sits_out_as_an_outlier,
         rank_0_may_take_part_alone,
         a_dead_rank_ends_only_its_site,
     ):

@@ -16,6 +16,7 @@ from p2pfl import ConfigError, InvalidTree
 from p2pfl.errors import JournalError
 from p2pfl.group.local import state
 from p2pfl.group.local.files import LocalFiles, SiteRanks
+from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalStateBehind, LocalStateDamaged, LocalStateUnsaved
 from p2pfl.journal import disk
 from tests.group.members import Hosts, until
@@ -252,9 +253,20 @@ def test_the_files_of_another_run_or_number_of_ranks_are_not_loaded(tmp_path):
     def files(origin="run", size=1):
         return LocalFiles(tmp_path, 1, origin, SiteRanks(0, size))
 
-    assert files(size=2).write(state.LocalObjects([{}]).file) == ""
+    assert files(size=2).write(LocalObjects([{}]).file) == ""
     assert files(size=2).read() is not None
     with pytest.raises(ConfigError, match="local was saved by 2 ranks"):
         files().read()
     with pytest.raises(JournalError, match="earlier run"):
         files("later", size=2).read()
+
+
+def test_a_forked_child_that_drops_its_copy_of_the_loop_saves_nothing(tmp_path, monkeypatch):
+    local = state.LocalState(LocalObjects([{}]), SiteRanks(), pytest.fail)
+    local.restore(state.LoopPlace(str(tmp_path), 1, "run"), (), 0, goes_on=True)
+    with monkeypatch.context() as child:
+        child.setattr(state.os, "getpid", lambda: 0)
+        local.leave(has_averaged=True)
+    assert not list(tmp_path.iterdir())
+    local.leave(has_averaged=True)
+    assert len(list(tmp_path.iterdir())) == 1

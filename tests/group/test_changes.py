@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
 from p2pfl import InvalidTree
 from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
+from p2pfl.group.status.notices import LaterLoopBegun, RunFinished
 from p2pfl.modules.checksums import FrozenChecksums
 from p2pfl.modules.meanings import meanings_of
 from tests.group.members import Hosts
@@ -64,7 +66,56 @@ async def test_a_layer_that_was_frozen_before_the_loop_is_named_and_a_second_loo
     hosts = Hosts(3, tmp_path)
     for error in await hosts.run(script([4])):
         assert isinstance(error, InvalidTree) and "0.weight was frozen" in str(error) and "second" in str(error)
+    assert not hosts.told(FrozenChanged)
     assert await hosts.run(script([2, 2])) == [[4, 8]] * 3
+
+
+@pytest.mark.parametrize("kind", ["pruned", "resized"])
+async def test_a_change_of_the_tensors_is_named_and_a_second_loop_cures_that(tmp_path, kind):
+    def change(model):
+        if kind == "pruned":
+            prune.identity(model[0], "weight")
+        else:
+            model[0].weight = nn.Parameter(model[0].weight.detach().repeat(2, 3))
+
+    def script(counts):
+        async def program(group, number):
+            model = layers()
+            for loop, count in enumerate(counts):
+                if loop:
+                    change(model)
+                async for each in group.rounds(model, count):
+                    if each.number == 1:
+                        change(model)
+                    train(model, 1)
+                    await each.average()
+            return {weight.mean().item() for weight in model.parameters()}
+
+        return program
+
+    hosts = Hosts(1, tmp_path, masked=False)
+    (error,) = await hosts.run(script([2]))
+    assert isinstance(error, InvalidTree) and "0.weight" in str(error) and "second" in str(error)
+    assert await hosts.run(script([1, 1])) == [{4}]
+
+
+async def test_a_restart_passes_finished_loops_and_warns_if_it_lengthens_one(tmp_path):
+    def script(*counts):
+        async def program(group, number):
+            model = layers()
+            for count in counts:
+                async for each in group.rounds(model, count):
+                    train(model, 0)
+                    await each.average()
+            return values(model)[0]
+
+        return program
+
+    hosts = Hosts(1, tmp_path, masked=False)
+    assert await hosts.run(script(1, 1)) == [2]
+    assert await hosts.run(script(1, 2)) == [3] and hosts.troubles == []
+    assert await hosts.run(script(1, 2)) == [3] and str(*hosts.told(RunFinished)).startswith("WARNING: loop 2 of")
+    assert await hosts.run(script(2, 2)) == [3] and hosts.told(LaterLoopBegun) == [LaterLoopBegun(1)]
 
 
 @pytest.mark.parametrize("cure", [None, "state_dict", "local"])

@@ -209,3 +209,18 @@ def test_the_local_state_of_the_page_returns_and_its_schedule_follows_the_rounds
     assert first[:2] == ({"loss": 2.0}, 0.125) and run("local", "train_with_local_state", plateau, None) == first
     halving = run("fixed", "train_on_schedule", lambda each: torch.optim.lr_scheduler.ExponentialLR(each, 0.5))
     assert halving[1] == 0.125
+
+
+@pytest.mark.sockets
+def test_the_head_is_trained_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    def train(model):
+        for weight in model.values():
+            weight.data += weight.requires_grad
+
+    def script(_):
+        model = torch.nn.ParameterDict({name: torch.nn.Parameter(torch.zeros(())) for name in ("body", "head")})
+        with p2pfl.Group() as group:
+            page()["head_first"](group, model, train)
+        return model.body.item(), model.head.item()
+
+    assert on_this_host(monkeypatch, script, 1) == [(20, 25)]

@@ -84,7 +84,7 @@ class LocalFiles:
         try:
             content = self._folder.read(path.name)
             if content is None:
-                return None, f"{path} is missing"
+                return None, f"{path} is missing, as when its rank was killed before that save"
             state = SavedState(*parse(content))
         except JournalError as error:
             return None, f"{path} cannot be used: {error}"

@@ -19,7 +19,7 @@ __all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUns
 
 _SLOW_SECONDS = 2.0  # a shorter save is always made
 _PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
-_SCHEDULE = "a scheduler that must keep up has to follow round.number"
+_SCHEDULE = "a scheduler in it is off by as much, unless you step it by round.number"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class LocalStateDamaged(Trouble):
     problem: str
 
     def __str__(self) -> str:
-        return f"WARNING: {self.problem}; the save before it is loaded, and the next one replaces this file"
+        return f"WARNING: {self.problem}; the save before it is loaded"
 
 
 class LoopPlace(NamedTuple):
@@ -173,7 +173,7 @@ class LocalState:
     def _tell_of_cut(self, number: int) -> None:
         sentence = (
             f"the script has left round {number} after its mean, by break or an error, so the local state "
-            f"({self._objects}) lacks the rest of that round; {_SCHEDULE}"
+            f"({self._objects}) lacks the rest of that round, such as the step of a scheduler"
         )
         self._tell(LocalStateBehind(0, sentence))
 

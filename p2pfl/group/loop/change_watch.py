@@ -42,7 +42,8 @@ class ChangeDropped(Trouble):
         if self.is_after_mean:
             return (
                 f"WARNING: {self.name} was changed after the mean of round {self.round}, and the global model replaces "
-                "that change; to keep it, make it at the top of the next round, or after the loop"
+                "that change; to keep it, make it at the top of the next round or after the loop, or in a new run name "
+                "its layer in local="
             )
         return (
             f"WARNING: the loop was left in round {self.round} before its mean, so the global model has replaced the "
@@ -58,8 +59,8 @@ class FrozenChanged(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member has changed {self.names}, which is frozen and so neither shared nor saved; in a new "
-            "run, pass model.state_dict() in place of the model to share it, or name its layer in local= to keep it"
+            f"WARNING: this member has changed {self.names}, but a frozen parameter is neither shared nor saved; in a "
+            "new run, pass model.state_dict() in place of the model to share it, or name its layer in local= to keep it"
         )
 
 
@@ -119,7 +120,11 @@ class ChangeWatch:
 
     def changed_frozen(self) -> FrozenChanged | None:
         """The warning for frozen parameters that have changed since `begin`."""
-        if self._checksums is None or not (names := self._checksums.changed(self._model.frozen())):
+        if self._checksums is None:
+            return None
+        frozen = self._model.frozen()
+        names = [name for name in self._checksums.changed(frozen) if not frozen[name].requires_grad]
+        if not names:  # the mean raises for one that was unfrozen
             return None
         self._checksums = None
         self._frozen_numel = 0

@@ -24,6 +24,7 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.update_checks import UpdateChecks
 from p2pfl.group.status.notices import (
     BuffersAveraged,
+    LaterLoopBegun,
     MeanLost,
     ModelShared,
     RoundsAbandoned,
@@ -189,7 +190,10 @@ class LoopCalls:
         form, addend = await self.program.copy(read, 0 if skips else weight)  # an outlier's numbers are checked below
         if form.layout.digest != self.form.layout.digest:
             difference = form.layout.difference(self.form.layout, "at the start of the loop")
-            raise InvalidTree(f"{difference}; start with the tensors and types that training gives, in a new run")
+            raise InvalidTree(
+                f"{difference}; give the model its tensors and types before the loop, in a new run; or end the loop "
+                "before you change them, and go on in a second one"
+            )
         # The basis keeps the same update out of a second sum, also after a restart.
         basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
         name = SKIP if skips else ""
@@ -291,17 +295,29 @@ class LoopCalls:
         program_end = self._member.program_end
         return program_end is not None and program_end.version >= self.common.version and self._former_end is None
 
+    @property
+    def _number(self) -> int:
+        """That of this loop in the script, from 1."""
+        return (self.stage + 1) // 2
+
+    @property
+    def _has_later_loop(self) -> bool:
+        return any(each.call.position.stage > self.stage for each in self._member.state.loops)
+
     def tell_late_start(self) -> None:
         """A member that has crashed, or has a larger count, expects the rounds before. Any other may mean a new run."""
         ended = self._former_end
         is_expected = not self._member.is_new and (ended is None or self._settings.count > ended.count)
         if self.common.rounds and not is_expected:
             self._member.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds}"))
+        if self._has_later_loop:
+            self._member.node.emit(LaterLoopBegun(self._number))
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         """Say why the loop has had no round; see RunFinished."""
-        if self.common.rounds and self._history.shortage is None:
+        if self.common.rounds and self._history.shortage is None and not self._has_later_loop:
             run = str(self._member.site.run)
+            run = run if self._number == 1 else f"loop {self._number} of {run}"
             self._member.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))
 
 

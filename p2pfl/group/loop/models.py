@@ -164,10 +164,16 @@ class _Module:
         return meanings_of(self.module, personal_tensors(self._personal))
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
-        found = self._read()
-        with self.watch.loading({leaf.name: found[leaf.name].tensor for leaf in form.layout.leaves}):
+        """It passes over a tensor that the script has removed or resized. The next mean names that."""
+        from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
+
+        found = {name: tensor for name, (tensor, _) in self._read().items()}
+        present = (leaf for leaf in form.layout.leaves if leaf.name in found)
+        tensors = {leaf.name: found[leaf.name] for leaf in present if local_part(found[leaf.name]).shape == leaf.shape}
+        with self.watch.loading(tensors):
             for leaf, entries in form.layout.views(content):
-                write_leaf(found[leaf.name].tensor, leaf, entries)
+                if leaf.name in tensors:
+                    write_leaf(tensors[leaf.name], leaf, entries)
 
 
 class _Tree:

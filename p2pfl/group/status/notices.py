@@ -10,9 +10,10 @@ from p2pfl.modules.buffers import KEEP_LOCAL
 from p2pfl.node.events import Event, Trouble
 
 __all__ = [
-    "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "MeanLost",
-    "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten", "RoundsAbandoned",
-    "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
+    "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "LaterLoopBegun",
+    "MeanLost", "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten",
+    "RoundsAbandoned", "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "VarianceNegative",
+    "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 _KEEP = f"{KEEP_LOCAL} everywhere, or leave it out of your pytree"
@@ -55,6 +56,19 @@ class RunFinished(Trouble):
         return (
             f"WARNING: {self.run} was stopped after {self.rounds} of {self.count} rounds as far as this host knows, so "
             f"no round follows and {model}; if other hosts have gone on without it, start them too; otherwise {cure}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class LaterLoopBegun(Trouble):
+    """A loop gets further rounds after the next loop of its script has begun. Loops count from 1."""
+
+    loop: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: loop {self.loop} gets further rounds, but the run has begun a later loop, which goes on from "
+            "its own global model and will not have them; to train on from these rounds, pass another name in run="
         )
 
 

@@ -56,7 +56,7 @@ OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "T
 
 INTERNAL = {
     "Replies": "arrived_at call leave_open",
-    "GroupRounds": "advance average close failure finish is_interrupted is_open",
+    "GroupRounds": "advance average close failure finish is_interrupted is_open tell_of_dropped",
     "Policy": "allows_column epsilon_rules floors lists_value row_rule rows sum_rules",
     "Setup": "adopt adversary at check context course_tests divided former_tier graph_name has_external_model "
     "has_overlay host_nodes is_bare kind newer own_layout plain_layout record reread sleepers tally trains variants "

@@ -45,4 +45,4 @@ def _checksums(tensors: Mapping[str, Tensor]) -> dict[tuple[str, torch.dtype], i
 
 def _checksum(part: Tensor) -> int:
     words = part.contiguous().view(-1).view(_WORDS[part.dtype])
-    return int(sum(chunk.sum(dtype=torch.int64) for chunk in words.split(_CHUNK)))
+    return int(sum(chunk.sum(dtype=torch.int64) for chunk in torch.split(words, _CHUNK)))

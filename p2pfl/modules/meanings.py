@@ -35,7 +35,7 @@ def meanings_of(module: nn.Module, personal: Iterable[object] = ()) -> dict[str,
     found = attached | _digests(labels=_labels(module, module), lora=_scalings(module))
     own = set(map(id, personal))
     heads = [layer for layer in module.modules() if hasattr(layer, "out_features")]
-    embeddings = [layer for layer in module.modules() if hasattr(layer, "num_embeddings")]
+    embeddings: list[Any] = [layer for layer in module.modules() if hasattr(layer, "num_embeddings")]
     embeddings.sort(key=lambda layer: layer.num_embeddings)
     for key, layers in (("labels", heads), ("vocabulary", embeddings)):
         if layers and any(id(tensor) in own for tensor in layers[-1].parameters()):

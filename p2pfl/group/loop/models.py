@@ -211,7 +211,7 @@ class _Tree:
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
     """All leaves of a tree are sent, and `local` promises the opposite."""
-    own = [each for each in personal if isinstance(each, np.ndarray)]
+    own: list[Any] = [each for each in personal if isinstance(each, np.ndarray)]
     if len(own) < len(personal):
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
 

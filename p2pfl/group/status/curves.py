@@ -54,7 +54,7 @@ class _LoopCurves:
             self._members[name].note(round, came=name not in result.absent)
         without = listed(result.absent, _NAMED)
         for name, value in result.numbers.items():
-            self._curves[name] = self._curves.pop(name, None) or _Curve()
+            self._curves[name] = self._curves.pop(name, _Curve())
             self._curves[name].add(PooledPoint(round, value, without))
             if len(self._curves) > _MOST_CURVES:
                 del self._curves[next(iter(self._curves))]

@@ -19,7 +19,7 @@ Norms = tuple[float, float]
 """Euclidean norms of a change: that of the parameters, and that of the float buffers."""
 NO_NORMS: Norms = (0.0, 0.0)
 
-_PARTS: tuple[Literal["parameters"], Literal["buffers"]] = ("parameters", "buffers")
+_PARTS: tuple[Literal["parameters", "buffers"], ...] = ("parameters", "buffers")
 _HEAVIER = 1000  # the others no longer count in such a mean, whereas 100 to 1 occurs among real sites
 _LONGER = 10  # healthy sites with the same number of steps stay well below this
 _LONGER_MEAN = 5  # one of four sites moves the mean by only a quarter of its change

@@ -69,11 +69,11 @@ class ChangeMeter:
 
     def norms(self, new: TreeBytes, old: TreeBytes) -> Norms:
         """The exact norms. A changed entry that is not finite gives a norm that is not."""
-        return _norms({at: _squares(*pair) for at, *pair in self._pairs(new, old)}, self._buffers)
+        return _norms({at: _squares(*pair) for at, pair in self._pairs(new, old)}, self._buffers)
 
     def sample(self, new: TreeBytes, old: TreeBytes) -> ChangeSample:
         leaves = {}
-        for at, entries, before, dtype in self._pairs(new, old):
+        for at, (entries, before, dtype) in self._pairs(new, old):
             runs = _difference(_runs_of(entries), _runs_of(before), dtype)
             leaves[at] = _LeafSample(runs, len(entries) / runs.size)
         return ChangeSample(leaves, self._buffers)
@@ -88,18 +88,18 @@ class ChangeMeter:
     def estimated_norms(self, sample: ChangeSample, new: TreeBytes, old: TreeBytes) -> Norms:
         """The norms of a sampled change. A leaf is read whole if a few runs have half of its sample, or all."""
         squares = {}
-        for at, *pair in self._pairs(new, old):
+        for at, pair in self._pairs(new, old):
             leaf = sample.leaves[at]
             squares[at] = leaf.squares()
             if leaf.scale > 1 and 2 * leaf.squares(is_trimmed=True) <= squares[at]:
                 squares[at] = _squares(*pair)
         return _norms(squares, self._buffers)
 
-    def _pairs(self, new: TreeBytes, old: TreeBytes) -> Iterator[tuple[int, Vector, Vector, DType]]:
+    def _pairs(self, new: TreeBytes, old: TreeBytes) -> Iterator[tuple[int, tuple[Vector, Vector, DType]]]:
         views = zip(self._layout.views(new), self._layout.views(old), strict=True)
         for at, ((leaf, entries), (_, before)) in enumerate(views):
             if (span := self._spans.get(at)) is not None:
-                yield at, entries[span], before[span], leaf.dtype
+                yield at, (entries[span], before[span], leaf.dtype)
 
 
 def _runs_of(entries: Vector) -> Vector:

@@ -10,6 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from p2pfl.app.status.stored_group import group_status
 from p2pfl.group.loop.recorder import HistoryIncomplete
 from p2pfl.group.status import history_file, pooled
 from p2pfl.group.status.curves import PooledCurves
@@ -233,3 +234,16 @@ def test_a_long_curve_is_bounded_and_keeps_its_jumps():
     points = {point.round: msgspec.structs.astuple(point)[1:] for point in loop.curves[0].points}
     assert len(points) <= 240 and len(loop.curves) == 200
     assert (points[1], points[777], points[778], points[5000]) == ((1, ""), (1e29, "b"), (-3, ""), (1 / 5000, ""))
+
+
+@pytest.mark.slow
+async def test_a_file_that_has_lost_its_last_rounds_is_named(tmp_path):
+    hosts = Hosts(3, tmp_path)
+    await hosts.run(training(6))
+    file = tmp_path / "0" / HISTORY
+    lines = file.read_bytes().splitlines(keepends=True)
+    file.write_bytes(b"".join(lines[: len(lines) // 2]))
+    assert [f"{file} ends after" in row.meaning for row in group_status(file.parent).troubles] == [True]
+    assert not group_status(tmp_path / "1").troubles
+    await hosts.run(training(7))
+    assert f"{file} ends after" in str(*hosts.told(HistoryIncomplete))

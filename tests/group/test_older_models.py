@@ -56,7 +56,7 @@ async def test_the_folder_has_those_models_within_its_bound(tmp_path):
     def look(number, rounds):
         if number == 1:
             model = stored_model(tmp_path / "1")
-            ages[rounds] = model.older_rounds
+            ages[rounds] = [each.rounds for each in model.older]
             files = [path.stat() for path in (tmp_path / "1").glob("*.safetensors")]
             assert sum({file.st_ino: file.st_size for file in files}.values()) <= 9 * 4 * LARGE
 
@@ -117,7 +117,7 @@ async def test_without_hard_links_a_member_warns_once(tmp_path, monkeypatch, cap
     monkeypatch.setattr(Path, "hardlink_to", refuse)
     await finished(tmp_path, 3)
     assert caplog.text.count("no hard links") == 3
-    assert stored_model(tmp_path / "0").older_rounds == []
+    assert stored_model(tmp_path / "0").older == []
 
 
 async def test_those_of_all_runs_go_while_there_is_still_room(tmp_path, monkeypatch, caplog):

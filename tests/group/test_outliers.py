@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from p2pfl import InvalidTree, PeerUnreached, Policy, Trouble
+from p2pfl import InvalidTree, PeerUnreached, Policy, Trouble, load_run
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.outlier_news import HostSitsOut, OtherIsOutlier, OwnIsOutlier, RoundSatOut
 from p2pfl.group.calls.step_maker import StepMaker, StepRetried
@@ -117,7 +117,7 @@ async def test_each_member_warns_once_of_an_accident(way, accident):
         (warning,) = (each for each in ending.troubles if isinstance(each, OwnIsOutlier | OtherIsOutlier))
         assert isinstance(warning, OwnIsOutlier) == (number == 2)
         assert (warning.round, warning.excess.part if number == 2 else warning.part) == (4, PARTS[accident])
-        assert 'outliers="skip"' in str(warning) and "--round 4" in str(warning)
+        assert 'outliers="skip"' in str(warning) and "--round" not in str(warning), "no folder has the model"
 
 
 @pytest.mark.parametrize("masked", [True, False])
@@ -335,3 +335,14 @@ async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_sw
     assert isinstance(error, InvalidTree) and 'outliers is "skip" here, and "warn" at the others' in str(error)
     endings = await hosts.run(script({(1, 2): "variance"}, 3, outliers="skip"))
     assert_models(endings, fedavg(3, {(3, 0), (1, 2)}))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("masked", [True, False])
+async def test_the_model_from_before_the_first_accident_stays(tmp_path, masked):
+    accidents = {(3, 7): "rate", (3, 13): "variance"}
+    for number, ending in enumerate(await Hosts(4, tmp_path, masked=masked).run(script(accidents, rounds=15))):
+        first, second = map(str, ending.troubles)
+        assert "round 8 in the curves" in first and "--round 7`" in first and "--round" not in second
+        kept = load_run(tmp_path / str(number), round=7)
+        np.testing.assert_allclose(kept["w"], fedavg(7, absent=())["w"], atol=1e-6)

@@ -24,8 +24,8 @@ __all__ = ["export_command"]
 
 _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 _NOT_SHARED = (
-    "Frozen parameters, layers in local= and the second names of tied tensors are not in it; if the model has any, "
-    "load the first two as the script does, and then this file with strict=False."
+    "Layers in local= and the second names of tied tensors are not in it; if the model has any, load those layers "
+    "first, and then this file with strict=False."
 )
 
 
@@ -97,8 +97,8 @@ def _export_of_group(options: ExportOptions) -> None:
     path = (options.to or model.run.home / EXPORT) / f"model{''.join(chosen)}.safetensors"
     _write(path, *tensors_file(model.tensors, {"format": "pt", "model": model.description}))
     sys.stdout.write(f"It has {model.description}. {_NOT_SHARED}\n")
-    if model.older_rounds:
-        sys.stdout.write(f"Older rounds, for --round: {', '.join(map(str, model.older_rounds))}\n")
+    if older := [f"{each.rounds}{' (before an accident)' * each.precedes_accident}" for each in model.older]:
+        sys.stdout.write(f"Older rounds, for --round: {', '.join(older)}\n")
     for warning in model.warnings:
         sys.stderr.write(f"warning: {one_line(warning)}\n")
 

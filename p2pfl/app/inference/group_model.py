@@ -29,7 +29,7 @@ class StoredModel:
     description: str
     """Such as "the global model after 12 rounds"."""
     warnings: list[str]
-    older_rounds: list[int]
+    older: list[OlderModel]
     """The other rounds of its loop that the folder has, without the last one."""
 
 
@@ -58,7 +58,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
         description += f" of loop {loop} of {max(loops)}"
-    return StoredModel(run, _tensors(common, content), description, _warnings(run, state, common), [*older])
+    return StoredModel(run, _tensors(common, content), description, _warnings(run, state, common), [*older.values()])
 
 
 def _only_run(path: Path) -> StoredGroupRun:

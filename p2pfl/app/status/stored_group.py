@@ -84,8 +84,10 @@ def _with_curves(status: NodeStatus, reader: HistoryReader) -> NodeStatus:
     group = status.group or GroupSummary()
     reader.update()
     troubles = [*status.troubles]
-    if reader.fault and group.step:
-        troubles.append(TroubleRow(key="history", kind="warning", title="Curves are missing", meaning=reader.fault))
+    is_whole = status.state == "finished" and group.unit == "round"  # a running member may be catching up
+    fault = reader.lack(None, status.round) if is_whole else reader.fault
+    if fault and group.step:
+        troubles.append(TroubleRow(key="history", kind="warning", title="Curves are missing", meaning=fault))
     return replace(status, troubles=troubles, group=replace(group, pooled=reader.curves.shown()))
 
 

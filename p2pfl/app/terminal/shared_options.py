@@ -25,6 +25,6 @@ class GoalOptions:
     metric: str = ""
     """The metric to compare; by default accuracy, or else loss."""
     best: Literal["auto", "highest", "lowest"] = "auto"
-    """Which value is best; auto: the lowest for a loss, else the highest."""
+    """Which value is best; auto: the lowest for a loss, else the highest. For a group, only if the name shows it."""
     target: float = 0.0
     """Compare how soon the runs reach this value of the metric; 0: a value that they do reach."""

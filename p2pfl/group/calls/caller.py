@@ -346,8 +346,9 @@ class GroupCaller(CallAdder):
     @OutlierInMean.handler
     async def hear_of_outlier(self, news: OutlierInMean, peer: Peer) -> StateVersion:
         await self._consensus.obey(peer)
-        if not self._commits.is_masked:
-            self.episodes.warn(news.warning, self.position)
+        before = self._commits.state.common(self.position.stage)
+        if before is not None and not self._commits.is_masked:
+            self.episodes.warn_of_mean(news.warning, self.position, before)
         return StateVersion(self._commits.state.version)
 
     @RunRound.handler

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from dataclasses import dataclass
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field, replace
 
 from p2pfl.group.calls.identity import Position
+from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import StateVersion
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
@@ -48,7 +49,7 @@ class OutlierInMean(Request[StateVersion], tag="group/outlier", reveals=Reveals.
     is_receiver: bool
 
     @property
-    def warning(self) -> Trouble:
+    def warning(self) -> OwnIsOutlier | OtherIsOutlier:
         if self.is_receiver:
             return OwnIsOutlier(self.round, self.excess)
         return OtherIsOutlier(self.round, self.excess.part)
@@ -64,9 +65,15 @@ def own_excess_words(excess: Excess) -> str:
     return f"{found}; check {_CAUSES[excess.part]}"
 
 
-def _cure(round: int, is_skipping: bool) -> str:
-    way_back = f"`p2pfl export FOLDER --round {round}` gives the model from before that round, if it is still kept"
-    return way_back if is_skipping else f'With outliers="skip" in rounds, such a site sits the round out. {way_back}'
+def _round(number: int) -> str:
+    return f"round {number} (round {number + 1} in the curves, which count from 1)"
+
+
+def _cure(warning: OwnIsOutlier | OtherIsOutlier) -> str:
+    sentences = [] if warning.is_skipping else ['With outliers="skip" in rounds, such a site sits the round out']
+    if warning.is_model_kept:
+        sentences.append(f"`p2pfl export FOLDER --round {warning.round}` gives the model from before that round")
+    return "".join(f". {each}" for each in sentences)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +84,11 @@ class OwnIsOutlier(Trouble):
     excess: Excess
     is_skipping: bool = False
     """Whether that has happened in spite of outliers="skip"."""
+    is_model_kept: bool = field(default=False, compare=False)
+    """Whether the folder keeps the global model from before that mean."""
 
     def __str__(self) -> str:
-        cure = _cure(self.round, self.is_skipping)
-        return f"WARNING: in round {self.round}, {own_excess_words(self.excess)}. {cure}"
+        return f"WARNING: in {_round(self.round)}, {own_excess_words(self.excess)}{_cure(self)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,13 +99,13 @@ class OtherIsOutlier(Trouble):
     part: str
     """See Excess."""
     is_skipping: bool = False
+    is_model_kept: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
         found = f"the mean has changed the {self.part} far more than this member has, or than usual"
         if self.part == "weight":
             found = "other members have thousands of times this member's weight"
-        cure = _cure(self.round, self.is_skipping)
-        return f"WARNING: in round {self.round}, {found}; check {_CAUSES[self.part]} at each site. {cure}"
+        return f"WARNING: in {_round(self.round)}, {found}; check {_CAUSES[self.part]} at each site{_cure(self)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +117,7 @@ class RoundSatOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member sits round {self.round} out and loads the others' mean, and does so in each round "
+            f"WARNING: this member sits out {_round(self.round)} and loads the others' mean, and does so in each round "
             f"while that is needed: {own_excess_words(self.excess)}"
         )
 
@@ -123,7 +131,7 @@ class HostSitsOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.host} sits round {self.round} out, because its change or its weight is far larger than "
+            f"WARNING: {self.host} sits out {_round(self.round)}, because its change or its weight is far larger than "
             "the others'; its own warning names the cause, and it counts again once that is mended"
         )
 
@@ -132,8 +140,15 @@ class Episodes:
     """Drops a warning if the last one about the same member has come within a few rounds, told or not."""
 
     def __init__(self, node: Node) -> None:
+        self.keep_model: Callable[[StepResult], bool] = lambda _: False
+        """See `OlderModels.keep_before_accident`."""
         self._node = node
         self._last: dict[Hashable, Position] = {}
+
+    def warn_of_mean(self, warning: OwnIsOutlier | OtherIsOutlier, position: Position, before: StepResult) -> None:
+        """`warn` of a mean that has the accident. `before`: the global model from which it has begun."""
+        is_kept = before.rounds == warning.round and self.keep_model(before)  # a member may be behind its leader
+        self.warn(replace(warning, is_model_kept=is_kept), position)
 
     def warn(self, event: Trouble, position: Position, about: Hashable = None) -> None:
         """`position`: this member's own, so that no peer can fill the log. `about`: the id of another member."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
@@ -43,6 +44,17 @@ class LocalObjects:
         torch = sys.modules.get("torch")
         kinds = (np.ndarray,) if torch is None else (np.ndarray, torch.Tensor, torch.nn.Module)
         return [each for each in _members(self._objects, set()) if isinstance(each, kinds)]
+
+    def settings(self) -> dict[str, float]:
+        """The learning rates and other such numbers of the optimizers among them, by a name for messages."""
+        optimizers = (each for each in _members(self._objects, set()) if hasattr(each, "param_groups"))
+        groups = ((type(each).__name__, group) for each in optimizers for group in each.param_groups)
+        return {
+            f"{key} of {kind}'s parameter group {number}": value
+            for number, (kind, group) in enumerate(groups)
+            for key, value in group.items()
+            if type(value) is float and math.isfinite(value)
+        }
 
     def file(self, about: Mapping[str, Any]) -> Pieces:
         """The content of a file with their present state. Raises ConfigError."""

@@ -15,7 +15,7 @@ from p2pfl.group.local.files import LocalFiles, SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.node.events import Trouble
 
-__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
+__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace", "SettingReplaced"]
 
 _SLOW_SECONDS = 2.0  # a shorter save is always made
 _PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
@@ -54,6 +54,21 @@ class LocalStateDamaged(Trouble):
         return f"WARNING: {self.problem}; the save before it is loaded"
 
 
+@dataclass(frozen=True, slots=True)
+class SettingReplaced(Trouble):
+    """The script gives an optimizer another setting than at its first start, and the saved one replaces that."""
+
+    name: str
+    given: float
+    restored: float
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the script now gives {self.name} as {self.given:g}, but local has restored {self.restored:g}; "
+            "to change it, set it in param_groups within the loop, and a scheduler's base_lrs too"
+        )
+
+
 class LoopPlace(NamedTuple):
     """Says where a loop keeps its files. The speaker tells it to the other ranks."""
 
@@ -72,6 +87,7 @@ class LocalState:
         self._tell = tell
         self._files: LocalFiles | None = None
         self._rounds = 0  # after which the objects have their present state
+        self._first_settings: dict[str, float] = {}  # as the script has given them at its first start
         self._is_saved = True
         self._last_save_ended = 0.0
         self._last_save_seconds = 0.0
@@ -90,6 +106,7 @@ class LocalState:
             self._tell(LocalStateUnsaved("local is not saved, since this Group has no folder; pass folder= to keep it"))
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
+        self._first_settings = given = self._objects.settings()
         saved = files.read()
         for problem in files.problems:
             self._tell(LocalStateDamaged(problem))
@@ -99,6 +116,9 @@ class LocalState:
                 self._tell_of_missing(files, rounds)
             return False
         self._objects.load(*saved, tensors, cure=f"delete {files.pattern} to begin the local state anew")
+        self._first_settings = saved.about["settings"]
+        if goes_on:
+            self._tell_of_replaced(given)
         lacking = rounds - saved.about["rounds"]
         if lacking > 0 or (lacking and goes_on):
             self._tell_of_distance(lacking, rounds)
@@ -146,7 +166,7 @@ class LocalState:
                 self._tell(LocalStateUnsaved(str(error)))
 
     def _write(self, files: LocalFiles, *, is_cut_short: bool) -> str:
-        facts = {"rounds": self._rounds, "is_cut_short": is_cut_short}
+        facts = {"rounds": self._rounds, "is_cut_short": is_cut_short, "settings": self._first_settings}
         return files.write(lambda about: self._objects.file(about | facts))
 
     def _note_save(self, problem: str) -> None:
@@ -169,6 +189,13 @@ class LocalState:
             f"is no file {files.pattern}; if this site had one, restore it from a backup and start again; {_SCHEDULE}"
         )
         self._tell(LocalStateBehind(rounds, sentence))
+
+    def _tell_of_replaced(self, given: dict[str, float]) -> None:
+        restored = self._objects.settings()
+        for name, value in given.items():
+            if value not in (self._first_settings.get(name, value), restored.get(name, value)):
+                self._tell(SettingReplaced(name, value, restored[name]))
+                return
 
     def _tell_of_cut(self, number: int) -> None:
         sentence = (

@@ -257,7 +257,8 @@ class LoopCalls:
         weight = self._member.commits.total_weight(after)
         judging = partial(self._accidents.warning, before, after, _fragment_of(call), own if weight else None, weight)
         if (warning := await offload(call.layout.numel, judging)) is not None:
-            self._member.caller.episodes.warn(replace(warning, is_skipping=call.id.skips_outliers), call.id.position)
+            warning = replace(warning, is_skipping=call.id.skips_outliers)
+            self._member.caller.episodes.warn_of_mean(warning, call.id.position, before)
 
     async def finish(self, rounds: int) -> None:
         """End the loop for all members after so many rounds."""

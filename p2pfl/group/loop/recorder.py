@@ -56,8 +56,11 @@ class HistoryRecorder:
         self.history = PooledHistory(reader.history.results)
         state = self._member.state
         had_none = state.tally is None or not state.step  # 0.6.0 had no tally either
-        if reader.fault and (reader.path.exists() or not had_none):
-            self._member.node.emit(HistoryIncomplete(reader.fault))
+        fault = reader.fault
+        if state.loops and self._member.node.seat in (common := state.loops[-1]).seats:  # so it has not missed them
+            fault = reader.lack(common.call.position.stage, common.rounds)
+        if fault and (reader.path.exists() or not had_none):
+            self._member.node.emit(HistoryIncomplete(fault))
         return not reader.fault and not reader.history.thinnings
 
     def begin_round(self) -> None:

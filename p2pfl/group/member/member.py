@@ -145,6 +145,8 @@ class GroupMember:
         self._seat = seat
         self._tasks: list[asyncio.Task[None]] = []
         self._older_models = run.older_models(journal)
+        if self._older_models is not None:
+            self.caller.episodes.keep_model = self._older_models.keep_before_accident
         if journal is not None and self.commits.lacks_state:
             log.warning("%s; %s", loss_of_state(journal), _REGAINING)
             journal.damage.clear()

@@ -2,6 +2,7 @@
 
 An older model is a hard link to the held file that has its array, so keeping it writes nothing. The journal never
 writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH.safetensors` in the run's home.
+The model from before the run's first accident stays too, with `.accident` before its suffix.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ __all__ = ["OlderModel", "OlderModels", "drop_older_models", "member_disk", "old
 
 log = logging.getLogger(__name__)
 
-_FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)\.safetensors")
+_FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)(\.accident)?\.safetensors")
 _PERIODS = (5, 25, 100)  # the models are then 1 to 5, 6 to 30, and 31 to 130 rounds old
 _SPARE_STATES = 4  # room for the held files that a member may still add, and for an optimizer's first state
 _SPARE_BYTES = 1 << 24  # for votes, pledges and logs, beside a small model
@@ -41,10 +42,12 @@ class OlderModel(NamedTuple):
     rounds: int
     digest: str
     home: Path
+    precedes_accident: bool = False
 
     @property
     def path(self) -> Path:
-        return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}.safetensors"
+        mark = ".accident" if self.precedes_accident else ""
+        return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}{mark}.safetensors"
 
     def content(self) -> Vector:
         """Read the flat model. Raises JournalError."""
@@ -61,7 +64,7 @@ class OlderModel(NamedTuple):
 def older_models_in(home: Path) -> list[OlderModel]:
     """The models that a run keeps, the oldest first. The last one may still be the present model."""
     names = (_FILE.fullmatch(path.name) for path in home.glob("older-model-*"))
-    return sorted(OlderModel(int(name[1]), int(name[2]), name[3], home) for name in names if name)
+    return sorted(OlderModel(int(name[1]), int(name[2]), name[3], home, bool(name[4])) for name in names if name)
 
 
 def rounds_to_keep(rounds: Collection[int]) -> set[int]:
@@ -126,6 +129,20 @@ class OlderModels:
                 log.warning("%s cannot keep the models of older rounds (%s); %s", self._home, error.strerror, cure)
             self._has_warned = True
 
+    def keep_before_accident(self, common: StepResult) -> bool:
+        """Keep a model whose next mean has an accident, unless an earlier one is kept. Returns whether it is kept."""
+        model = OlderModel(common.call.position.stage, common.rounds, common.digest, self._home, precedes_accident=True)
+        if not any(each.precedes_accident for each in older_models_in(self._home)):
+            with suppress(OSError):  # `note` has warned of it
+                self._link(model, common)
+        return model.path.exists()
+
+    def _link(self, model: OlderModel, common: StepResult) -> None:
+        """There is no await in here, or the file could be reused meanwhile."""
+        file = self._held.file_with(array_key(common.content, common.digest))
+        if file is not None and not model.path.exists():
+            model.path.hardlink_to(self._place / file)
+
     def _has_room(self, state: GroupState) -> bool:
         local_bytes = 0
         for path in self._home.glob("local-state-*"):
@@ -135,13 +152,12 @@ class OlderModels:
 
     async def _keep(self, common: StepResult) -> None:
         present = OlderModel(common.call.position.stage, common.rounds, common.digest, self._home)
-        older = [model for model in older_models_in(self._home) if model[:2] < present[:2]]
+        periodic = (model for model in older_models_in(self._home) if not model.precedes_accident)
+        older = [model for model in periodic if model[:2] < present[:2]]
         rounds = [model.rounds for model in older if model.stage == present.stage]
         # A link costs one more sync, since the journal then needs a new file. So most rounds get none.
-        is_due = present.rounds < _PERIODS[0] or present.rounds in rounds_to_keep([*rounds, present.rounds])
-        file = self._held.file_with(array_key(common.content, common.digest))
-        if is_due and file is not None and not present.path.exists():
-            present.path.hardlink_to(self._place / file)  # without an await before it, or the file could be reused
+        if present.rounds < _PERIODS[0] or present.rounds in rounds_to_keep([*rounds, present.rounds]):
+            self._link(present, common)
         needed = rounds_to_keep(rounds)
         older.sort(key=lambda model: model.stage == present.stage and model.rounds in needed)
         for model in older[: -len(_PERIODS)]:  # while there are free places, the newest of the others stay too

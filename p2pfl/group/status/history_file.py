@@ -54,6 +54,18 @@ class HistoryReader:
                 self._damaged += 1
         self.fault = f"{self.path} is damaged in {self._damaged:,} of its lines; {_CURE}" if self._damaged else ""
 
+    def lack(self, stage: int | None, rounds: int) -> str:
+        """`fault`, or else a sentence if the history of a loop ends well before so many rounds. None: the last loop.
+
+        A kill may take the last round from it.
+        """
+        inside = [each for each in self.history.results if each.round is not None]
+        stage = max((each.stage for each in inside), default=0) if stage is None else stage
+        last = max((each.round or 0 for each in inside if each.stage == stage), default=0)
+        if self.fault or last >= rounds - 1:
+            return self.fault
+        return f"{self.path} ends after {last} of {rounds} rounds; if it was cut, {_CURE}"
+
     def _new_lines(self) -> list[bytes]:
         with self.path.open("rb") as file:
             found = os.fstat(file.fileno())

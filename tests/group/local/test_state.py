@@ -270,3 +270,22 @@ def test_a_forked_child_that_drops_its_copy_of_the_loop_saves_nothing(tmp_path, 
     assert not list(tmp_path.iterdir())
     local.leave(has_averaged=True)
     assert len(list(tmp_path.iterdir())) == 1
+
+
+@pytest.mark.slow
+async def test_a_learning_rate_that_the_script_has_changed_is_not_replaced_in_silence(tmp_path):
+    def script(count, rate, within=None):
+        async def program(group, number):
+            model = nn.Linear(1, 1)
+            optimizer = torch.optim.SGD(model.parameters(), rate)
+            async for each in group.rounds(model, count, local={"optimizer": optimizer}):
+                settings = optimizer.param_groups[0]
+                settings["lr"] = within or settings["lr"] / 2
+                await each.average()
+
+        return program
+
+    hosts = alone(tmp_path)
+    for program in (script(1, 8.0), script(2, 8.0), script(3, 0.5, within=0.5), script(4, 0.5)):
+        assert await hosts.run(program) == [None]
+    assert hosts.told(state.SettingReplaced) == [state.SettingReplaced("lr of SGD's parameter group 0", 0.5, 2.0)]

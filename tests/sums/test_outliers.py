@@ -48,6 +48,14 @@ def test_a_light_member_allows_the_mean_a_longer_change():
     assert not excess_of_mean(mean, WeightedChange(1, (1.0, 0.0)), 3, NO_NORMS)
 
 
+def test_the_rounding_of_a_statistic_that_is_right_already_is_no_scale():
+    moving = WeightedChange(30, (1.0, 2.0))
+    for norm, is_scale in ((1e-8, False), (1e-3, True)):
+        resting = WeightedChange(10, (1.0, norm))
+        assert bool(excess_of_mean(moving, resting, 2, NO_NORMS)) == is_scale
+        assert bool(excess_of(moving, resting, 2, NO_NORMS)) == is_scale
+
+
 def test_the_peak_of_a_whole_model_follows_from_those_of_its_fragments():
     peaks = Peaks()
     for norms, fragment in (((3, 0), 0), ((1, 0), 0), ((4, 1), 1)):

@@ -24,7 +24,7 @@ _HEAVIER = 1000  # the others no longer count in such a mean, whereas 100 to 1 o
 _LONGER = 10  # healthy sites with the same number of steps stay well below this
 _LONGER_MEAN = 5  # one of four sites moves the mean by only a quarter of its change
 _ABOVE_PEAK = 3  # a change that the group has seen before does no harm
-_NO_CHANGE = (0.0, 1e-6)  # gives no scale to compare with; a statistic that is right already still moves by rounding
+_ROUNDING = 1e-6  # a shorter change is no scale: it is what a settled statistic, or changes that cancel, leave
 _CLASSES = 4  # for each doubling of a norm; finer ones would show more of it, and coarser ones blunt the limits
 
 
@@ -82,8 +82,9 @@ def jump_of(mean: Norms, recent: Norms, peak: Norms) -> Excess | None:
 
 
 def _longer(norms: Norms, typical: Norms, limit: float, peak: Norms) -> Excess | None:
-    for part, norm, usual, most, none in zip(_PARTS, norms, typical, peak, _NO_CHANGE, strict=True):
-        if usual > none and norm > max(limit * usual, _ABOVE_PEAK * most):
+    for part, norm, usual, most in zip(_PARTS, norms, typical, peak, strict=True):
+        has_scale = usual > 0 and max(usual, most) > _ROUNDING
+        if has_scale and norm > max(limit * usual, _ABOVE_PEAK * most):
             return Excess(part, norm / usual)
     return None
 

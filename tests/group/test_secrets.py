@@ -55,11 +55,11 @@ class Curious:
         self.others = ROWS[: members - 1]
         result = TreeEncoding.result
 
-        def keep(encoding, total, base, ranges):
+        def keep(encoding, total, base, ranges, *more):
             if MEMBER.get() == members - 1:
                 self.encoding, self.base, self.ranges = encoding, base, ranges
                 self.words = np.array(total[0 : encoding.words])
-            return result(encoding, total, base, ranges)
+            return result(encoding, total, base, ranges, *more)
 
         monkeypatch.setattr(TreeEncoding, "result", keep)
 
@@ -257,9 +257,9 @@ async def test_the_blur_of_the_weights_changes_only_with_the_members(monkeypatch
     totals = []
     result = TreeEncoding.result
 
-    def keep(encoding, total, base, ranges):
+    def keep(encoding, total, base, ranges, *more):
         totals.append((int(total[0:1][0]), ranges[0]))
-        return result(encoding, total, base, ranges)
+        return result(encoding, total, base, ranges, *more)
 
     async def program(group, number):
         for step in range(6):

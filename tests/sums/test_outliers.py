@@ -54,6 +54,7 @@ def test_the_rounding_of_a_statistic_that_is_right_already_is_no_scale():
         resting = WeightedChange(10, (1.0, norm))
         assert bool(excess_of_mean(moving, resting, 2, NO_NORMS)) == is_scale
         assert bool(excess_of(moving, resting, 2, NO_NORMS)) == is_scale
+        assert excess_of(moving, resting, 2, peak=(0.0, 0.1)), "the others have converged"
 
 
 def test_the_peak_of_a_whole_model_follows_from_those_of_its_fragments():

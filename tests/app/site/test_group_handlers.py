@@ -19,6 +19,7 @@ from p2pfl.errors import RemoteError
 from p2pfl.group.calls.absentees import AskIntent
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
+from p2pfl.group.calls.outlier_news import OutlierInMean, SittingOut
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import (
     AskLoop,
@@ -30,6 +31,7 @@ from p2pfl.group.calls.step_messages import (
     RefuseTree,
     ReportStatus,
     RunRound,
+    SitOut,
 )
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.member.admission import Admit, Admitter
@@ -37,6 +39,7 @@ from p2pfl.group.status.attendance import GroupAttendance, NoteExcuse
 from p2pfl.group.status.roll_call import GroupRollCall, NoteRoll
 from p2pfl.sums.masked.messages import Confirm, Mask, MeasureExtents, Reveal, Share
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.sliced import pieces, slicing
 from p2pfl.sums.sliced.messages import AddSlice, AwaitSlice, FetchPiece, FetchSlice, SlicesAdded
@@ -59,6 +62,7 @@ FROM_ANY_NODE = {
     Admit: (Share, lambda at: Admit(True, at.role(Admitter)._tag)),
     NoteExcuse: (Share, lambda at: NoteExcuse("disk", "host0")),
     NoteRoll: (Share, lambda at: NoteRoll((), at[BeginSum].version, (), ())),
+    SittingOut: (Share, lambda at: SittingOut(0)),
     SlicesAdded: (HoldAndReveal, lambda at: SlicesAdded(at[HoldAndReveal].slices)),
 }
 FROM_MEMBERS = {
@@ -84,6 +88,8 @@ FROM_THE_LEADER = {
     EndCall: (Share, lambda at: EndCall(at.ticket, "too few")),
     RunRound: (Share, lambda at: RunRound(at.ticket, 0)),
     RefuseTree: (Share, lambda at: RefuseTree(at.ticket, at[ReportStatus].status.call, at[ReportStatus].layout)),
+    SitOut: (Share, lambda at: SitOut(at.ticket, Excess("weight", 1e4))),
+    OutlierInMean: (Share, lambda at: OutlierInMean(0, Excess("weight"), is_receiver=False)),
     GiveUpSums: (Share, lambda at: GiveUpSums([at.ticket], "no reason")),
 }
 FROM_NOBODY = {

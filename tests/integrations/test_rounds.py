@@ -136,6 +136,17 @@ Train = Callable[..., None]
 both = pytest.mark.parametrize("train", [transformers, lightning])
 
 
+class ScriptedRounds:
+    """As `BlockingRounds`, for a loop whose global model ends after `made` rounds."""
+
+    def __init__(self, rounds: Iterator[Any], made: int) -> None:
+        self._scripted = rounds
+        self._rounds = SimpleNamespace(_global_rounds=lambda: made)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._scripted
+
+
 class ScriptedGroup(BlockingGroup):
     """An entered group whose rounds have these numbers."""
 
@@ -153,7 +164,10 @@ class ScriptedGroup(BlockingGroup):
     def sum(self, tree: Any, *, name: str = "") -> Any:
         return tree
 
-    def rounds(self, model: Any, count: int, *, momentum: float = 0) -> Iterator[Any]:
+    def rounds(self, model: Any, count: int, *, momentum: float = 0) -> ScriptedRounds:
+        return ScriptedRounds(self.scripted(model, count), made=max(self._numbers, default=-1) + 1)
+
+    def scripted(self, model: Any, count: int) -> Iterator[Any]:
         assert count == self._count
         for number in self._numbers:
             yield SimpleNamespace(number=number, counted=self._counted, average=self.weights.append)

@@ -22,7 +22,6 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.app.terminal.shared_options import GoalOptions
 from p2pfl.errors import ConfigError, require
-from p2pfl.host.status.status_file import is_in_group
 from p2pfl.host.status.words import number
 from p2pfl.learn.evaluation.fairness import spreads, summaries
 from p2pfl.learn.specs import MetricsSpec
@@ -75,8 +74,9 @@ def report_command(arguments: list[str]) -> int:
 
 def _read(paths: Sequence[Path]) -> list[Result]:
     """Says what the history of a group's run lacks."""
-    from p2pfl.app.runs.group_runs import group_runs  # noqa: PLC0415 - --help needs neither
+    from p2pfl.app.runs.group_runs import group_runs  # noqa: PLC0415 - --help needs none of these
     from p2pfl.app.status.stored import read_result  # noqa: PLC0415
+    from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 
     found = [run for path in paths for run in group_runs(path) or [path]]
     results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=is_in_group(path)))

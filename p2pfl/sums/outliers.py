@@ -29,7 +29,7 @@ _CLASSES = 4  # for each doubling of a norm; finer ones would show more of it, a
 
 
 class WeightedChange(NamedTuple):
-    """What one member adds to a mean. For several, it is their total weight and the weighted mean of their norms."""
+    """One member's part in a mean. For several, it is their total weight and the weighted mean of their norms."""
 
     weight: float
     norms: Norms
@@ -51,7 +51,7 @@ class Excess:
 
 
 def excess_of(own: WeightedChange, others: WeightedChange, count: int, peak: Norms) -> Excess | None:
-    """What makes a member an outlier among `count` others, if anything. `peak`: their largest norms in earlier means.
+    """Judge whether a member is an outlier among `count` others. `peak`: their largest norms in earlier means.
 
     >>> others = WeightedChange(300, (1.0, 0.0))
     >>> excess_of(WeightedChange(100, (14.0, 1e12)), others, 3, NO_NORMS) is None
@@ -69,7 +69,7 @@ def excess_of(own: WeightedChange, others: WeightedChange, count: int, peak: Nor
 
 
 def excess_of_mean(mean: WeightedChange, own: WeightedChange, count: int, peak: Norms) -> Excess | None:
-    """What shows a member that one of `count` others is an outlier. `peak`: the largest norms of earlier means."""
+    """Judge by a mean whether one of `count` others is an outlier. `peak`: the largest norms of earlier means."""
     if mean.weight > _HEAVIER * count * own.weight:
         return Excess("weight", mean.weight / own.weight)
     smallness = (mean.weight - own.weight) / (count * own.weight)  # a small site may take fewer steps

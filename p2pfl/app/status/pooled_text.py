@@ -19,7 +19,7 @@ def unit_of(loop: PooledLoop) -> str:
 
 
 def loop_title(loop: PooledLoop, loops: Sequence[PooledLoop]) -> str:
-    """What tells it from the others of its run."""
+    """The title that tells a loop from the others of its run."""
     if len(loops) == 1:
         return "pooled numbers"
     if loop.loop is None:

@@ -52,7 +52,7 @@ class WeightDominates(Trouble):
 
 @dataclass(slots=True)
 class OutlierTest:
-    """What a member needs to judge its own change in a masked mean; see sums/outliers.py."""
+    """The norms by which a member judges its own change in a masked mean; see sums/outliers.py."""
 
     norms: Norms = NO_NORMS
     peak: Norms = NO_NORMS
@@ -107,7 +107,7 @@ class GroupCall:
     outlier_test: OutlierTest = field(default_factory=OutlierTest)
     is_withdrawn: bool = False
     excess: Excess | None = None
-    """What has made its value an outlier, if anything."""
+    """The excess that has made its value an outlier, if any."""
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
         """Whether a result has this call's value, and not one that its member has given before."""
@@ -171,7 +171,7 @@ class CallVector:
         return self._measured
 
     def excess(self, totals: bytes) -> Excess | None:
-        """What makes this member an outlier, by the `exact_totals` that the leader has sent.
+        """Judge whether this member is an outlier, by the `exact_totals` that the leader has sent.
 
         The leader may have forged them. So the member judges only its blurred part, only before it masks, and only once
         for each blur. Otherwise the leader could search for its weight and its norms.

@@ -56,7 +56,7 @@ class OutlierInMean(Request[StateVersion], tag="group/outlier", reveals=Reveals.
 
 
 def own_excess_words(excess: Excess) -> str:
-    """What is wrong at this member, and what to check."""
+    """Describe the excess at this member, with its likely causes."""
     found = f"the change of this member's {excess.part} is about {excess.ratio:.3g} times as long as the others'"
     if excess.part == "weight":
         found = "this member's weight is over a thousand times that of all others together"

@@ -1,1 +1,1 @@
-"""What belongs to one site in a loop of rounds: `local=`."""
+"""The state that belongs to one site in a loop of rounds: `local=`."""

@@ -25,7 +25,7 @@ _RECENT = 3  # means; with fewer, the first steps of a warm-up would look like a
 
 
 class OwnSample(NamedTuple):
-    """What a member keeps of its change until the mean has come."""
+    """The facts that a member keeps of its change until the mean has come."""
 
     change: WeightedChange
     sample: ChangeSample

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -19,8 +20,10 @@ from p2pfl.forks import is_dropped, keep_from_children
 if TYPE_CHECKING:
     from _typeshed import HasFileno
 
-__all__ = ["lock_file", "locked", "sync", "sync_descriptor", "whole_file"]
+__all__ = ["SKIPS_SYNCS", "lock_file", "locked", "sync", "sync_descriptor", "whole_file"]
 
+SKIPS_SYNCS = ContextVar("skips syncs", default=False)
+"""Set in a simulation, whose members share one disk, and need not survive its power failure."""
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of a file system that lacks a kind of flush, such as a network share. After others, data may be lost."""
 _IS_WINDOWS = sys.platform == "win32"
@@ -152,6 +155,8 @@ def sync_descriptor(descriptor: int) -> None:
 
     On macOS, fsync only reaches the cache of the drive. F_FULLFSYNC empties that too, where the file system has it.
     """
+    if SKIPS_SYNCS.get():
+        return
     if sys.platform == "darwin":
         import fcntl  # noqa: PLC0415 - Windows has none
 

@@ -6,16 +6,26 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 
-__all__ = ["BlockingRound", "BlockingRounds", "LoopThread"]
+__all__ = ["BlockingRound", "BlockingRounds", "GroupThread", "LoopThread"]
 
 ResultT = TypeVar("ResultT")
 TreeT = TypeVar("TreeT")
 _LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C through
+
+
+class GroupThread(Protocol):
+    """Does the work of a blocking program on the event loop of its node. `LoopThread` describes each part."""
+
+    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT: ...
+
+    def call(self, function: Callable[[], ResultT]) -> ResultT: ...
+
+    def stop(self) -> None: ...
 
 
 class LoopThread:
@@ -87,7 +97,7 @@ class LoopThread:
 class BlockingRound(Generic[TreeT]):
     """See `GroupRound`."""
 
-    def __init__(self, round: GroupRound[TreeT], thread: LoopThread) -> None:
+    def __init__(self, round: GroupRound[TreeT], thread: GroupThread) -> None:
         self.number = round.number
         self._round = round
         self._thread = thread
@@ -114,7 +124,7 @@ class BlockingRound(Generic[TreeT]):
 class BlockingRounds(Generic[TreeT]):
     """See `GroupRounds`."""
 
-    def __init__(self, rounds: GroupRounds[TreeT], thread: LoopThread) -> None:
+    def __init__(self, rounds: GroupRounds[TreeT], thread: GroupThread) -> None:
         self._rounds = rounds
         self._thread = thread
 

@@ -9,13 +9,15 @@ from typing import Any, Self, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
-from p2pfl.group.blocking import BlockingRounds, LoopThread
+from p2pfl.group.blocking import BlockingRounds, GroupThread, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry, GroupStay
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_bits, checked_patience
+from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_patience
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.places.placing import placed
+from p2pfl.group.places.simulated import simulated_host
 from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.token_file import MonitorOptions
@@ -33,10 +35,14 @@ class Group:
 
     Every host runs the same program:
 
-        with Group(peers=HOSTS, network_key="network.key", folder="state", run="first") as group:
+        with Group(run="first") as group:
+            data = load(group.index, group.size)
             for round in group.rounds(model, 100):
                 train(model)
                 round.average(weight=len(data))
+
+    `p2pfl node`, `launch` and `simulate` say where it runs, and so do variables such as P2PFL_PEERS. Without them, pass
+    `peers`, `network_key` and `folder`.
 
     An asyncio program writes `async with`, `async for` and `await`. A plain `with` gives a `BlockingGroup`.
 
@@ -170,7 +176,7 @@ class Group:
         The loop raises InvalidTree if the run has another model.
         """
         entry = self._open_entry()
-        bits = self._checked_bits(bits)
+        bits = entry.checked_bits(bits)
         settings = LoopSettings.checked(count, momentum, bits, overlap=overlap, local=local, outliers=outliers)
         return entry.rounds(model, settings)
 
@@ -208,11 +214,7 @@ class Group:
         entry = self._open_entry()
         weight = checked_weight(asked.weight)
         name = checked_name("name", asked.name)
-        return await entry.call(asked._replace(weight=weight, name=name, bits=self._checked_bits(asked.bits)))
-
-    def _checked_bits(self, bits: int) -> int:
-        hosts = len(set(self._options.peers) - set(self._options.gone))
-        return checked_bits(bits, hosts, is_masked=self._options.masked)
+        return await entry.call(asked._replace(weight=weight, name=name, bits=entry.checked_bits(asked.bits)))
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
@@ -223,6 +225,19 @@ class Group:
         In a named run on a node of your own, it is a guest of that node: it has the same id, and links of its own.
         """
         return self._entered().node
+
+    @property
+    def index(self) -> int:
+        """This host's place in `peers`, from 0. It stays the same after a restart, and when other hosts are gone.
+
+        Raises ConfigError if this host is not in that list, or if the run has the same hosts in another order.
+        """
+        return self._entered().index
+
+    @property
+    def size(self) -> int:
+        """The number of hosts in `peers`, whether or not they are linked."""
+        return self._entered().size
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -305,7 +320,8 @@ class Group:
     def __enter__(self) -> BlockingGroup:
         if self._options.node is not None:
             raise UserError("a node of your own runs in your event loop; enter its group with `async with`")
-        thread = LoopThread()
+        host = simulated_host()
+        thread = LoopThread() if host is None else host.thread()
         try:
             thread.run(self.__aenter__)
         except BaseException:
@@ -344,6 +360,9 @@ class Group:
 
 async def _entry_for(options: GroupOptions) -> GroupStay:
     """A group on a node of the user's own belongs to that process alone."""
+    if (host := simulated_host()) is not None:
+        return host.entry(options)
+    options = placed(options)
     if options.node is None and has_other_ranks() and (ranks := await ranks_of(options)) is not None:
         return RankEntry(options, ranks)
     return GroupEntry(options)
@@ -352,7 +371,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
 class BlockingGroup:
     """The group in a plain `with`. It has the calls and properties of `Group`, and needs no `await`."""
 
-    def __init__(self, group: Group, thread: LoopThread) -> None:
+    def __init__(self, group: Group, thread: GroupThread) -> None:
         self._group = group
         self._thread = thread
 
@@ -394,6 +413,14 @@ class BlockingGroup:
     def node(self) -> Node:
         """This member's node. It runs in another thread, so read only its `id` and `name`."""
         return self._group.node
+
+    @property
+    def index(self) -> int:
+        return self._thread.call(lambda: self._group.index)
+
+    @property
+    def size(self) -> int:
+        return self._group.size
 
     @property
     def step(self) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 
 from p2pfl.crypto.identity import Identity
@@ -20,12 +21,9 @@ from p2pfl.link.web.pages import Pages
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.security import LinkSecurity, TransportType
-from p2pfl.node.settings import NodeSettings
+from p2pfl.node.settings import OF_HOSTS
 
 __all__ = ["Host", "open_host"]
-
-_STEADY_SECONDS = 5.0  # after which a lost link is dialled again at once, since a whole round may wait for it
-_QUICK_REDIALS = 120  # half a minute of them, in which most restarts are over
 
 
 def open_host(
@@ -49,9 +47,7 @@ def open_host(
         peers=addresses.hosts,
         name=name,
         advertise=addresses.advertise,
-        settings=NodeSettings(
-            steady_seconds=_STEADY_SECONDS, quick_redials=_QUICK_REDIALS, hole_punching=addresses.hole_punching
-        ),
+        settings=replace(OF_HOSTS, hole_punching=addresses.hole_punching),
     )
     node.dispatch.expecting = True  # its roles follow once it knows its place in a run
     return Host(node, transport, twins, security, addresses)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from p2pfl.errors import require
 from p2pfl.wire.session import SessionLimits
 
-__all__ = ["NodeSettings"]
+__all__ = ["OF_HOSTS", "NodeSettings"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,3 +62,8 @@ class NodeSettings:
 
     def __post_init__(self) -> None:
         require(self.heavy_handlers >= 1, f"heavy_handlers is {self.heavy_handlers}; it must be at least 1")
+
+
+OF_HOSTS = NodeSettings(steady_seconds=5.0, quick_redials=120)
+"""A host dials a lost link again at once, since a whole round may wait for it. It does so for half a minute, in which
+most restarts are over."""

@@ -15,7 +15,7 @@ from p2pfl.sim.draws import lognormal, uniform
 if TYPE_CHECKING:
     from p2pfl.compute.job import Job
 
-__all__ = ["Device", "DeviceSpec"]
+__all__ = ["Device", "DeviceSpec", "speed_of"]
 
 ResultT = TypeVar("ResultT")
 
@@ -54,9 +54,7 @@ class Device:
         if coordinates:
             self.examples_per_second = spec.coordinator_examples_per_second
         else:
-            self.examples_per_second = _speed(spec, seed, seat)
-            if spec.stragglers and uniform(seed, "straggler", seat) < spec.stragglers:
-                self.examples_per_second /= spec.straggler_factor
+            self.examples_per_second = speed_of(spec, seed, seat)
         self._backlog = backlog
         self.busy = 0  # unfinished jobs
         self._closed = False
@@ -90,6 +88,12 @@ class Device:
 
     def __repr__(self) -> str:
         return f"<Device {self.examples_per_second:.0f} examples/s>"
+
+
+def speed_of(spec: DeviceSpec, seed: int, seat: int) -> float:
+    """The examples per second of a seat that trains."""
+    is_straggler = spec.stragglers and uniform(seed, "straggler", seat) < spec.stragglers
+    return _speed(spec, seed, seat) / (spec.straggler_factor if is_straggler else 1)
 
 
 def _speed(spec: DeviceSpec, seed: int, seat: int) -> float:

@@ -33,7 +33,6 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.voters.handover import offer_results
 from p2pfl.app.runs.divergence import TrainingWatch
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of
 from p2pfl.app.site.terms import Terms
@@ -42,6 +41,7 @@ from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.host.status.words import size
+from p2pfl.host.tracker_processes import tracked
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec

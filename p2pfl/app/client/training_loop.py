@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 from p2pfl.app.client.array_client import Script
 from p2pfl.app.client.client_thread import ClientThread, ModelToRate, ModelToTrain
 from p2pfl.app.client.keyword_options import process_options
-from p2pfl.app.client.launched import Launched
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.client.own_site import CourseEnd, Metrics, News, OwnSite, SiteSeat
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.compute.array_functions import further_parameters
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.places.simulated import refuse_in_simulation
+from p2pfl.host.launched import Launched
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
@@ -71,6 +72,7 @@ def join(
     if model is None:
         raise ConfigError("model is missing; give your torch module, as in p2pfl.join(peers, model) or model=model")
     check_seat_roles(roles := options.get("roles"))
+    refuse_in_simulation("p2pfl.join")
     own, launched, keywords = OwnModel(model), Launched.here(), dict(options)
     if launched is not None:
         peers, keywords = launched.peers, keywords | launched.keywords

@@ -1,4 +1,4 @@
-"""The command `p2pfl launch`: tries a script with `p2pfl.join` as several processes on this host."""
+"""The command `p2pfl launch`: tries a script as several processes on this host."""
 
 from __future__ import annotations
 
@@ -8,53 +8,84 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from p2pfl.app.client.launched import Launched
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.labelled_output import LabelledOutput
 from p2pfl.app.terminal.options import Positional, Remainder
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.words import command_line
 from p2pfl.capacity import available_cpus
+from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import CourseError, require
 from p2pfl.forks import handle_signals
+from p2pfl.host.launched import Launched
 
 __all__ = ["launch_command"]
 
 _GRACE_SECONDS = 10.0  # for a script to say goodbye
-_CHUNK = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchOptions:
-    """Try a script with p2pfl.join as several local processes. The options of this command come before SCRIPT."""
+    """Run a script with a Group or p2pfl.join as several local processes. This command's options come before SCRIPT."""
 
     nodes: Positional[int]
     """The number of processes; each finds its rank in P2PFL_RANK."""
     script: Positional[Path]
-    """The Python file."""
+    """The Python file. Its addresses, keys and folder are replaced."""
     arguments: Remainder = ()
     """For the script; {rank} becomes 0, 1 and so on."""
     course: str = ""
-    """The course file, instead of the script's; without any: fedavg."""
+    """For p2pfl.join: the course file, instead of the script's; without any: fedavg."""
     fresh: bool = False
-    """Begin a new run, even if one is unfinished."""
+    """Begin a new run, even if one is unfinished. Otherwise the same command continues the run."""
 
 
 def launch_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError, and CourseError if a script fails."""
     options = parse(LaunchOptions, arguments, "p2pfl launch")
-    require(options.nodes >= 2, f"the number of processes is {options.nodes}; a course needs at least 2")
+    require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        hub = f"127.0.0.1:{free.getsockname()[1]}"
-    places = [Launched(rank, options.nodes, hub, options.course, options.fresh) for rank in range(options.nodes)]
-    try:
-        asyncio.run(_launch(places, [str(options.script), *options.arguments]))
-    except asyncio.CancelledError:
-        return Exit.INTERRUPTED
+    folder = _group_folder(options)
+    hosts = _free_addresses(options.nodes)
+    own_arguments = options.arguments[1:] if options.arguments[:1] == ("--",) else options.arguments
+    with TemporaryDirectory(prefix="p2pfl-") as secrets:
+        key = Path(secrets, "network.key")
+        NetworkKey.generate().save(key)
+        first = Launched(
+            0, len(hosts), hosts[0], options.course, options.fresh, hosts, str(folder.absolute()), str(key)
+        )
+        places = [replace(first, rank=rank) for rank in range(options.nodes)]
+        try:
+            asyncio.run(_launch(places, [str(options.script), *own_arguments]))
+        except asyncio.CancelledError:
+            sys.stderr.write("interrupted; the same command continues the run\n")
+            return Exit.INTERRUPTED
+    if folder.exists():
+        sys.stdout.write(f"next: {command_line('view', folder)}\n")
     return Exit.DONE
+
+
+def _group_folder(options: LaunchOptions) -> Path:
+    """The folder in which the members of a group make theirs. A script with `p2pfl.join` does not use it."""
+    folder = Path("runs", f"{options.script.stem}-launch-{options.nodes}")
+    if folder.exists() and options.fresh:
+        from p2pfl.app.runs.run_folder import name_aside  # noqa: PLC0415 - --help needs no numpy
+
+        sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
+    elif folder.exists():
+        sys.stderr.write(f"the members go on in {folder}; to begin anew, write p2pfl launch --fresh\n")
+    return folder
+
+
+def _free_addresses(count: int) -> tuple[str, ...]:
+    with ExitStack() as held:
+        sockets = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return tuple(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
 
 
 async def _launch(places: list[Launched], command: list[str]) -> None:
@@ -62,21 +93,24 @@ async def _launch(places: list[Launched], command: list[str]) -> None:
     task = asyncio.current_task()
     assert task is not None
     handle_signals(asyncio.get_running_loop(), (signal.SIGINT, signal.SIGTERM), task.cancel)
+    output = LabelledOutput()
     try:
         async with asyncio.TaskGroup() as group:
             for place in places:
-                group.create_task(_script(place, [word.replace("{rank}", str(place.rank)) for word in command]))
+                words = [word.replace("{rank}", str(place.rank)) for word in command]
+                group.create_task(_script(place, words, output))
     except* CourseError as failures:
         raise failures.exceptions[0] from None
 
 
-async def _script(place: Launched, command: list[str]) -> None:
+async def _script(place: Launched, command: list[str], output: LabelledOutput) -> None:
     threads = str(max(1, available_cpus() // place.size))
     variables = {"OMP_NUM_THREADS": threads, "PYTHONUNBUFFERED": "1", **os.environ, **place.environment}
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
     )
-    showing = asyncio.create_task(_show(process, f"[{place.rank}] ".encode()))
+    assert process.stdout is not None, "it is a pipe"
+    showing = asyncio.create_task(output.show(place.rank, process.stdout))
     try:
         code = await process.wait()
     finally:
@@ -88,16 +122,6 @@ async def _script(place: Launched, command: list[str]) -> None:
             f"the script of rank {place.rank} has ended with the code {code}, so all are stopped; its lines above say "
             "why, and the same command continues the run"
         )
-
-
-async def _show(process: Process, prefix: bytes) -> None:
-    """Print the lines of a process, each after the prefix."""
-    assert process.stdout is not None
-    rest = b""
-    while chunk := await process.stdout.read(_CHUNK) or (rest and b"\n"):
-        *lines, rest = (rest + chunk).replace(b"\r", b"\n").split(b"\n")
-        sys.stdout.write(b"".join(prefix + line + b"\n" for line in lines if line).decode(errors="replace"))
-        sys.stdout.flush()
 
 
 async def _stop(process: Process) -> None:

@@ -56,8 +56,10 @@ _GROUPS = {
         "id FILE": "the peer id of an identity file; creates a missing file",
     },
     "your own training code": {
+        "simulate SCRIPT.py --nodes N": "run a script with a Group as N members in one process",
+        "launch N SCRIPT.py [ARGUMENTS]": "run it as N processes on this host; also with p2pfl.join",
+        "node SCRIPT.py --peers ...": "run it as one member, on each host",
         "client --peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
-        "launch N SCRIPT.py [ARGUMENTS]": "try a script with p2pfl.join as N processes on this host",
         "flower simulate APP": "run a whole Flower app in one process, without Ray",
         "flower host APP": "run its ServerApp, and show the others how to join",
         "flower join INVITATION APP": "run its ClientApp at this site",
@@ -94,6 +96,11 @@ COMMANDS = {
     for name in (form.partition(" ")[0] for title in _GROUPS for form in _GROUPS[title])
 }
 """The function that takes the arguments of a command and returns its exit code, as module:name below p2pfl."""
+_OF_SCRIPTS = {
+    "node": "app.commands.node_script:node_script_command",
+    "simulate": "app.commands.simulate_script:simulate_script_command",
+}
+"""The same for the commands whose first argument may be a Python file."""
 _PORTABLE = ("predict", "evaluate", "export", "view", "report", "runs", "status", "sample", "topology")
 """The commands that need neither the file locks nor the signals of POSIX."""
 _NODES = ("node", "host", "join", "client", "serve", "relay", "flower host", "flower join")
@@ -148,7 +155,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if name == "--version":
         sys.stdout.write(f"p2pfl {p2pfl.__version__}\n")
         return Exit.DONE
-    command = COMMANDS.get(name)
+    is_script = name in _OF_SCRIPTS and bool(rest) and rest[0].lower().endswith(".py") and not rest[0].startswith("-")
+    command = _OF_SCRIPTS[name] if is_script else COMMANDS.get(name)
     try:
         if command is None:
             raise UserError(f"there is no command {name!r}; {_advice(name)}")

@@ -22,7 +22,6 @@ from p2pfl.app.course.seal import is_sealed
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
-from p2pfl.app.runs.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.missing_lines import MissingLines
@@ -37,11 +36,13 @@ from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.app.terminal.round_counts import only_counts_round
+from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.status.words import counted
+from p2pfl.host.tracker_processes import TrackerName, check_trackers, tracked
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.fairness import spreads
@@ -69,15 +70,6 @@ _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
     "train.epochs train.batch-size train.lr seed run resume live verbose json"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class WorldOptions:
-    """Choose the simulated network and devices."""
-
-    profile: str = ""
-    """A ready-made profile of network, devices and availability: lan, wan, phones or hospitals. It replaces these
-    settings of the course file. Single options override it."""
 
 
 @dataclass(frozen=True, slots=True)

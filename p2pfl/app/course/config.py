@@ -50,8 +50,8 @@ from p2pfl.topology.file import dumps, load, toml_value
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
     "course_text", "every_setting", "from_mapping", "included", "is_course_file", "load_config", "read_config",
-    "seat_tables", "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_settings",
-    "with_topology", "with_words_of", "written_tables",
+    "seat_tables", "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_profile",
+    "with_settings", "with_topology", "with_words_of", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -252,7 +252,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
         )
     # --help shows the settings of the default algorithm, and importing an algorithm loads torch.
     settings = FedAvgSettings if name == DEFAULT_ALGORITHM else ALGORITHMS[name].settings
-    tables, mistakes = readable_tables(_with_profile(given), field_types(Config) | {"course": settings})
+    tables, mistakes = readable_tables(with_profile(given), field_types(Config) | {"course": settings})
     has_rule = any(each.name == "robust" for each in dataclasses.fields(settings))
     if "course.robust" in mistakes and entry_of(name).kind == "gossip" and not has_rule:
         mistakes["course.robust"] = (
@@ -339,7 +339,7 @@ def _check_nodes(config: Config[Any]) -> None:
     TrainSpecs.of(config.train, config.nodes, config.metrics.groups)
 
 
-def _with_profile(given: Mapping[str, Any]) -> dict[str, Any]:
+def with_profile(given: Mapping[str, Any]) -> dict[str, Any]:
     """Without the table [world]: the values of its profile are in the other tables, where these do not have them."""
     tables = dict(given)
     world = tables.pop("world", {"profile": ""})

@@ -27,11 +27,11 @@ from p2pfl.app.host.service.newcomer_port import join_lines
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.runs.run_folder import RunFolder, all_unfinished
-from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError, NoUpdates
+from p2pfl.host.tracker_processes import tracked
 from p2pfl.journal.json_lines import object_of
 from p2pfl.node.own_roles import roles_at
 

@@ -1,8 +1,8 @@
 """The record of a simulated script, and the layout of its run folder. Needs no torch.
 
-    rehearsal.json          a `Rehearsal`
-    site-0/state/           the folder of a member, as on a host
-    alone/site-0/state/     the same for each baseline
+rehearsal.json          a `Rehearsal`
+site-0/state/           the folder of a member, as on a host
+alone/site-0/state/     the same for each baseline
 """
 
 from __future__ import annotations

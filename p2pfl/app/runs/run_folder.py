@@ -66,8 +66,8 @@ from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import one_line
 
 __all__ = [
-    "RunFolder", "RunMark", "all_unfinished", "finished_trials", "name_aside", "read_mark", "reported_runs",
-    "require_writable", "reserved", "runs_of", "set_aside", "unfinished", "write_mark",
+    "RunFolder", "RunMark", "all_unfinished", "finished_trials", "fresh_folder", "name_aside", "read_mark",
+    "reported_runs", "require_writable", "reserved", "runs_of", "set_aside", "unfinished", "write_mark",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
@@ -231,7 +231,7 @@ class RunFolder:
             if name:
                 make_owned_folder(self.path)
             else:
-                self.path = _fresh(base, wanted)
+                self.path = fresh_folder(base, wanted)
             self._claim()
             for pattern in _OF_A_RUN:  # left over from an earlier run with this name
                 for old in self.path.glob(pattern):
@@ -471,7 +471,7 @@ def name_aside(path: Path, kind: str) -> Path:
     return next(name for name in names if not name.exists())
 
 
-def _fresh(base: Path, name: str) -> Path:
+def fresh_folder(base: Path, name: str) -> Path:
     """Make a new folder with a unique name.
 
     Nodes that are started at the same time would otherwise choose the same one.

@@ -1,8 +1,8 @@
 """Sends the rounds of a run to an experiment tracker: `python -m p2pfl.app.runs.tracker_export TRACKER FOLDER`.
 
-tracker_processes.py starts this program beside a run. It reads the files of the run folder as they grow, so a slow or
-broken tracker never disturbs the run. It ends when its standard input does, which has ENDED if the run has ended, and
-nothing if it can be resumed. What it prints is for the user.
+host/tracker_processes.py starts this program beside a run. It reads the files of the run folder as they grow, so a
+slow or broken tracker never disturbs the run. It ends when its standard input does, which has ENDED if the run has
+ended, and nothing if it can be resumed. What it prints is for the user.
 
 All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy` for what clients have measured, and
 `round/bytes` for measurements of a round. The step is the round. The numbers of a group are `pooled/NAME`.
@@ -29,6 +29,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import rows_of_history, the_group_run
 from p2pfl.errors import UserError
 from p2pfl.host.status.status_file import is_in_group
+from p2pfl.host.tracker_processes import ENDED
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.journal.owned import close_to_others, write_owned
 from p2pfl.learn.specs import metric_name
@@ -36,7 +37,6 @@ from p2pfl.text import one_line
 
 __all__ = ["ENDED", "follow", "params_of", "points_of"]
 
-ENDED = "ended"
 
 _LOOK_SECONDS, _RETRY_SECONDS = 1.0, 30.0
 _MAX_SECONDS = 600.0  # after the end of the run; what a tracker has not taken by then is lost

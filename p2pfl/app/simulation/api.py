@@ -1,15 +1,16 @@
-"""`p2pfl.simulate` and `p2pfl.sweep`: simulate courses for a program or a notebook."""
+"""`p2pfl.simulate` and `p2pfl.sweep`: simulate courses and scripts for a program or a notebook."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
     from p2pfl.app.simulation.checkpoint import Checkpoint
     from p2pfl.app.simulation.run import Outcome
+    from p2pfl.app.simulation.scripts.outcome import ScriptOutcome
     from p2pfl.compute.job import Compute
 
 __all__ = ["Diverged", "Sweep", "simulate", "sweep"]
@@ -59,9 +61,34 @@ class Diverged(CourseError):
     outcome: Outcome
 
 
+@overload
+def simulate(
+    course: str | Path | Callable[..., Any],
+    *,
+    nodes: int,
+    arguments: Sequence[Any] = (),
+    folder: str | Path | None = None,
+    settings: Mapping[str, Any] | None = None,
+    **more: Any,
+) -> ScriptOutcome: ...
+
+
+@overload
+def simulate(
+    course: Course = None,
+    compute: Compute | None = None,
+    ended: Callable[[Round], None] = ...,
+    told: Observer = ...,
+    start: Checkpoint | None = None,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    **more: Any,
+) -> Outcome: ...
+
+
 @default_modes()
 def simulate(  # noqa: PLR0913 - a public function, which has grown by options
-    course: Course = None,
+    course: Course | Callable[..., Any] = None,
     compute: Compute | None = None,
     ended: Callable[[Round], None] = lambda done: None,
     told: Observer = lambda seconds, seat, event: None,
@@ -74,9 +101,10 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     rounds: int | None = None,
     roles: SeatRoles | None = None,
     **more: Any,
-) -> Outcome:
-    """Simulate a course in this process, on virtual time.
+) -> Outcome | ScriptOutcome:
+    """Simulate a course or a script in this process, on virtual time.
 
+        outcome = p2pfl.simulate("train.py", nodes=20, arguments=["--lr", 0.1])
         outcome = p2pfl.simulate(model=Net, data=(x, y), algorithm="fedprox", rounds=5)
         outcome = await p2pfl.simulate("digits")  # in a notebook or a coroutine
 
@@ -99,7 +127,18 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 
     The notes that the command line prints are warnings of the logger `p2pfl.app`. Raises ConfigError for a course that
     cannot be run, and Diverged if its training has diverged.
+
+    A script is a .py file or a function, blocking or async, that enters a `Group`. It gives a `ScriptOutcome`, and
+    raises the first error of a member. It takes `settings` and these keywords: `nodes`, `seed`, `train_seconds` and
+    `baselines`, as on the command line; `arguments` for the script; and `folder`, a new one in which to keep the run.
     """
+    if callable(course) or (isinstance(course, str | Path) and str(course).lower().endswith(".py")):
+        from p2pfl.app.simulation.scripts.outcome import simulate_script  # noqa: PLC0415 - loads the group's code
+
+        of_courses = {"compute": compute, "start": start, "data": data, "model": model, "algorithm": algorithm}
+        for name, value in (of_courses | {"rounds": rounds, "roles": roles}).items():
+            require(value is None, f"{name} is for courses; pass what a script needs in arguments=")
+        return simulate_script(course, settings=settings, **more)
     check_seat_roles(roles)
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)

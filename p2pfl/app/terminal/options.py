@@ -20,8 +20,8 @@ from types import GenericAlias, UnionType
 from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 __all__ = [
-    "SHORT", "Flat", "Given", "Hidden", "Option", "Positional", "Remainder", "Repeated", "Unrecognized", "alternatives",
-    "docstrings", "options_of", "with_values",
+    "SHORT", "Flat", "Given", "Hidden", "Option", "Positional", "Remainder", "Repeated", "ScriptArguments",
+    "Unrecognized", "alternatives", "docstrings", "options_of", "with_values",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -36,6 +36,8 @@ Repeated = Annotated[tuple[T, ...], "repeated"]
 """An option that may be given several times, and keeps all values. Of other options, the last one counts."""
 Remainder = Annotated[tuple[str, ...], "positional", "remainder"]
 """Everything after the other arguments, even if it looks like an option."""
+ScriptArguments = Annotated[tuple[str, ...], "positional", "of script"]
+"""Those of a user's script. An unknown option is still a mistake, since the script might ignore it in silence."""
 Unrecognized = Annotated[tuple[str, ...], "unrecognized"]
 """All that the command does not know, for a second parser."""
 

@@ -54,6 +54,7 @@ def given_options(
     options = list(options_of(kind, default))
     named = {name: each for each in reversed(options) for name in _names(each)}
     places = deque(each for each in options if "positional" in each.marks)
+    has_script = any("of script" in each.marks for each in options)
     second = next((each for each in options if "unrecognized" in each.marks), None)
     words, unknown, given, ended = deque(arguments), list[str](), Given(), False
     while words:
@@ -64,7 +65,7 @@ def given_options(
             _place(words.popleft(), places, given, unknown)
         else:
             typed, equals, value = (word := words.popleft()).partition("=")
-            name = _full_name(typed, named, abbreviates=default is None and second is None)
+            name = _full_name(typed, named, abbreviates=default is None and second is None and not has_script)
             if name in _HELP:
                 sys.stdout.write((page or HelpPage()).text(kind, options, program, value or "".join(_taken(words, 1))))
                 sys.stdout.flush()  # a closed pipe must fail here, where the command handles it
@@ -78,7 +79,10 @@ def given_options(
     if second is not None:
         given[second.path] = tuple(unknown)
     elif unknown:
-        raise ConfigError(f"unrecognized options: {', '.join(unknown)}; {_advice(unknown[0], named, program)}")
+        advice = _advice(unknown[0], named, program)
+        if has_script:
+            advice = f"the script's own options come last, after --, as in `-- {unknown[0]}`; or else {advice}"
+        raise ConfigError(f"unrecognized options: {', '.join(unknown)}; {advice}")
     for each in options:
         require(each.path in given or each.default is not MISSING, f"{each.name} is missing; see {program} --help")
     return given

@@ -7,7 +7,7 @@ from typing import Literal
 
 from p2pfl.app.terminal.options import Repeated
 
-__all__ = ["CodeOptions", "GoalOptions"]
+__all__ = ["CodeOptions", "GoalOptions", "WorldOptions"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,3 +28,12 @@ class GoalOptions:
     """Which value is best; auto: the lowest for a loss, else the highest. For a group, only if the name shows it."""
     target: float = 0.0
     """Compare how soon the runs reach this value of the metric; 0: a value that they do reach."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorldOptions:
+    """Choose the simulated network and devices."""
+
+    profile: str = ""
+    """A ready-made profile of network, devices and availability: lan, wan, phones or hospitals. It replaces these
+    settings of the course file. Single options override it."""

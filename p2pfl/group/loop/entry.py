@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack
+import sys
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -12,11 +13,13 @@ from p2pfl.errors import UserError
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import LastResult, Program, TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.settings import LoopSettings, checked_bits
+from p2pfl.group.member.listed_place import listed_index, listed_size
 from p2pfl.group.member.member import GroupMember, become_member
 from p2pfl.group.member.site import GroupOptions, GroupSite, open_site
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.interruption import interrupted_by
+from p2pfl.host.tracker_processes import tracked
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
 
@@ -31,6 +34,12 @@ class GroupStay(Protocol):
 
     @property
     def node(self) -> Node: ...
+
+    @property
+    def index(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
 
     @property
     def members(self) -> tuple[str, ...]: ...
@@ -59,6 +68,9 @@ class GroupStay(Protocol):
 
     def invitation(self) -> str: ...
 
+    def checked_bits(self, bits: int) -> int:
+        """Raises ConfigError."""
+
     async def open(self) -> None:
         """Open the site, and begin the admission. Raises UserError and ListenFailed."""
 
@@ -84,6 +96,7 @@ class GroupEntry:
         """Once this node is a member."""
         self._options = options
         self._stack = AsyncExitStack()
+        self._trackers = self._stack.enter_context(ExitStack())  # they end last, with the whole history
         self._admission: asyncio.Task[Program] | None = None
         self._waiting = 0  # the callers of `admitted`
         self._loop = LastLoop()
@@ -102,6 +115,14 @@ class GroupEntry:
     @property
     def node(self) -> Node:
         return self.site.node
+
+    @property
+    def index(self) -> int:
+        return listed_index(self.site, None) if self.member is None else self.member.index
+
+    @property
+    def size(self) -> int:
+        return listed_size(self.site)
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -148,6 +169,9 @@ class GroupEntry:
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
+    def checked_bits(self, bits: int) -> int:
+        return checked_bits(bits, self._options)
+
     async def ready(self) -> None:
         await self.admitted()
 
@@ -180,7 +204,14 @@ class GroupEntry:
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
+        if self._options.track:
+            self._track(member)
         return self.program
+
+    def _track(self, member: GroupMember) -> None:
+        home = self.site.run.home
+        assert home is not None, "a member with trackers has a folder"
+        self._trackers.enter_context(tracked(home, self._options.track, _say, lambda: member.script.has_left))
 
     def _report_failure(self, admission: asyncio.Task[Program]) -> None:
         if not admission.cancelled() and (error := admission.exception()) is not None and not self._waiting:
@@ -212,3 +243,7 @@ class GroupEntry:
                 await program.member.finish_founding()
             if error is None:
                 await program.member.take_leave(program.ended_loops)
+
+
+def _say(line: str) -> None:
+    sys.stderr.write(f"{line}\n")

@@ -35,7 +35,7 @@ from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
-__all__ = ["LastResult", "Program", "ReadOnce", "TreeCall", "checked_name", "checked_weight"]
+__all__ = ["LastResult", "Program", "ReadOnce", "TreeCall", "checked_name", "checked_weight", "read_at_once"]
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
@@ -144,7 +144,7 @@ class Program:
         """`read`: copies the call's tree, or raises InvalidTree."""
         operation, _, weight, name, line, bits = asked
         if self._background:
-            read = _read_at_once(read)
+            read = read_at_once(read)
             await self.await_background()
         is_in_round = self.position.round != NO_ROUND
         with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
@@ -342,7 +342,7 @@ class Program:
             self._node.emit(ResultsForgotten())
 
 
-def _read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
+def read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
     """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
     with suppress(InvalidTree):
         return ReadOnce(read())

@@ -10,6 +10,7 @@ from typing import Any, Literal, get_args
 import numpy as np
 
 from p2pfl.errors import require
+from p2pfl.group.member.site import GroupOptions
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 
 __all__ = ["LoopSettings", "Outliers", "checked_bits", "checked_patience", "local_objects"]
@@ -48,13 +49,15 @@ def local_objects(local: Any) -> tuple[Any, ...]:
     return tuple(local) if isinstance(local, list | tuple | Iterator) else (local,)
 
 
-def checked_bits(bits: int, hosts: int, *, is_masked: bool) -> int:
-    """The bits of a mean in a group with so many listed hosts. Raises ConfigError."""
+def checked_bits(bits: int, options: GroupOptions) -> int:
+    """The bits of a mean in this group. Raises ConfigError."""
     is_known = isinstance(bits, int | np.integer) and bits in (*NARROW_BITS, WIDE_BITS)
     require(is_known, f"bits is {bits!r}; it must be 32, 16, or one of 8 down to 4")
     if bits != WIDE_BITS:
-        require(is_masked, f"bits is {bits}, but only a masked mean has narrow words; leave out bits or masked=False")
-        refusal = too_few_bits("bits", bits, hosts)
+        require(
+            options.masked, f"bits is {bits}, but only a masked mean has narrow words; leave out bits or masked=False"
+        )
+        refusal = too_few_bits("bits", bits, len(set(options.peers) - set(options.gone)))
         require(not refusal, refusal)
     return int(bits)
 

@@ -27,6 +27,7 @@ _SETTINGS = {
     "protocol 3 (upgrade p2pfl where it is unset)": "set",
 }
 """Older releases print the setting that they lack."""
+_ORDER_CHARACTERS = 33  # two hashes; a leader must not fill this host's disk
 _RETRY_SECONDS = 0.5
 _ANSWER_SECONDS = 30.0
 _ELECTION_SECONDS = 30.0  # for a run that exists to find a leader, before the others found a new one
@@ -40,6 +41,7 @@ class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
     seat: int | None = None
     leader: str = ""
     founder: str = ""
+    order: str = ""
 
 
 class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
@@ -53,7 +55,8 @@ class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
 class Admitter:
     """The role that finds this node's seat, and then admits others."""
 
-    def __init__(self, hosts: HostList, run: KeptRun, *, is_masked: bool) -> None:
+    def __init__(self, hosts: HostList, run: KeptRun, *, is_masked: bool, order: str = "") -> None:
+        """`order`: see `GroupSeat.order`."""
         self.consensus: ConsensusDriver | None = None
         """Set while this node admits others."""
         self.founding: Founding | None = None
@@ -63,6 +66,7 @@ class Admitter:
         self._hosts = hosts
         self._node = hosts.node
         self._run = run
+        self._order = order
         self._tag = f"{run.tag}/{_PROTOCOL}"  # so members of two releases, whose states differ, never vote together
         self._former_runs = run.former_runs()
         self._is_masked = is_masked
@@ -139,7 +143,7 @@ class Admitter:
             await asyncio.wait((joining, winning))
         errors = [error for task in (joining, winning) if not task.cancelled() and (error := task.exception())]
         if founding.has_won:
-            return GroupSeat(chained_name(self._node.transport), FOUNDER, self._node.id)
+            return GroupSeat(chained_name(self._node.transport), FOUNDER, self._node.id, self._order)
         if errors:
             raise errors[0]
         founding.retire()
@@ -190,7 +194,7 @@ class Admitter:
             answer = await peer.ask(Admit(self._is_masked, self._tag))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
-            return GroupSeat(answer.run, answer.seat, answer.founder)
+            return GroupSeat(answer.run, answer.seat, answer.founder, answer.order[:_ORDER_CHARACTERS])
         if (leader := self._node.members.get(answer.leader)) is not None:
             self._leader_seen = asyncio.get_running_loop().time()
             self._node.dialler.want_peer(leader)
@@ -208,7 +212,8 @@ class Admitter:
             return Admitted(self._is_masked)
         if consensus.leads:
             with suppress(Deposed):
-                return Admitted(self._is_masked, seat.run, await consensus.admit(peer.id), founder=seat.founder)
+                admitted = await consensus.admit(peer.id)
+                return Admitted(self._is_masked, seat.run, admitted, founder=seat.founder, order=seat.order)
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)

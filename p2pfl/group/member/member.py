@@ -22,6 +22,7 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
+from p2pfl.group.member.listed_place import check_order, listed_index, order_of
 from p2pfl.group.member.runs import GroupSeat, ProgramEnd
 from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
@@ -60,7 +61,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
         )
     node = site.node
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
-    admitter = Admitter(hosts, site.run, is_masked=is_masked)
+    admitter = Admitter(hosts, site.run, is_masked=is_masked, order=order_of(site.hosts))
     attendance = GroupAttendance(hosts, admitter.is_elsewhere)
     script = ScriptProgress()
     node.add(admitter, attendance)
@@ -169,6 +170,12 @@ class GroupMember:
         consensus = self.commits.consensus
         linked = {self.node.id, *(peer.id for peer in consensus.members())}
         return tuple(sorted(linked.intersection(consensus.seats), key=consensus.seats.__getitem__))
+
+    @property
+    def index(self) -> int:
+        """See `Group.index`. Raises ConfigError."""
+        check_order(self.site.hosts, self._seat.order)
+        return listed_index(self.site, self.hosts)
 
     def advice(self) -> str:
         """The end of a sentence about a wait, if its user may have to act; otherwise empty."""

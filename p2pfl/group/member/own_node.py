@@ -30,6 +30,8 @@ class GroupNetwork:
 
     addresses: HostAddresses
     security: LinkSecurity
+    is_listed: bool = True
+    """Whether its user has listed the hosts. An invitation or a relay leads only to some."""
 
     @classmethod
     def of(
@@ -43,6 +45,7 @@ class GroupNetwork:
     ) -> GroupNetwork:
         """Read the keys, and check the arguments. `securing`: see `LinkSecurity.of`. Raises UserError."""
         security = LinkSecurity.of(network_key=network_key, **securing)
+        is_listed = bool(peers)
         if (invitation := security.invitation) is not None:
             relays = tuple(dict.fromkeys((*relays, *invitation.relays)))
             peers = peers or invitation.addresses
@@ -57,7 +60,7 @@ class GroupNetwork:
                 "network_key is missing, so only nodes on this host are trusted; make one with `p2pfl key "
                 "network.key`, and copy it to each host"
             )
-        return cls(addresses, security)
+        return cls(addresses, security, is_listed)
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -80,11 +83,11 @@ class GroupNetwork:
         return self.addresses.is_proxied(has_certificate=self.security.has_certificate)
 
     @asynccontextmanager
-    async def running(self, identity: Identity, tag: str, *, is_named: bool) -> AsyncIterator[Host]:
+    async def running(self, identity: Identity, name: str, tag: str, *, is_named: bool) -> AsyncIterator[Host]:
         """Run a host for the run with this tag. Raises ListenFailed."""
         from p2pfl.host.host import open_host  # noqa: PLC0415 - loads aiohttp
 
-        host = open_host(identity, self.security, self.addresses)
+        host = open_host(identity, self.security, self.addresses, name=name)
         node = host.node
         if is_named:
             node.runs.confine(tag)

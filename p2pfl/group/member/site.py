@@ -64,6 +64,12 @@ class GroupOptions:
     gone: tuple[str, ...]
     monitor: MonitorOptions
     patience: float = 0.0
+    name: str = ""
+    """That of its node, in a trial."""
+    track: tuple[str, ...] = ()
+    """The trackers that a command has named."""
+    is_simulated: bool = False
+    """Whether the limits of the policy go by the event loop's clock, and not by the wall clock."""
 
 
 @dataclass(slots=True)
@@ -111,13 +117,13 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         if folder is not None:
             held.enter_context(_taken(folder))
             if policy.sessions_per_hour:
-                minimums = replace(minimums, record=SumRecord(folder / _SUMS))
+                minimums = replace(minimums, record=SumRecord(None if options.is_simulated else folder / _SUMS))
         run = KeptRun(folder, options.run, options.gone)
         host = None
         if network is None:
             node = await held.enter_async_context(_on_node(_usable(options.node), run))
         else:
-            host = await held.enter_async_context(_on_own_host(network, run, options.folder))
+            host = await held.enter_async_context(_on_own_host(network, run, options))
             node = host.node
         stored = stored_addresses(run.disk)
         dialling = MemberDialling(node, hosts, run.disk, stored)
@@ -165,11 +171,11 @@ def _network_of(options: GroupOptions) -> GroupNetwork | None:
 
 
 @asynccontextmanager
-async def _on_own_host(network: GroupNetwork, run: KeptRun, folder: str | Path | None) -> AsyncIterator[Host]:
+async def _on_own_host(network: GroupNetwork, run: KeptRun, options: GroupOptions) -> AsyncIterator[Host]:
     with ExitStack() as held:
-        own = FolderIdentity(folder)
+        own = FolderIdentity(options.folder)
         own.lock(held)
-        async with network.running(own.identity, run.tag, is_named=bool(run.name)) as host:
+        async with network.running(own.identity, options.name, run.tag, is_named=bool(run.name)) as host:
             yield host
 
 

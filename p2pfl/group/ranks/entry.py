@@ -8,12 +8,12 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
-from p2pfl.errors import RankLost, UserError
+from p2pfl.errors import ConfigError, RankLost, UserError
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.settings import LoopSettings, checked_bits
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.rounds import RankRounds
 from p2pfl.group.ranks.trees import SplitTree
@@ -55,6 +55,7 @@ class RankEntry:
     """See `GroupStay`."""
 
     def __init__(self, options: GroupOptions, ranks: Ranks) -> None:
+        self._options = options
         self._ranks = ranks
         self._speaker = GroupEntry(options) if ranks.speaks else None
         self._voice = SiteVoice(ranks, self._speaker)
@@ -69,6 +70,14 @@ class RankEntry:
         if self._speaker is not None:
             return self._speaker.node
         return cast("Node", SpeakersNode(self._voice.facts.id, self._voice.facts.name))
+
+    @property
+    def index(self) -> int:
+        return _known(self._voice.facts.place)
+
+    @property
+    def size(self) -> int:
+        return _known(self._voice.facts.size)
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -111,6 +120,9 @@ class RankEntry:
         return self._speaker.invitation()
 
     # -- calls -------------------------------------------------------------------------------------------------------
+
+    def checked_bits(self, bits: int) -> int:
+        return checked_bits(bits, self._options)
 
     async def ready(self) -> None:
         await self._voice.together(lambda: self._voice.spoken("ready", GroupEntry.ready))
@@ -162,6 +174,12 @@ class RankEntry:
             self._ranks.close()
             if self._speaker is not None:
                 await self._speaker.close(error or RankLost)  # it does nothing if the speaker has left
+
+
+def _known(number: int | str) -> int:
+    if isinstance(number, str):
+        raise ConfigError(number)
+    return number
 
 
 async def _leave(speaker: GroupEntry) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
-from p2pfl.errors import UserError
+from p2pfl.errors import ConfigError, UserError
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
@@ -36,6 +36,9 @@ class MemberFacts(NamedTuple):
     step: int = 0
     contributors: tuple[str, ...] = ()
     counted: bool = False
+    place: int | str = 0
+    """Or the sentence that says why it is unknown, as with `size`."""
+    size: int | str = 0
 
 
 class SiteVoice:
@@ -90,10 +93,11 @@ class SiteVoice:
             result = await work(entry)
             node = entry.node
             known = entry.members, entry.leader, entry.step, entry.contributors, entry.counted
+            listed = _or_reason(lambda: entry.index), _or_reason(lambda: entry.size)
             if self._untold is None and entry.program is not None:
                 self._untold = []
                 entry.program.recorder.history.follow(self._untold.append)
-            news.set_result([result, [node.id, node.name, *known], msgspec.to_builtins(self._untold or [])])
+            news.set_result([result, [node.id, node.name, *known, *listed], msgspec.to_builtins(self._untold or [])])
         except Exception as error:  # noqa: BLE001 - every rank raises it
             news.set_exception(error)
 
@@ -111,6 +115,13 @@ class SiteVoice:
         if self._speaker is not None and len(set(weights)) > 1 and not self._has_told_of_weights:
             self._has_told_of_weights = True
             self._speaker.node.emit(UnequalWeights(tuple(weights)))
+
+
+def _or_reason(read: Callable[[], int]) -> int | str:
+    try:
+        return read()
+    except ConfigError as error:
+        return str(error)
 
 
 async def seen_through(work: Coroutine[Any, Any, ResultT], cancelled: threading.Event) -> ResultT:

@@ -11,7 +11,7 @@ from p2pfl.app.commands.main import main
 
 TELLING = """
 import os, sys
-from p2pfl.app.client.launched import Launched
+from p2pfl.host.launched import Launched
 
 place = Launched.here()
 print(os.environ["P2PFL_RANK"], os.environ["P2PFL_SIZE"], *sys.argv[1:], place.course, len(place.peers), end="")

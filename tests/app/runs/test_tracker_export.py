@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.runs import tracker_export as trackers
-from p2pfl.app.runs import tracker_processes as tracking
-from p2pfl.app.runs.tracker_processes import check_trackers, tracked
 from p2pfl.errors import MissingPackage
+from p2pfl.host import tracker_processes as tracking
+from p2pfl.host.tracker_processes import check_trackers, tracked
 
 COURSE = {"seed": 7, "train": {"lr": 0.5}, "metrics": {"own": ["f1"], "groups": {"far/away?": [2]}}}
 ROOT = Path(__file__).parents[3]

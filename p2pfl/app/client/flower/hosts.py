@@ -28,12 +28,12 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
-from p2pfl.app.runs.tracker_processes import tracked
 from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import CourseError
+from p2pfl.host.tracker_processes import tracked
 from p2pfl.node.node import Node
 from p2pfl.wire.reveals import Reveals
 

@@ -11,20 +11,23 @@ import msgspec
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["Launched"]
+__all__ = ["Launched", "site_name"]
 
 _VARIABLE = "P2PFL_LAUNCH"
 
 
 @dataclass(frozen=True, slots=True)
 class Launched:
-    """The place of one script among those of a trial on this host. The script with rank 0 is the hub."""
+    """The place of one script among those of a trial on this host. In a course, rank 0 is the hub."""
 
     rank: int
     size: int
     hub: str  # its address
     course: str = ""  # the file; empty: that of the script, or else fedavg
     fresh: bool = False
+    hosts: tuple[str, ...] = ()  # the addresses of a group, by rank
+    folder: str = ""  # has the folders of its members
+    network_key: str = ""  # the file
 
     @classmethod
     def here(cls) -> Launched | None:
@@ -49,7 +52,7 @@ class Launched:
     @property
     def keywords(self) -> dict[str, Any]:
         """Replace those of `p2pfl.join`."""
-        name = f"site-{self.rank}"
+        name = site_name(self.rank)
         return {
             "listen": "127.0.0.1:0" if self.rank else self.hub,
             "advertise": (),
@@ -60,3 +63,8 @@ class Launched:
             **({"course": self.course} if self.course else {}),
             **({"fresh": True} if self.fresh else {}),
         }
+
+
+def site_name(index: int) -> str:
+    """The name of a site in a trial."""
+    return f"site-{index}"

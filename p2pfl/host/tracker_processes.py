@@ -1,4 +1,7 @@
-"""Starts the programs that send a run to experiment trackers; see tracker_export.py. They never slow or stop it."""
+"""Starts the programs that send a run to experiment trackers; see app/runs/tracker_export.py.
+
+They never slow or stop the run.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.app.course.run_files import REPORT
-from p2pfl.app.runs.tracker_export import ENDED
 from p2pfl.errors import MissingPackage, pip_install
 
-__all__ = ["TrackerName", "check_trackers", "tracked"]
+__all__ = ["ENDED", "TrackerName", "check_trackers", "tracked"]
 
 log = logging.getLogger("p2pfl.app")
 TrackerName = Literal["tensorboard", "mlflow", "wandb"]
+ENDED = "ended"
+"""Tells a tracker's program that its run cannot be resumed."""
+_REPORT = "report.json"  # a course writes it at its end
 _PACKAGES = {"tensorboard": "tensorboard>=2.18", "mlflow": "mlflow>=3", "wandb": "wandb>=0.32"}
 _SILENT_SECONDS, _LINGER_SECONDS = 2.0, 30.0  # at the end of a run, until trackers have taken the last rounds
 
@@ -34,11 +38,13 @@ def check_trackers(names: Sequence[str]) -> None:
 
 
 @contextmanager
-def tracked(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> Iterator[Sequence[threading.Thread]]:
+def tracked(
+    folder: Path, names: Sequence[str], say: Callable[[str], None], has_ended: Callable[[], bool] = bool
+) -> Iterator[Sequence[threading.Thread]]:
     """Send the run in `folder` to these trackers during the block, and to those that had it before a restart.
 
     `say` prints a line for the user. It is called on other threads, one for each tracker, which the block gets. They
-    end when the trackers have everything.
+    end when the trackers have everything. `has_ended`: tells the end of a run that writes no report.
     """
     known = (name for name in _PACKAGES if (folder / f"tracker-{name}.json").exists())
     before, started = _report_of(folder), {}
@@ -50,7 +56,7 @@ def tracked(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> I
     try:
         yield [program.listening for program in started.values()]
     finally:
-        ended = _report_of(folder) != before
+        ended = has_ended() or _report_of(folder) != before
         for program in started.values():
             program.conclude(ended)
         if ended:
@@ -60,7 +66,7 @@ def tracked(folder: Path, names: Sequence[str], say: Callable[[str], None]) -> I
 def _report_of(folder: Path) -> int | None:
     """The time of the run's report; None if there is none. A run that is prolonged has an older one."""
     try:
-        return (folder / REPORT).stat().st_mtime_ns
+        return (folder / _REPORT).stat().st_mtime_ns
     except FileNotFoundError:
         return None
 

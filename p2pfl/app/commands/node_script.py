@@ -1,0 +1,34 @@
+"""The command `p2pfl node SCRIPT.py`: runs a script on this host, with the options as its environment variables."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from p2pfl.app.terminal.options import Positional, ScriptArguments
+from p2pfl.app.terminal.parser import parse
+from p2pfl.errors import require
+from p2pfl.group.places.variables import HostSettings
+
+__all__ = ["node_script_command"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptHostOptions(HostSettings):
+    """Run a script as one member of a group, on this host. The same command resumes after an interruption."""
+
+    script: Positional[Path]
+    """The Python file, which enters a p2pfl.Group."""
+    arguments: ScriptArguments = ()
+    """For the script. If one begins with a hyphen, they come last, after --."""
+
+
+def node_script_command(arguments: list[str]) -> NoReturn:
+    """Become the script's process, so that it gets the signals and gives the exit code. Raises UserError."""
+    options = parse(ScriptHostOptions, arguments, "python -m p2pfl.node")
+    require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
+    command = [sys.executable, str(options.script), *options.arguments]
+    os.execve(sys.executable, command, {**os.environ, **options.environment})

@@ -1,0 +1,75 @@
+"""The summary of a simulated script, for people."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from p2pfl.app.runs.rehearsals import Rehearsal
+from p2pfl.group.status.pooled import MEAN, PooledNumber
+from p2pfl.host.status.words import counted, number, size
+from p2pfl.text import joined, one_line
+
+__all__ = ["duration", "summary_lines"]
+
+_MOST_NUMBERS = 20  # `p2pfl report` has all
+
+
+def summary_lines(rehearsal: Rehearsal) -> list[str]:
+    """The time of the run, a row for each site, and the last pooled numbers beside those of the baselines."""
+    return [one_line(line) for line in (*_of_sites(rehearsal), *_of_numbers(rehearsal))]
+
+
+def duration(seconds: float) -> str:
+    """A time with three digits.
+
+    >>> duration(12.34), duration(2040), duration(7300), duration(620_000)
+    ('12.3 s', '34 min', '2.03 h', '7.18 days')
+    """
+    for unit, length in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.3g} {unit}"
+    return f"{seconds:.3g} s"
+
+
+def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
+    seconds = rehearsal.virtual_seconds
+    made = f"{counted(rehearsal.means, 'mean')} among {counted(len(rehearsal.sites), 'member')}"
+    yield f"{'the run would take' if rehearsal.has_ended else 'the run was stopped after'} {duration(seconds)}: {made}"
+    rows = [
+        (
+            site.name,
+            size(site.sent_bytes),
+            f"{min(1.0, site.training_seconds / seconds) if seconds else 0:.0%} of the time",
+            f"in {site.counted} of {rehearsal.means}",
+            str(site.restarts),
+        )
+        for site in rehearsal.sites
+    ]
+    yield from _aligned([("site", "sends", "trains", "counted", "restarts"), *rows])
+    if rehearsal.has_ended and (stuck := [site.name for site in rehearsal.sites if not site.has_ended]):
+        yield f"note: the script has not ended at {joined(stuck)}: the others had left before it could"
+
+
+def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
+    shown = [each for each in rehearsal.baselines if not each.refusal]
+    runs = {"together": _last(rehearsal.history), **{each.name: _last(each.history) for each in shown}}
+    names = list(runs["together"])[:_MOST_NUMBERS]
+    rows = [(name, *(number(last[name]) if name in last else "" for last in runs.values())) for name in names]
+    if rows:
+        yield from _aligned([("last value", *runs), *rows])
+    elif rehearsal.baselines:
+        yield "note: the script pools no number to compare; add a call such as group.average({'loss': loss})"
+    if rehearsal.baselines:
+        yield f"together: {rehearsal.rows}"
+    for each in rehearsal.baselines:
+        yield f"{each.name} is not shown: {each.refusal}" if each.refusal else f"{each.name}: {each.rows}"
+
+
+def _last(history: Sequence[PooledNumber]) -> dict[str, float]:
+    return {each["name"]: each["value"] for each in history if each["name"] != MEAN}
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

@@ -1,0 +1,57 @@
+"""The program of a simulated member: a Python file, or a function."""
+
+from __future__ import annotations
+
+import inspect
+import runpy
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from p2pfl.app.simulation.scripts.turns import ScriptThread
+from p2pfl.errors import ConfigError, require
+
+__all__ = ["Script"]
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """A file gets its arguments in `sys.argv`, and a function in its call. Raises ConfigError."""
+
+    program: Path | Callable[..., Any]
+    arguments: Sequence[Any]
+
+    def __post_init__(self) -> None:
+        require(not isinstance(self.arguments, str), "arguments is a single text; give a list, such as ['--lr', 0.1]")
+        if isinstance(self.program, Path):
+            require(self.program.is_file(), f"there is no script {self.program}; give the path of a Python file")
+            return
+        try:
+            inspect.signature(self.program).bind(*self.arguments)
+        except TypeError as error:
+            raise ConfigError(
+                f"{self} does not fit arguments= ({error}); it gets only those, and enters `p2pfl.Group()` by itself"
+            ) from None
+
+    def __str__(self) -> str:
+        if isinstance(self.program, Path):
+            return str(self.program)
+        return getattr(self.program, "__name__", "the function")
+
+    @property
+    def path(self) -> list[str]:
+        """The folders that Python would put before `sys.path`."""
+        return [str(self.program.resolve().parent)] if isinstance(self.program, Path) else []
+
+    def argv(self, index: int) -> list[str]:
+        words = self.arguments if isinstance(self.program, Path) else ()
+        return [str(self), *(str(word).replace("{rank}", str(index)) for word in words)]
+
+    def run(self, turns: ScriptThread) -> object:
+        """Call it on the member's thread. Returns the result of a function."""
+        if isinstance(self.program, Path):
+            runpy.run_path(str(self.program), run_name="__main__")
+            return None
+        result = self.program(*self.arguments)
+        return turns.run(lambda: result) if inspect.isawaitable(result) else result

@@ -1,0 +1,69 @@
+"""The settings of a simulated script. They are options of `p2pfl simulate`, and keywords of `p2pfl.simulate`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any
+
+from p2pfl.app.course.config import with_profile, with_settings
+from p2pfl.app.course.typed_tables import field_types, readable_tables
+from p2pfl.errors import ConfigError, require
+from p2pfl.group.places.placing import check_size
+from p2pfl.sim.availability import AvailabilitySpec
+from p2pfl.sim.devices import DeviceSpec, speed_of
+from p2pfl.sim.network import NetworkSpec
+
+__all__ = ["ScriptSettings"]
+
+_OF_COURSES = {
+    "network": ("coordinator_mbps",),
+    "devices": ("coordinator_examples_per_second",),
+    "availability": ("replaced", "split"),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptSettings:
+    """The members of a simulated group, and their world."""
+
+    nodes: int = 4
+    """The number of members; the script reads it as group.size."""
+    seed: int = 0
+    """Decides the masks, the links, the speeds, the outages, and the default random generators of each member."""
+    train_seconds: float = 0.0
+    """The virtual time of one training on the median device; 0: its weight / devices.examples_per_second."""
+    baselines: bool = False
+    """Also run each site alone, and one site with all data, to show whether the group is worth it."""
+    network: NetworkSpec = field(default_factory=NetworkSpec)
+    devices: DeviceSpec = field(default_factory=DeviceSpec)
+    availability: AvailabilitySpec = field(default_factory=AvailabilitySpec)
+
+    def __post_init__(self) -> None:
+        require(self.nodes >= 1, f"nodes is {self.nodes}; give the number of members, such as 4")
+        check_size("nodes", self.nodes)
+        is_time = 0 <= self.train_seconds < math.inf
+        require(is_time, f"train_seconds is {self.train_seconds}; it must be 0 or more, and finite")
+
+    @classmethod
+    def of(cls, settings: Mapping[str, Any]) -> ScriptSettings:
+        """`settings`: named as on the command line, such as "network.latency_ms". Raises ConfigError."""
+        given = with_settings({}, settings)
+        for table, names in _OF_COURSES.items():
+            for name in names:
+                is_given = isinstance(given.get(table), Mapping) and name in given[table]
+                require(not is_given, f"{table}.{name} is for courses, and has no effect on a script; leave it out")
+        tables, mistakes = readable_tables(with_profile(given), field_types(cls))
+        if mistakes:
+            raise ConfigError("\n".join(mistakes.values()))
+        return cls(**tables)
+
+    def training_seconds(self, index: int, weight: float) -> float:
+        """The virtual time in which a member trains for a mean with this weight."""
+        devices = self.devices
+        examples = weight
+        if self.train_seconds and weight:
+            examples = self.train_seconds * median(devices.measured or [devices.examples_per_second])
+        return examples / speed_of(devices, self.seed, index)

@@ -1,0 +1,42 @@
+"""The hook through which a simulation gives a script's `Group` its node and its event loop."""
+
+from __future__ import annotations
+
+import os
+from contextvars import ContextVar
+from typing import Protocol
+
+from p2pfl.errors import UserError
+from p2pfl.group.blocking import GroupThread
+from p2pfl.group.loop.entry import GroupStay
+from p2pfl.group.member.site import GroupOptions
+
+__all__ = ["SIMULATED", "SIMULATING", "SimulatedHost", "refuse_in_simulation", "simulated_host"]
+
+
+class SimulatedHost(Protocol):
+    """The host of one simulated member."""
+
+    def entry(self, options: GroupOptions) -> GroupStay:
+        """Call it on the event loop. Raises UserError."""
+
+    def thread(self) -> GroupThread:
+        """Raises UserError."""
+
+
+SIMULATED: ContextVar[SimulatedHost | None] = ContextVar("simulated", default=None)
+SIMULATING = "P2PFL_SIMULATING"
+"""An environment variable. A script's own threads and processes lack the context, and must not dial its real hosts."""
+
+
+def simulated_host() -> SimulatedHost | None:
+    """The host of the calling script; None outside of a simulation. Raises UserError."""
+    if (host := SIMULATED.get()) is None:
+        refuse_in_simulation("a Group in a thread or a process that the script has started")
+    return host
+
+
+def refuse_in_simulation(what: str) -> None:
+    """Raise UserError if a script is being simulated."""
+    if SIMULATING in os.environ:
+        raise UserError(f"{what} cannot be simulated; run the script with `p2pfl launch`")

@@ -1,0 +1,111 @@
+"""The settings that a host gives to a script. Each is an option of `p2pfl node`, and an environment variable."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, get_args
+
+from p2pfl.errors import require
+from p2pfl.host.tracker_processes import TrackerName, check_trackers
+
+__all__ = ["HostSettings", "option_of", "variable_of"]
+
+_SWITCH = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostSettings:
+    """They stand for the arguments of `Group`. An empty one is not given."""
+
+    peers: tuple[str, ...] = ()
+    """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index."""
+    listen: tuple[str, ...] = ()
+    """This host's address, or a port such as :7700; by default its port in --peers."""
+    advertise: tuple[str, ...] = ()
+    """The address at which others reach this host through a proxy, if that is not in --peers."""
+    relay: tuple[str, ...] = ()
+    """Addresses at which `p2pfl relay` runs."""
+    dial_only: bool = False
+    """Open no port."""
+    gone: tuple[str, ...] = ()
+    """Hosts of --peers that are lost for good, so that the run has no majority."""
+    network_key: Path | None = None
+    """File with the network's secret key, made by `p2pfl key FILE`, or with an invitation."""
+    allow: tuple[str, ...] = ()
+    """The ids of the only peers to trust."""
+    allow_file: Path | None = None
+    """A file with those ids, one in a line."""
+    tls_cert: Path | None = None
+    """Certificate file, for TLS in addition to the encryption of p2pfl."""
+    tls_key: Path | None = None
+    """Private key file of the certificate."""
+    tls_ca: Path | None = None
+    """File with the certificate authorities that must have signed the certificates of other nodes."""
+    folder: Path | None = None
+    """Keeps this member's identity, votes and results. With --peers, the default is the script's, or else state."""
+    run: str = ""
+    """The name of the run."""
+    policy: Path | None = None
+    """A file with the rules of this site; by default policy.toml, if it exists."""
+    track: tuple[TrackerName, ...] = ()
+    """Experiment trackers that get the pooled numbers: tensorboard, mlflow, wandb. Each reads its usual variables."""
+    metrics_open: bool = False
+    """Serve /healthz and /metrics to other hosts as well."""
+    metrics_off: bool = False
+    """Do not serve them on the member's own port."""
+    metrics_listen: str = ""
+    """Serve the pages on a port of their own, such as :9400."""
+    live_token: Path | None = None
+    """A file with the token for the live page; it is created if it does not exist."""
+
+    def __post_init__(self) -> None:
+        require(
+            not (self.allow and self.allow_file), "--allow and --allow-file are both given; put all ids in the file"
+        )
+        known = get_args(TrackerName)
+        for name in self.track:
+            require(name in known, f"{variable_of('track')} has {name!r}; choose from {', '.join(known)}")
+        check_trackers(self.track)
+
+    @classmethod
+    def here(cls) -> HostSettings:
+        """Those in the environment of this process. Raises UserError."""
+        texts = {each: os.environ.get(variable_of(each.name), "").strip() for each in fields(cls)}
+        return cls(**{each.name: _parsed(each.name, text, each.default) for each, text in texts.items() if text})
+
+    @property
+    def given(self) -> dict[str, Any]:
+        """The settings that are not empty, by name."""
+        return {each.name: value for each in fields(HostSettings) if (value := getattr(self, each.name))}
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables from which `here` reads these settings."""
+        return {variable_of(name): _text_of(value) for name, value in self.given.items()}
+
+
+def variable_of(name: str) -> str:
+    """The environment variable of a setting."""
+    return f"P2PFL_{name.upper()}"
+
+
+def option_of(name: str) -> str:
+    """The option of a setting."""
+    return f"--{name.replace('_', '-')}"
+
+
+def _parsed(name: str, text: str, default: object) -> object:
+    if isinstance(default, tuple):
+        return tuple(text.replace(",", " ").split())
+    if isinstance(default, bool):
+        require(text.lower() in _SWITCH, f"{variable_of(name)} is {text!r}; it must be 1 or 0")
+        return _SWITCH[text.lower()]
+    return Path(text).expanduser() if default is None else text
+
+
+def _text_of(value: object) -> str:
+    if isinstance(value, Path):
+        return str(value.expanduser().absolute())  # the script may change its working folder
+    return " ".join(value) if isinstance(value, tuple) else str(value)

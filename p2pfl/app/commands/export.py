@@ -12,6 +12,7 @@ from typing import Literal
 from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.predict import ModelOptions
 from p2pfl.app.course.run_files import EXPORT
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.parser import parse
 from p2pfl.atomic import whole_file
@@ -52,7 +53,7 @@ class ExportOptions(ModelOptions):
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
-    if is_in_group(options.run):
+    if is_in_group(options.run) or is_of_script(options.run):
         _export_of_group(options)
         return 0
     for name in ("round", "loop"):
@@ -94,7 +95,8 @@ def _export_of_group(options: ExportOptions) -> None:
         raise ConfigError(f"{name} is for a course, but {options.run} has only the weights of a group; leave it out")
     model = stored_model(options.run, options.round, options.loop)
     chosen = (f"-{name}-{number}" for name in ("loop", "round") if (number := getattr(options, name)) is not None)
-    path = (options.to or model.run.home / EXPORT) / f"model{''.join(chosen)}.safetensors"
+    home = options.run if is_of_script(options.run) else model.run.home
+    path = (options.to or home / EXPORT) / f"model{''.join(chosen)}.safetensors"
     _write(path, *tensors_file(model.tensors, {"format": "pt", "model": model.description}))
     sys.stdout.write(f"It has {model.description}. {_NOT_SHARED}\n")
     if older := [f"{each.rounds}{' (before an accident)' * each.precedes_accident}" for each in model.older]:

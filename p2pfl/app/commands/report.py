@@ -8,13 +8,16 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from operator import attrgetter
 from pathlib import Path
+from typing import Any
 
 import orjson
 from rich.console import Console
 from rich.table import Table
 
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, goal_for, read_all, summarise, unranked_note
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
@@ -75,17 +78,18 @@ def report_command(arguments: list[str]) -> int:
 def _read(paths: Sequence[Path]) -> list[Result]:
     """Says what the history of a group's run lacks."""
     from p2pfl.app.runs.group_runs import group_runs  # noqa: PLC0415 - --help needs none of these
-    from p2pfl.app.status.stored import read_result  # noqa: PLC0415
+    from p2pfl.app.status.stored import read_result, to_compare  # noqa: PLC0415
     from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 
     found = [run for path in paths for run in group_runs(path) or [path]]
-    results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=is_in_group(path)))
+    may_be_empty = {path: is_in_group(path) or is_of_script(path) for path in found}
+    results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=may_be_empty[path]))
     for result in results:
         if result.group is not None:
             notes = [row.meaning for row in result.group.troubles if row.key == "history"]
             for note in notes or [f"{result.name} has no pooled number yet"] * (not result.rows):
                 sys.stderr.write(f"note: {one_line(note)}\n")
-    return results
+    return to_compare(results)
 
 
 def _tell_of_empty(options: ReportOptions, result: Result) -> None:
@@ -131,20 +135,38 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         html = _document(results[0]) if is_alone else page(title, columns, rows, results, goal)
         _write("--html", options.html, html)
     if options.csv is not None:
-        _write("--csv", options.csv, _csv(summaries))
+        _write("--csv", options.csv, _csv(_records(results, summaries)))
+    if options.json or str(options.csv) == "-":
+        _note_refusals(results)
     if options.json:
-        for summary in summaries:
-            sys.stdout.write(json_line(orjson.dumps(asdict(summary))))
+        sys.stdout.writelines(json_line(orjson.dumps(record)) for record in _records(results, summaries))
     elif str(options.csv) != "-":
         console = plain_console()
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
         _print_pooled(results)
+        for result in filter(attrgetter("simulation_summary"), results):
+            title = [f"{result.name}:"] * (not results[-1].is_baseline and len(results) > 1)
+            sys.stdout.writelines(f"{one_line(line)}\n" for line in ("", *title, *result.simulation_summary))
         print_result(Display(as_json=False, total=0), results[0].report if len(results) == 1 else {})
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
+
+
+def _note_refusals(results: Sequence[Result]) -> None:
+    for result in results:
+        for baseline in result.rehearsal.baselines if result.rehearsal else ():
+            sys.stderr.write(f"note: {one_line(baseline.refusal)}\n" * bool(baseline.refusal))
+
+
+def _records(results: Sequence[Result], summaries: Sequence[Summary]) -> list[dict[str, Any]]:
+    """The summaries for programs. Only that of a simulated script says on whose rows it was measured."""
+    return [
+        asdict(summary) | ({"measured_on": result.measured_on} if result.measured_on else {})
+        for result, summary in zip(results, summaries, strict=True)
+    ]
 
 
 def _print_pooled(results: Sequence[Result]) -> None:
@@ -200,8 +222,7 @@ def _number(value: float | None, digits: int = _DIGITS) -> str:
     return "" if value is None else number(value) if digits == _DIGITS else f"{value:.{digits}f}"
 
 
-def _csv(summaries: Sequence[Summary]) -> str:
-    rows = [asdict(summary) for summary in summaries]
+def _csv(rows: Sequence[dict[str, Any]]) -> str:
     for row in rows:
         row |= {f"spread_{name}": value for name, value in row.pop("spread").items()}
     text = io.StringIO()

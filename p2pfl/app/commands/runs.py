@@ -5,8 +5,8 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
@@ -18,6 +18,7 @@ from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.reservation import reserved
+from p2pfl.app.runs.script_folders import NETWORK_KEY, scripts_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
@@ -28,7 +29,7 @@ from p2pfl.text import json_line, one_line
 __all__ = ["runs_command"]
 
 _DAY = 86_400
-_GROUP = "group"  # in place of an algorithm
+_GROUP, _SCRIPT = "group", "script"  # in place of an algorithm
 # The files of a group's run without a name, which shares its folder with other runs.
 _OF_A_GROUP = ("kept-*", "group.*", "older-model-*", "local-state-*", "after-loss-*/*")
 _TAIL = 1 << 20  # bytes at the end of metrics.jsonl in which the last round is looked for
@@ -94,6 +95,7 @@ def _chosen(options: RunsOptions) -> list[RunEntry]:
     folders = (file.parent for file in base.glob("*/course.json"))
     runs = [_read(each) for each in folders if not each.is_symlink() and (each / "log.txt").is_file()]
     runs += (_read_group(path, base) for path in group_runs(base))
+    runs += (_read_script(each) for each in scripts_in(base) if not each.is_symlink())
     runs.sort(key=lambda run: (-run.changed, run.name))
     names = {
         Path(name).name if Path(name).parent.resolve() in (base.resolve(), Path.cwd()) else name
@@ -130,6 +132,28 @@ def _read_group(path: Path, base: Path) -> RunEntry:
     return RunEntry("." if path == base else path.name, state, _GROUP, status.round, changed, size)
 
 
+def _read_script(folder: Path) -> RunEntry:
+    from p2pfl.app.status.stored_script import script_result  # noqa: PLC0415 - loads a whole node
+
+    with _members_reserved(folder) as free:
+        state = "unfinished" if free else "running"
+    round = None
+    try:
+        result = script_result(folder, folder.name)
+        round = result.group.round if result.group else None
+        state = "finished" if free and result.report else state
+    except (ConfigError, JournalError) as error:  # the other runs are still listed, and this one can be removed
+        sys.stderr.write(f"note: {one_line(str(error))}\n")
+    return RunEntry(folder.name, state, _SCRIPT, round, *_changed_and_size(folder.rglob("*")))
+
+
+@contextmanager
+def _members_reserved(folder: Path) -> Iterator[bool]:
+    """`reserved` for all members of a script, also those of its baselines."""
+    with ExitStack() as held:
+        yield all(held.enter_context(reserved(lock.parent, lock.name)) for lock in folder.rglob("group.lock"))
+
+
 def _changed_and_size(paths: Iterable[Path]) -> tuple[float, int]:
     files = []
     for path in paths:
@@ -164,7 +188,7 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
     require(bool(said), "say which runs to remove: give their names, --older-than DAYS or --keep N")
     found = []
     for run in runs:
-        precious = next((file for each in _PRECIOUS for file in (options.runs / run.name).rglob(each)), None)
+        precious = _precious(options.runs / run.name, is_script=run.algorithm == _SCRIPT)
         if run.algorithm == _GROUP:
             why = "the other members of its group rely on its votes; delete its folder by hand, on every host"
         elif run.state == "running":
@@ -182,6 +206,13 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
     return found
 
 
+def _precious(folder: Path, *, is_script: bool) -> Path | None:
+    """A file that must not be lost. The keys that were made for the members of a script serve no other run."""
+    files = (file for each in _PRECIOUS for file in folder.rglob(each))
+    made = (NETWORK_KEY, "identity.key") if is_script else ()
+    return next((file for file in files if file.name not in made), None)
+
+
 def _remove(runs: list[RunEntry], options: RunsOptions) -> None:
     _show(runs, options)
     sys.stdout.flush()
@@ -192,7 +223,8 @@ def _remove(runs: list[RunEntry], options: RunsOptions) -> None:
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             runs = []
     for run in runs:
-        with reserved(options.runs / run.name) as free:
+        reserve = _members_reserved if run.algorithm == _SCRIPT else reserved
+        with reserve(options.runs / run.name) as free:
             require(free, f"{run.name} has just been resumed, so it stays; start this command again for the rest")
             shutil.rmtree(options.runs / run.name)
     sys.stderr.write(f"removed {_summed(runs)}\n")

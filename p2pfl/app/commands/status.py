@@ -17,7 +17,8 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
-from p2pfl.app.status.stored import saved_status, stored_status
+from p2pfl.app.runs.script_folders import is_launched, is_of_script, member_folder, members_in, scripts_in
+from p2pfl.app.status.stored import read_result, saved_status, status_of, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
@@ -84,7 +85,11 @@ def _statuses(options: StatusOptions) -> Statuses:
     if not means_course and is_in_group(Path(options.target)):
         return _of_group(Path(options.target))
     folder = _folder(options.target, options.runs)
-    return _of_node(options) if folder is None else _of_folder(folder)
+    if folder is None:
+        return _of_node(options)
+    if is_launched(folder):
+        return _of_group(member_folder(folder))
+    return _of_simulated_script(folder) if is_of_script(folder) else _of_folder(folder)
 
 
 async def _show(statuses: Statuses, *, watch: bool, as_json: bool) -> None:
@@ -108,9 +113,12 @@ def _folder(target: str, runs: Path) -> Path | None:
     """The run folder that the user means; None for an address. Raises ConfigError."""
     if not target:
         files = [*runs.glob(f"*/{STATUS}"), *runs.glob("*/log.txt")]
-        require(bool(files), f"there is no run in {runs}; give a run folder, or an address such as :7700")
-        return max(files, key=lambda path: path.stat().st_mtime).parent
-    found = next((path for path in (Path(target), runs / target) if (path / "course.json").is_file()), None)
+        written = {file: file.parent for file in files}
+        written |= {path: folder for folder in scripts_in(runs) for path in (folder, *members_in(folder))}
+        require(bool(written), f"there is no run in {runs}; give a run folder, or an address such as :7700")
+        return written[max(written, key=lambda path: path.stat().st_mtime)]
+    places = (Path(target), runs / target)
+    found = next((path for path in places if (path / "course.json").is_file() or is_of_script(path)), None)
     neither = f"{target} is neither a run folder nor an address; write runs/NAME, a group's folder, or HOST:PORT"
     require(found is not None or ":" in target or target.isdecimal(), neither)
     return found
@@ -131,6 +139,12 @@ async def _of_group(folder: Path) -> Statuses:
     status = FolderStatus(folder)
     while True:
         yield status()
+        await asyncio.sleep(_EVERY_SECONDS)
+
+
+async def _of_simulated_script(folder: Path) -> Statuses:
+    while True:
+        yield status_of(read_result(folder, folder.resolve().name, may_be_empty=True))
         await asyncio.sleep(_EVERY_SECONDS)
 
 

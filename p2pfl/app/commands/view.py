@@ -16,6 +16,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from p2pfl.app.runs.group_runs import group_runs
+from p2pfl.app.runs.script_folders import is_launched, member_folder
 from p2pfl.app.runs.summaries import run_names
 from p2pfl.app.status.sent import read_sent
 from p2pfl.app.status.stored_group import FolderStatus
@@ -54,8 +55,9 @@ def view_command(arguments: list[str]) -> int:
     require("/" not in options.listen, f"--listen is {options.listen!r}; write HOST:PORT, or :PORT for this host")
     address, goal = parse_address(options.listen), Goal(options.metric, options.best, target=options.target)
     token = "" if is_loopback(address.host) and tells_users() else new_token()
-    if len(options.runs) == 1 and is_in_group(options.runs[0]) and len(group_runs(options.runs[0])) <= 1:
-        status = FolderStatus(options.runs[0])
+    first = _followed(options.runs[0]) if options.runs else None
+    if first and len(options.runs) == 1 and is_in_group(first) and len(group_runs(first)) <= 1:
+        status = FolderStatus(first)
         status()  # a mistake is reported here, not in the browser
         routes = live_routes(status, None, token=token)
         fragment = "now"
@@ -66,13 +68,18 @@ def view_command(arguments: list[str]) -> int:
         routes = live_routes(
             None,
             partial(answer_about, folders, goal=goal),
-            lambda run, skip: read_sent(folder_named(folders, run), skip),
+            lambda run, skip: read_sent(_followed(folder_named(folders, run)), skip),
             token,
         )
         fragment = urlencode({"run": chosen}, doseq=True) or "runs"
     query = f"?token={token}" if token else ""
     asyncio.run(_serve(address, Pages(routes=routes), f"/live{query}#{fragment}", browser=options.browser))
     return 0
+
+
+def _followed(path: Path) -> Path:
+    """A launched script is shown as its furthest member."""
+    return member_folder(path) if is_launched(path) else path
 
 
 def _folders(paths: Sequence[Path]) -> tuple[dict[str, Path], list[str]]:

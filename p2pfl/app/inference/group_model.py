@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfl.app.runs.script_folders import member_folder
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.loop.models import frozen_digest
@@ -35,7 +36,7 @@ class StoredModel:
 
 def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
     """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError."""
-    run = _only_run(path)
+    run = _only_run(member_folder(path))
     try:
         state = run.state()
     except JournalError as error:

@@ -8,6 +8,7 @@ from pathlib import Path
 from p2pfl.app.course.kinds import kind_of_report
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.inference.predictor import Predictor
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.errors import require
 from p2pfl.host.status.status_file import is_in_group
 from p2pfl.journal.json_lines import object_of
@@ -20,7 +21,8 @@ def open_model(
 ) -> Predictor:
     """The model of a run of any kind. `code` and `seat`: see `open_run`; `dates`: see `data.dates`."""
     cure = "get its weights with p2pfl export or p2pfl.load_run, and apply them in your script"
-    require(not is_in_group(folder), f"{folder} is of a group, and only your script has the model's code; {cure}")
+    has_script = is_in_group(folder) or is_of_script(folder)
+    require(not has_script, f"{folder} is of a group, and only your script has the model's code; {cure}")
     return kind_of_report(object_of(folder / REPORT)).own(predictor_of)(folder, code, seat, dates)
 
 

@@ -39,6 +39,7 @@ from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.status.status_file import is_in_group
 from p2pfl.learn.checkpointed_buffers import lost_buffers
@@ -347,7 +348,7 @@ def load_run(
 
         model.load_state_dict(p2pfl.load_run("state"))
     """
-    if is_in_group(path := Path(folder).expanduser()):
+    if is_in_group(path := Path(folder).expanduser()) or is_of_script(path):
         require(seat is None, f"seat is for a course, but {folder} has only the weights of a group; leave it out")
         return _state_dict_of_group(path, round, loop)
     require(round is None and loop is None, "round and loop are for the folder of a group; leave them out")

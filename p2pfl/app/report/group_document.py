@@ -12,9 +12,10 @@ from p2pfl.host.status.status import NodeStatus, PooledLoop
 
 __all__ = ["group_document"]
 
+_OF_ONE_MEMBER = "These are the results that this member has got. Rounds that it has missed have no point."
 _LIMITS = (
     "The script has computed and named these numbers. p2pfl does not know on which data.",
-    "These are the results that this member has got. Rounds that it has missed have no point.",
+    _OF_ONE_MEMBER,
     "Rounds count from 1. A number belongs to the round in which it was pooled, before or after that round's mean.",
 )
 _STYLE = STYLE + "tbody th { overflow-wrap: anywhere; } th { min-width: 9em; }"  # a name may be long
@@ -28,8 +29,9 @@ def group_document(name: str, status: NodeStatus) -> str:
     parts = [
         bullets(f"{row.title}: {row.meaning}" for row in status.troubles),
         *(section(loop_title(loop, loops).capitalize(), _loop(loop)) for loop in loops),
+        section("Summary of the simulation", [bullets(status.verdict)]),
         section("What was sent", [facts({title: f"{each.answer}. {each.detail}" for title, each in answers.items()})]),
-        section("Limits", [bullets(_LIMITS)]),
+        section("Limits", [bullets(line for line in _LIMITS if line != _OF_ONE_MEMBER or not status.verdict)]),
     ]
     sentence = "".join(phrase.text for phrase in status.sentence)
     return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)

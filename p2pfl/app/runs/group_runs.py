@@ -55,7 +55,7 @@ def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:
         round = each["round"] or each["step"]
         row = rows.setdefault(round, {"round": round, "participants": len(each["counted"]), "metrics": {}})
         row["metrics"][each["name"]] = each["value"]
-        row["participants"] = row["metrics"].get("round.average", row["participants"])
+        row["participants"] = int(row["metrics"].get("round.average", row["participants"]))
     names = {each["name"] for each in inside}
     for each in numbers:
         if each["step"] > inside[-1]["step"] and each["name"] not in names:

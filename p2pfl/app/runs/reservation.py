@@ -14,9 +14,9 @@ LOG = "log.txt"
 
 
 @contextmanager
-def reserved(folder: Path) -> Iterator[bool]:
+def reserved(folder: Path, lock: str = LOG) -> Iterator[bool]:
     """Keep nodes out of a run folder during the block. Gives False if one uses it. Raises OSError."""
-    with (folder / LOG).open("rb") as log:
+    with (folder / lock).open("rb") as log:
         try:
             lock_file(log, "shared")
         except BlockingIOError:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.script_folders import scripts_in
 from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -19,6 +20,7 @@ from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
 
 if TYPE_CHECKING:
+    from p2pfl.app.runs.rehearsals import Rehearsal
     from p2pfl.host.status.status import NodeStatus
 
 __all__ = [
@@ -43,6 +45,9 @@ class Result:
     torn: int = 0  # lines of metrics.jsonl that cannot be read
     config: Mapping[str, Any] = field(default_factory=dict)  # from course.json
     group: NodeStatus | None = None  # only for a run of a group
+    rehearsal: Rehearsal | None = None  # only for the group of a simulated script
+    measured_on: str = ""  # for a simulated script and its baselines: a sentence on the rows behind the numbers
+    is_baseline: bool = False
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -82,6 +87,11 @@ class Result:
         if not self.report or self.report.get(HELD_OUT):
             return ""
         return training_rows_note(self.config, metrics)
+
+    @property
+    def simulation_summary(self) -> list[str]:
+        """The lines on the time, the sites and the baselines of a simulated script. Other runs have none."""
+        return self.group.verdict if self.group and self.rehearsal else []
 
     @property
     def sent_bytes(self) -> int | None:
@@ -228,6 +238,6 @@ def _is_whole(row: Mapping[str, Any]) -> bool:
 def _why(path: Path, error: OSError) -> str:
     if not path.exists():
         return "it does not exist; give a folder made by p2pfl simulate or a node, such as runs/NAME"
-    if any(path.glob("*/metrics.jsonl")):
+    if any(path.glob("*/metrics.jsonl")) or scripts_in(path):
         return f"it contains run folders; name these, as in p2pfl report {path}/*"
     return f"metrics.jsonl cannot be read ({error.strerror}); give a folder made by p2pfl simulate or a node"

@@ -21,6 +21,7 @@ from p2pfl.rounds.stopping import Goal
 
 __all__ = ["RunComparison", "comparison_of"]
 
+_MOST_COLUMNS = 8  # of the table with baselines; each number still has its chart
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
 
 
@@ -37,7 +38,7 @@ class ComparedRun(Struct, frozen=True, kw_only=True):
     """The curve of one run."""
 
     name: str
-    folder: str  # its name in the list of runs
+    folder: str  # its name in the list of runs; empty beside baselines
     points: list[ComparedPoint]
     reached: ComparedPoint | None  # the first point at the target
     best: float | None
@@ -61,6 +62,13 @@ class ComparedColumn(Struct, frozen=True):
     best: list[int]  # the rows with the best value; none if all are equal
 
 
+class ComparedNote(Struct, frozen=True):
+    """Lines of text below the table."""
+
+    title: str
+    lines: list[str]
+
+
 class RunComparison(Struct, frozen=True, kw_only=True):
     """All that a page shows about several runs. The leading run is first, and so is the worst served client."""
 
@@ -73,14 +81,17 @@ class RunComparison(Struct, frozen=True, kw_only=True):
     runs: list[ComparedRun]
     clients: list[ComparedClient]
     columns: list[ComparedColumn]
+    notes: list[ComparedNote]
 
 
 def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Compare two or more runs. Without a target, it takes a round value that all reach. Raises ConfigError."""
     goal = goal_for(results, goal)
     check_metric(goal.by, results)
+    if any(result.is_baseline for result in results):
+        return _with_baselines(results, goal)
     sign = -1 if goal.falls(goal.by) else 1
-    virtual = {"virtual_seconds" in result.rows[0] for result in results}
+    virtual = {"virtual_seconds" in result.rows[0] or result.rehearsal is not None for result in results}
     alike = len(virtual) == 1  # a simulation counts virtual time and the bytes of all nodes, a host its own
     curves = [_points(result, goal.by, costs=alike) for result in results]
     target = goal.target or _common_target(curves, sign)
@@ -117,6 +128,34 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         runs=runs,
         clients=clients,
         columns=[column for column in columns if column is not None],
+        notes=[ComparedNote(each.name, each.simulation_summary) for each in results if each.simulation_summary],
+    )
+
+
+def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
+    """Names no winner, since the numbers may be of different rows. The group comes first."""
+    together, metric = results[0], goal.by
+    assert together.group is not None, "it is a simulated script"
+    runs = []
+    for place, result in enumerate(results):
+        run = _run(result.name, "", _points(result, metric, costs=False), 0.0, 1, place)
+        runs.append(replace(run, reached=None, best=None))
+    ends = [f"{number(run.points[-1].value, 3)} {run.name}" for run in runs if run.points]
+    columns = []
+    for name in [*dict.fromkeys([metric, *(name for result in results for name in result.metrics)])][:_MOST_COLUMNS]:
+        curves = [_points(result, name, costs=False) for result in results]
+        columns.append(_column(f"last {short(name)}", [each[-1].value if each else None for each in curves], ".3f", 0))
+    return RunComparison(
+        title=together.group.run,
+        about=together.group.about,
+        sentence=f"The last {short(metric)} is {', '.join(ends)}",
+        detail="",
+        metric=metric,
+        time_unit="virtual seconds",
+        runs=runs,
+        clients=[],
+        columns=[column for column in columns if column is not None],
+        notes=[ComparedNote("Summary", together.simulation_summary)],
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import shown_result
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.site.readers import who_can_read
@@ -33,7 +34,7 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.tables.results.drawings import drawn
 
-__all__ = ["read_result", "saved_status", "status_of", "stored_status"]
+__all__ = ["read_result", "saved_status", "status_of", "stored_status", "to_compare"]
 
 
 def saved_status(folder: Path) -> NodeStatus | None:
@@ -43,15 +44,25 @@ def saved_status(folder: Path) -> NodeStatus | None:
 
 def read_result(path: Path, name: str, *, may_be_empty: bool = False) -> Result:
     """`Result.read`, also for a run of a group. Raises ConfigError and JournalError."""
-    if not is_in_group(path):
+    if not is_in_group(path) and not is_of_script(path):
         return Result.read(path, name, may_be_empty=may_be_empty)
     from p2pfl.app.status.stored_group import group_result  # noqa: PLC0415 - loads a whole node
+    from p2pfl.app.status.stored_script import script_result  # noqa: PLC0415 - the same
 
-    result = group_result(path, name)
+    result = group_result(path, name) if is_in_group(path) else script_result(path, name)
     if not result.rows and not may_be_empty:
         why = next((row.meaning for row in status_of(result).troubles if row.key == "history"), "leave it out")
         raise ConfigError(f"{name} has no pooled number to compare; {why}")
     return result
+
+
+def to_compare(results: Sequence[Result]) -> list[Result]:
+    """These results. A simulated script that is named alone is compared with its baselines."""
+    if len(results) != 1 or results[0].rehearsal is None:
+        return [*results]
+    from p2pfl.app.status.stored_script import with_baselines  # noqa: PLC0415 - loads a whole node
+
+    return with_baselines(results[0])
 
 
 def stored_status(folder: Path) -> NodeStatus:

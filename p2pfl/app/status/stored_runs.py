@@ -9,9 +9,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from p2pfl.app.runs.group_runs import group_runs
+from p2pfl.app.runs.script_folders import scripts_in
 from p2pfl.app.runs.summaries import Result, common_metric
 from p2pfl.app.status.comparison import RunComparison, comparison_of
-from p2pfl.app.status.stored import read_result, status_of
+from p2pfl.app.status.stored import read_result, status_of, to_compare
 from p2pfl.errors import ConfigError
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.host.status.words import clock, number, short
@@ -46,7 +47,7 @@ class RunsAnswer(Struct, frozen=True):
 def runs_in(root: Path) -> dict[str, Path]:
     """The run folders in a folder, by name."""
     courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
-    return {"." if path == root else path.name: path for path in group_runs(root)} | courses
+    return {"." if path == root else path.name: path for path in (*group_runs(root), *scripts_in(root))} | courses
 
 
 def folder_named(folders: Mapping[str, Path], name: str) -> Path:
@@ -65,6 +66,7 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
     """The answer about these runs. `goal`: how to compare them. Raises LookupError or ConfigError."""
     chosen = {name: folder_named(folders, name) for name in names}
     results = [read_result(path, name, may_be_empty=len(chosen) == 1) for name, path in chosen.items()]
+    results = to_compare(results)
     if len(results) > 1:
         comparison = comparison_of(results, goal or Goal())
         pooled = {name for result in results if result.group for name in result.metrics} - {comparison.metric}

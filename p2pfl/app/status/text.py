@@ -72,9 +72,10 @@ def _numbers(status: NodeStatus) -> Iterator[tuple[str, ...]]:
         yield status.turnover.title, f"{status.turnover.present:,} ({status.turnover.totals})"
     if status.spectral_gap is not None:
         yield "spectral gap", f"{status.spectral_gap:.4f}"
-    yield "traffic", _sizes("{} sent, {} received", machine.sent_bytes, machine.received_bytes)
-    yield "disk", _sizes("{} free", machine.disk_free_bytes)
-    yield "memory", _sizes("{} of {}", machine.memory_bytes, machine.memory_total_bytes)
+    if group is None or not status.simulated:  # a simulated script has no host of its own
+        yield "traffic", _sizes("{} sent, {} received", machine.sent_bytes, machine.received_bytes)
+        yield "disk", _sizes("{} free", machine.disk_free_bytes)
+        yield "memory", _sizes("{} of {}", machine.memory_bytes, machine.memory_total_bytes)
     for name, said in (
         ("has left this host", privacy.left),
         ("who can read one update", privacy.readers),

@@ -32,20 +32,21 @@ function listView({ runs }) {
 function comparisonView(comparisons, width) {
   const choices = comparisons.map((each) => ({ ...each, key: each.metric, label: cutChoice(each.metric) }));
   const [comparison, chooser] = chosenOf(choices);
-  const { title, about, sentence, detail, runs, clients, columns } = comparison;
+  const { title, about, sentence, detail, runs, clients, columns, notes } = comparison;
   const [left, right] = clients.length ? columnWidths(width, 630 / 1120) : [width];
   const rows = runs.map((run, n) => [
     [el("svg.key", { "aria-hidden": true }, runCurve(run, [{ x: 0, y: 6 }, { x: 30, y: 6 }])),
-      runsLink([run.folder], run.name)],
+      run.folder ? runsLink([run.folder], run.name) : run.name],
     ...columns.map(({ cells, best }) => (best.includes(n) ? el("strong", {}, cells[n]) : cells[n])),
   ]);
   return {
     title, about, detail,
     sentence: [{ text: sentence }],
-    footnote: `Bold is the ${runs.length > 2 ? "best" : "better one"}.`,
+    footnote: columns.some(({ best }) => best.length) && `Bold is the ${runs.length > 2 ? "best" : "better one"}.`,
     body: [
       el("div.pictures", {}, curvesFigure(comparison, left, chooser), clients.length > 0 && clientsFigure(comparison, right)),
       scrolling("The runs in figures", table(["run", ...columns.map((column) => column.title)], rows)),
+      notes.map((note) => verdictSection(note.lines, note.title)),
     ],
   };
 }

@@ -14,9 +14,10 @@ function runView(status, width) {
     body: [
       commandButton(status.command, "The others join with: "),
       status.troubles.length > 0 && el("ul.troubles", { "aria-label": "What to do" }, status.troubles.map(troubleRow)),
-      verdictSection(status.verdict),
+      !status.group && verdictSection(status.verdict),
       status.result ? resultSections(status.result) : el("div.pictures", {},
         hasEnded(status) ? historyFigure(status, width) : [roundFigure(status, left), historyFigure(status, right)]),
+      status.group && verdictSection(status.verdict, "Summary"),
       turnoverSection(status),
       privacySection(status),
     ],
@@ -34,9 +35,9 @@ function resultSections({ legend, notes, tables, figures }) {
   ];
 }
 
-function verdictSection(lines = []) {
+function verdictSection(lines = [], title = "Verdict") {
   const row = (text) => el("li", { class: text.startsWith("WARNING: ") && "urgent" }, text);
-  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, "Verdict"), el("ul", {}, lines.map(row)));
+  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
 }
 
 function troubleRow({ key, kind, title, note, meaning, advice, command }) {

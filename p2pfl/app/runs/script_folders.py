@@ -1,0 +1,85 @@
+"""Finds the members and the record in the folder of a simulated or launched script; see rehearsals.py."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from p2pfl.app.runs.group_runs import group_runs
+from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.host.status.status_file import is_in_group, is_of_group
+
+if TYPE_CHECKING:
+    from p2pfl.app.runs.rehearsals import Rehearsal
+
+__all__ = ["NETWORK_KEY", "is_launched", "is_of_script", "member_folder", "members_in", "read_rehearsal", "scripts_in"]
+
+NETWORK_KEY = "network.key"
+_RECORD = "rehearsal.json"
+
+
+def members_in(folder: Path) -> list[Path]:
+    """The folders of the members, without those of baselines."""
+    return [path for path in sorted(folder.glob("site-[0-9]*/*")) if is_of_group(path)]
+
+
+def is_of_script(path: Path) -> bool:
+    """Whether `p2pfl simulate` or `p2pfl launch` has run a script in this folder."""
+    return (any(path.glob(_RECORD)) or bool(members_in(path))) and not is_in_group(path)
+
+
+def is_launched(path: Path) -> bool:
+    """Whether this is the folder of a script whose members were processes, on real time."""
+    return is_of_script(path) and (path / NETWORK_KEY).is_file() and not (path / _RECORD).exists()
+
+
+def scripts_in(root: Path) -> list[Path]:
+    """The folders of scripts in a folder of runs. Baselines are no runs of their own."""
+    return [] if is_of_script(root) else [path for path in sorted(root.glob("*/")) if is_of_script(path)]
+
+
+def read_rehearsal(folder: Path) -> Rehearsal | None:
+    """The record of a simulation; None unless one has come to an end here. Raises ConfigError."""
+    from p2pfl.app.runs.rehearsals import Rehearsal  # noqa: PLC0415 - loads the group's code
+
+    file = folder / _RECORD
+    cure = "simulate the script again, or delete this file to use the members' folders without it"
+    try:
+        rehearsal = msgspec.json.decode(file.read_bytes(), type=Rehearsal)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ConfigError(f"{file} cannot be read ({error.strerror}); check its owner and its permissions") from error
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{file} is damaged ({error}); {cure}") from error
+    is_inside = "\0" not in rehearsal.member and _real(folder / rehearsal.member).is_relative_to(_real(folder))
+    require(is_inside, f"{file} is damaged (its member {rehearsal.member!r:.80} is outside of the folder); {cure}")
+    return rehearsal
+
+
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(path))  # `resolve` raises an error for a loop of links
+
+
+def member_folder(path: Path) -> Path:
+    """For a script's folder, that of the member with the last model. Any other path stays. Raises ConfigError."""
+    if not is_of_script(path):
+        return path
+    rehearsal = read_rehearsal(path)
+    if rehearsal is None:
+        return max(members_in(path), key=_progress)
+    require(bool(rehearsal.member), f"{path} has no model, since no member has joined a run; simulate the script again")
+    member = path / rehearsal.member
+    require(is_in_group(member), f"{member} is no member's folder; name another one in {path}, or simulate again")
+    return member
+
+
+def _progress(member: Path) -> tuple[int, int]:
+    runs = [*group_runs(member).values()]
+    try:
+        return len(runs), runs[0].state().step if runs else 0
+    except JournalError:  # any intact member is better; if there is none, the reader of this one names the damage
+        return -1, 0

@@ -1,0 +1,113 @@
+"""Makes the results and the status of a simulated or launched script from its folder."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Sequence
+from itertools import groupby
+from pathlib import Path
+
+from p2pfl.app.runs.group_runs import group_runs, rows_of_history
+from p2pfl.app.runs.rehearsal_text import summary_lines
+from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
+from p2pfl.app.runs.script_folders import is_launched, member_folder, read_rehearsal
+from p2pfl.app.runs.summaries import Result
+from p2pfl.app.status.stored_group import group_result, group_status
+from p2pfl.group.status.curves import PooledCurves
+from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult
+from p2pfl.group.status.watching import GROUP_STATUS
+from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
+from p2pfl.host.status.status_file import read_status
+from p2pfl.host.status.words import counted
+
+__all__ = ["script_result", "with_baselines"]
+
+_SIMULATED, _LAUNCHED = "simulated script", "launched script"  # in place of an algorithm
+
+
+def script_result(folder: Path, name: str) -> Result:
+    """The results of the group, without baselines. Raises ConfigError and JournalError."""
+    rehearsal = read_rehearsal(folder)
+    if rehearsal is None:
+        return _of_furthest_member(folder, name)
+    saved = read_status(folder / rehearsal.member / GROUP_STATUS)
+    group = _summary(rehearsal)
+    status = _simulated(name, group, PrivacyStatus() if saved is None else saved.privacy)
+    status.about = f"A simulation of {rehearsal.script} with {counted(len(rehearsal.sites), 'site')}."
+    status.state = "finished" if rehearsal.has_ended else "stopped"
+    status.sentence = [Phrase(f"{status.state.capitalize()} after {counted(status.round, group.unit)}")]
+    status.detail = rehearsal.rows
+    status.ends = (folder / REHEARSAL).stat().st_mtime
+    status.verdict = summary_lines(rehearsal)
+    totals = {"virtual_seconds": rehearsal.virtual_seconds, "bytes": sum(site.sent_bytes for site in rehearsal.sites)}
+    report = totals if rehearsal.has_ended else {}
+    rows = rows_of_history(rehearsal.history)
+    return Result(folder, name, _SIMULATED, rows, report, group=status, rehearsal=rehearsal, measured_on=rehearsal.rows)
+
+
+def with_baselines(result: Result) -> list[Result]:
+    """The results of a simulated script by the names together, alone and pooled, if it has baselines with numbers."""
+    baselines = [] if result.rehearsal is None else [each for each in result.rehearsal.baselines if each.history]
+    if not baselines or not result.rows:
+        return [result]
+    results = [dataclasses.replace(result, name="together")]
+    for each in baselines:
+        rows, report = rows_of_history(each.history), {"ended": "the script has ended"}
+        own = dataclasses.replace(result, name=each.name, rows=rows, report=report, measured_on=each.rows)
+        results.append(dataclasses.replace(own, rehearsal=None, is_baseline=True))
+    return results
+
+
+def _of_furthest_member(folder: Path, name: str) -> Result:
+    member = member_folder(folder)
+    if group_runs(member):
+        result = group_result(member, name)
+    else:
+        result = Result(member, name, "", [], {}, group=group_status(member))
+    if is_launched(folder):
+        return dataclasses.replace(result, course=_LAUNCHED)
+    own = result.group
+    assert own is not None and own.group is not None, "it is the run of a group"
+    status = _simulated(name, own.group, own.privacy)
+    status.about = f"A simulation of a script. Seen from {member.parent.name}, which is furthest."
+    status.sentence = [Phrase(f"Not finished, after {counted(status.round, own.group.unit)}")]
+    status.detail = f"The simulation is still running or was killed, so it has no {REHEARSAL} with its summary."
+    return dataclasses.replace(result, course=_SIMULATED, report={}, group=status)
+
+
+def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeStatus:
+    """Takes no times from a member's status, since they are those of the simulating host, and not the run's."""
+    left = PrivacyAnswer("Nothing: this is a simulation")
+    return NodeStatus(
+        time=time.time(),
+        run=name,
+        simulated=True,
+        state="stopped",
+        round=group.pooled[0].last if group.pooled else 0,
+        group=group,
+        curve_note="The script has pooled no number",
+        privacy=PrivacyStatus(left=left, readers=privacy.readers, spent=privacy.spent),
+    )
+
+
+def _summary(rehearsal: Rehearsal) -> GroupSummary:
+    loops = _loops(rehearsal.history, [site.name for site in rehearsal.sites])
+    return GroupSummary(
+        unit="step" if loops and loops[0].loop is None else "round",
+        step=max((each["step"] for each in rehearsal.history), default=0),
+        means=rehearsal.means,
+        counted={site.name: site.counted for site in rehearsal.sites},
+        pooled=loops,
+    )
+
+
+def _loops(history: Sequence[PooledNumber], names: Sequence[str]) -> list[PooledLoop]:
+    curves = PooledCurves()
+    for step, found in groupby(history, lambda each: each["step"]):
+        first, *_ = numbers = [*found]
+        values = {each["name"]: int(each["value"]) if each["name"] == MEAN else each["value"] for each in numbers}
+        stage = 2 * first["loop"] - 1 if first["loop"] else 0
+        absent = tuple(name for name in names if name not in first["counted"])
+        curves.add(PooledResult(step, stage, first["round"], values, tuple(first["counted"]), absent))
+    return curves.shown()

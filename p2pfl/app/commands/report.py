@@ -8,7 +8,6 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -146,13 +145,19 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
         _print_pooled(results)
-        for result in filter(attrgetter("simulation_summary"), results):
-            title = [f"{result.name}:"] * (not results[-1].is_baseline and len(results) > 1)
-            sys.stdout.writelines(f"{one_line(line)}\n" for line in ("", *title, *result.simulation_summary))
+        _print_simulations(results)
         print_result(Display(as_json=False, total=0), results[0].report if len(results) == 1 else {})
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
+
+
+def _print_simulations(results: Sequence[Result]) -> None:
+    runs = [result for result in results if not result.is_baseline]
+    for result in runs:
+        if lines := result.simulation_summary:
+            title = [f"{result.name}:"] if len(runs) > 1 else []
+            sys.stdout.writelines(f"{one_line(line)}\n" for line in ("", *title, *lines))
 
 
 def _note_refusals(results: Sequence[Result]) -> None:

@@ -17,6 +17,7 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
+from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.script_folders import is_launched, is_of_script, member_folder, members_in, scripts_in
 from p2pfl.app.status.stored import read_result, saved_status, status_of, stored_status
 from p2pfl.app.status.text import status_text
@@ -89,7 +90,7 @@ def _statuses(options: StatusOptions) -> Statuses:
         return _of_node(options)
     if is_launched(folder):
         return _of_group(member_folder(folder))
-    return _of_simulated_script(folder) if is_of_script(folder) else _of_folder(folder)
+    return _of_simulation(folder, folder.resolve().name) if is_of_script(folder) else _of_folder(folder)
 
 
 async def _show(statuses: Statuses, *, watch: bool, as_json: bool) -> None:
@@ -114,7 +115,8 @@ def _folder(target: str, runs: Path) -> Path | None:
     if not target:
         files = [*runs.glob(f"*/{STATUS}"), *runs.glob("*/log.txt")]
         written = {file: file.parent for file in files}
-        written |= {path: folder for folder in scripts_in(runs) for path in (folder, *members_in(folder))}
+        for folder in scripts_in(runs):
+            written |= dict.fromkeys((*folder.glob(REHEARSAL), *members_in(folder)), folder)
         require(bool(written), f"there is no run in {runs}; give a run folder, or an address such as :7700")
         return written[max(written, key=lambda path: path.stat().st_mtime)]
     places = (Path(target), runs / target)
@@ -142,9 +144,9 @@ async def _of_group(folder: Path) -> Statuses:
         await asyncio.sleep(_EVERY_SECONDS)
 
 
-async def _of_simulated_script(folder: Path) -> Statuses:
+async def _of_simulation(folder: Path, name: str) -> Statuses:
     while True:
-        yield status_of(read_result(folder, folder.resolve().name, may_be_empty=True))
+        yield status_of(read_result(folder, name, may_be_empty=True))
         await asyncio.sleep(_EVERY_SECONDS)
 
 

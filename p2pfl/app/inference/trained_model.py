@@ -32,6 +32,7 @@ from p2pfl.app.inference.table_module import TableModule
 from p2pfl.app.inference.table_run import has_table_result, open_table_run
 from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
 from p2pfl.app.runs.run_folder import read_mark
+from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.compute.modes import default_modes
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
@@ -39,7 +40,6 @@ from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
-from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.status.status_file import is_in_group
 from p2pfl.learn.checkpointed_buffers import lost_buffers

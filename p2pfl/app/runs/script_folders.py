@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from p2pfl.app.runs.group_runs import group_runs
+from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.host.status.status_file import is_in_group, is_of_group
-
-if TYPE_CHECKING:
-    from p2pfl.app.runs.rehearsals import Rehearsal
 
 __all__ = ["NETWORK_KEY", "is_launched", "is_of_script", "member_folder", "members_in", "read_rehearsal", "scripts_in"]
 
 NETWORK_KEY = "network.key"
-_RECORD = "rehearsal.json"
 
 
 def members_in(folder: Path) -> list[Path]:
@@ -28,12 +24,13 @@ def members_in(folder: Path) -> list[Path]:
 
 def is_of_script(path: Path) -> bool:
     """Whether `p2pfl simulate` or `p2pfl launch` has run a script in this folder."""
-    return (any(path.glob(_RECORD)) or bool(members_in(path))) and not is_in_group(path)
+    has_record = os.path.isfile(path / REHEARSAL)  # noqa: PTH113 - `is_file` fails in a folder of another user
+    return (has_record or bool(members_in(path))) and not is_in_group(path)
 
 
 def is_launched(path: Path) -> bool:
     """Whether this is the folder of a script whose members were processes, on real time."""
-    return is_of_script(path) and (path / NETWORK_KEY).is_file() and not (path / _RECORD).exists()
+    return is_of_script(path) and (path / NETWORK_KEY).is_file() and not (path / REHEARSAL).exists()
 
 
 def scripts_in(root: Path) -> list[Path]:
@@ -43,9 +40,7 @@ def scripts_in(root: Path) -> list[Path]:
 
 def read_rehearsal(folder: Path) -> Rehearsal | None:
     """The record of a simulation; None unless one has come to an end here. Raises ConfigError."""
-    from p2pfl.app.runs.rehearsals import Rehearsal  # noqa: PLC0415 - loads the group's code
-
-    file = folder / _RECORD
+    file = folder / REHEARSAL
     cure = "simulate the script again, or delete this file to use the members' folders without it"
     try:
         rehearsal = msgspec.json.decode(file.read_bytes(), type=Rehearsal)

@@ -16,7 +16,6 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
-from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.runs.summaries import Result, Summary, check_metric, goal_for, read_all, summarise, unranked_note
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
@@ -77,6 +76,7 @@ def report_command(arguments: list[str]) -> int:
 def _read(paths: Sequence[Path]) -> list[Result]:
     """Says what the history of a group's run lacks."""
     from p2pfl.app.runs.group_runs import group_runs  # noqa: PLC0415 - --help needs none of these
+    from p2pfl.app.runs.script_folders import is_of_script  # noqa: PLC0415
     from p2pfl.app.status.stored import read_result, to_compare  # noqa: PLC0415
     from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 

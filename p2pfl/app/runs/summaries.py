@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.script_folders import scripts_in
 from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -238,6 +237,6 @@ def _is_whole(row: Mapping[str, Any]) -> bool:
 def _why(path: Path, error: OSError) -> str:
     if not path.exists():
         return "it does not exist; give a folder made by p2pfl simulate or a node, such as runs/NAME"
-    if any(path.glob("*/metrics.jsonl")) or scripts_in(path):
+    if any(path.glob("*/metrics.jsonl")) or any(path.glob("*/site-0")):
         return f"it contains run folders; name these, as in p2pfl report {path}/*"
     return f"metrics.jsonl cannot be read ({error.strerror}); give a folder made by p2pfl simulate or a node"

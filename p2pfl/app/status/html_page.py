@@ -34,9 +34,9 @@ def page(
 ) -> str:
     """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
-    verdicts = "".join(_lines(f"Verdict on {result.name}", result.verdict) for result in results if result.verdict)
+    verdicts = "".join(_verdict(f"Verdict on {result.name}", result.verdict) for result in results if result.verdict)
     compared = comparison_of(results, goal)
-    notes = "".join(_lines(note.title, note.lines) for note in compared.notes)
+    notes = "".join(_verdict(note.title, note.lines) for note in compared.notes)
     main = f'{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
     footnote = "The symbol before the name of a run shows its line in all charts."
     if any(result.is_baseline for result in results):
@@ -75,7 +75,7 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keyed: bool =
     return f'<div class="wide" tabindex="0"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
-def _lines(title: str, lines: Sequence[str]) -> str:
+def _verdict(title: str, lines: Sequence[str]) -> str:
     kinds = {True: ' class="urgent"', False: ""}
     items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in lines)
     return f'<section class="verdict"><h2>{escape(title)}</h2><ul>{items}</ul></section>'

@@ -142,14 +142,15 @@ def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
         runs.append(replace(run, reached=None, best=None))
     ends = [f"{number(run.points[-1].value, 3)} {run.name}" for run in runs if run.points]
     columns = []
-    for name in [*dict.fromkeys([metric, *(name for result in results for name in result.metrics)])][:_MOST_COLUMNS]:
+    pooled = (name for result in results for name in result.metrics if name != "round.average")
+    for name in [*dict.fromkeys([metric, *pooled])][:_MOST_COLUMNS]:
         curves = [_points(result, name, costs=False) for result in results]
         columns.append(_column(f"last {short(name)}", [each[-1].value if each else None for each in curves], ".3f", 0))
     return RunComparison(
         title=together.group.run,
         about=together.group.about,
         sentence=f"The last {short(metric)} is {', '.join(ends)}",
-        detail="",
+        detail=" ".join(result.measured_on for result in results),
         metric=metric,
         time_unit="virtual seconds",
         runs=runs,

@@ -163,7 +163,9 @@ def _print_simulations(results: Sequence[Result]) -> None:
 def _note_refusals(results: Sequence[Result]) -> None:
     for result in results:
         for baseline in result.rehearsal.baselines if result.rehearsal else ():
-            sys.stderr.write(f"note: {one_line(baseline.refusal)}\n" * bool(baseline.refusal))
+            sys.stderr.write(
+                f"note: {baseline.name} is not shown: {one_line(baseline.refusal)}\n" * bool(baseline.refusal)
+            )
 
 
 def _records(results: Sequence[Result], summaries: Sequence[Summary]) -> list[dict[str, Any]]:

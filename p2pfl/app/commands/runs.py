@@ -18,7 +18,7 @@ from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.reservation import reserved
-from p2pfl.app.runs.script_folders import NETWORK_KEY, scripts_in
+from p2pfl.app.runs.script_folders import MEMBER_KEY, scripts_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
@@ -209,8 +209,8 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
 def _precious(folder: Path, *, is_script: bool) -> Path | None:
     """A file that must not be lost. The keys that were made for the members of a script serve no other run."""
     files = (file for each in _PRECIOUS for file in folder.rglob(each))
-    made = (NETWORK_KEY, "identity.key") if is_script else ()
-    return next((file for file in files if file.name not in made), None)
+    made = {*folder.glob(f"site-*/*/{MEMBER_KEY}")} if is_script else set()
+    return next((file for file in files if file not in made), None)
 
 
 def _remove(runs: list[RunEntry], options: RunsOptions) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
-from p2pfl.app.status.html_page import document, grid
+from p2pfl.app.status.html_page import document, grid, simulation_section
 from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.host.status.status import NodeStatus, PooledLoop
@@ -29,7 +29,7 @@ def group_document(name: str, status: NodeStatus) -> str:
     parts = [
         bullets(f"{row.title}: {row.meaning}" for row in status.troubles),
         *(section(loop_title(loop, loops).capitalize(), _loop(loop)) for loop in loops),
-        section("Summary of the simulation", [bullets(status.verdict)]),
+        simulation_section("Summary", status.verdict),
         section("What was sent", [facts({title: f"{each.answer}. {each.detail}" for title, each in answers.items()})]),
         section("Limits", [bullets(line for line in _LIMITS if line != _OF_ONE_MEMBER or not status.verdict)]),
     ]

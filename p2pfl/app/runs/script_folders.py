@@ -12,9 +12,10 @@ from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.host.status.status_file import is_in_group, is_of_group
 
-__all__ = ["NETWORK_KEY", "is_launched", "is_of_script", "member_folder", "members_in", "read_rehearsal", "scripts_in"]
+__all__ = ["MEMBER_KEY", "is_launched", "is_of_script", "member_folder", "members_in", "read_rehearsal", "scripts_in"]
 
-NETWORK_KEY = "network.key"
+MEMBER_KEY = "identity.key"
+"""A launched member has this file. A simulated one has none, since its identity follows from the seed."""
 
 
 def members_in(folder: Path) -> list[Path]:
@@ -25,12 +26,13 @@ def members_in(folder: Path) -> list[Path]:
 def is_of_script(path: Path) -> bool:
     """Whether `p2pfl simulate` or `p2pfl launch` has run a script in this folder."""
     has_record = os.path.isfile(path / REHEARSAL)  # noqa: PTH113 - `is_file` fails in a folder of another user
-    return (has_record or bool(members_in(path))) and not is_in_group(path)
+    members = members_in(path) or members_in(path / "alone")  # the baselines run first
+    return (has_record or bool(members)) and not is_in_group(path)
 
 
 def is_launched(path: Path) -> bool:
     """Whether this is the folder of a script whose members were processes, on real time."""
-    return is_of_script(path) and (path / NETWORK_KEY).is_file() and not (path / REHEARSAL).exists()
+    return is_of_script(path) and any((member / MEMBER_KEY).exists() for member in members_in(path))
 
 
 def scripts_in(root: Path) -> list[Path]:
@@ -65,7 +67,9 @@ def member_folder(path: Path) -> Path:
         return path
     rehearsal = read_rehearsal(path)
     if rehearsal is None:
-        return max(members_in(path), key=_progress)
+        members = members_in(path)
+        require(bool(members), f"{path} has only baselines so far; wait for its simulation, or start it again")
+        return max(members, key=_progress)
     require(bool(rehearsal.member), f"{path} has no model, since no member has joined a run; simulate the script again")
     member = path / rehearsal.member
     require(is_in_group(member), f"{member} is no member's folder; name another one in {path}, or simulate again")

@@ -15,7 +15,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
-from p2pfl.host.status.words import counted, number, short
+from p2pfl.host.status.words import as_sentence, counted, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
@@ -150,7 +150,7 @@ def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
         title=together.group.run,
         about=together.group.about,
         sentence=f"The last {short(metric)} is {', '.join(ends)}",
-        detail=" ".join(result.measured_on for result in results),
+        detail=" ".join(as_sentence(f"{result.name}: {result.measured_on}") for result in results),
         metric=metric,
         time_unit="virtual seconds",
         runs=runs,

@@ -14,7 +14,7 @@ from p2pfl.host.status.page import common_style
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["document", "grid", "page"]
+__all__ = ["document", "grid", "page", "simulation_section"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
@@ -34,9 +34,9 @@ def page(
 ) -> str:
     """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
-    verdicts = "".join(_verdict(f"Verdict on {result.name}", result.verdict) for result in results if result.verdict)
+    verdicts = "".join(_verdict(result) for result in results if result.verdict)
     compared = comparison_of(results, goal)
-    notes = "".join(_verdict(note.title, note.lines) for note in compared.notes)
+    notes = "".join(simulation_section(note.title, note.lines) for note in compared.notes)
     main = f'{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
     footnote = "The symbol before the name of a run shows its line in all charts."
     if any(result.is_baseline for result in results):
@@ -75,10 +75,17 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[str]], *, keyed: bool =
     return f'<div class="wide" tabindex="0"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 
-def _verdict(title: str, lines: Sequence[str]) -> str:
+def simulation_section(title: str, lines: Sequence[str]) -> str:
+    """The summary of a simulated script, as the terminal has it; empty without lines."""
+    kinds = {True: ' class="row"', False: ""}
+    items = "".join(f"<li{kinds[line[:1].isspace()]}>{escape(line)}</li>" for line in lines)
+    return f'<section class="verdict simulation"><h2>{escape(title)}</h2><ul>{items}</ul></section>' if items else ""
+
+
+def _verdict(result: Result) -> str:
     kinds = {True: ' class="urgent"', False: ""}
-    items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in lines)
-    return f'<section class="verdict"><h2>{escape(title)}</h2><ul>{items}</ul></section>'
+    items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in result.verdict)
+    return f'<section class="verdict"><h2>Verdict on {escape(result.name)}</h2><ul>{items}</ul></section>'
 
 
 def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:

@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pfl.app.runs.group_runs import group_runs, rows_of_history
 from p2pfl.app.runs.rehearsal_text import summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
-from p2pfl.app.runs.script_folders import is_launched, member_folder, read_rehearsal
+from p2pfl.app.runs.script_folders import is_launched, member_folder, members_in, read_rehearsal
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.stored_group import group_result, group_status
 from p2pfl.group.status.curves import PooledCurves
@@ -31,13 +31,13 @@ def script_result(folder: Path, name: str) -> Result:
     rehearsal = read_rehearsal(folder)
     if rehearsal is None:
         return _of_furthest_member(folder, name)
-    saved = read_status(folder / rehearsal.member / GROUP_STATUS)
+    saved = next(filter(None, (read_status(member / GROUP_STATUS) for member in members_in(folder))), None)
     group = _summary(rehearsal)
     status = _simulated(name, group, PrivacyStatus() if saved is None else saved.privacy)
     status.about = f"A simulation of {rehearsal.script} with {counted(len(rehearsal.sites), 'site')}."
     status.state = "finished" if rehearsal.has_ended else "stopped"
     status.sentence = [Phrase(f"{status.state.capitalize()} after {counted(status.round, group.unit)}")]
-    status.detail = rehearsal.rows
+    status.detail = f"The numbers are those of {rehearsal.rows}."
     status.ends = (folder / REHEARSAL).stat().st_mtime
     status.verdict = summary_lines(rehearsal)
     totals = {"virtual_seconds": rehearsal.virtual_seconds, "bytes": sum(site.sent_bytes for site in rehearsal.sites)}
@@ -49,14 +49,22 @@ def script_result(folder: Path, name: str) -> Result:
 def with_baselines(result: Result) -> list[Result]:
     """The results of a simulated script by the names together, alone and pooled, if it has baselines with numbers."""
     baselines = [] if result.rehearsal is None else [each for each in result.rehearsal.baselines if each.history]
-    if not baselines or not result.rows:
+    if result.rehearsal is None or not baselines or not result.rows:
         return [result]
     results = [dataclasses.replace(result, name="together")]
     for each in baselines:
         rows, report = rows_of_history(each.history), {"ended": "the script has ended"}
+        if _has_rounds(result.rehearsal.history) and not _has_rounds(each.history):
+            # A baseline has no means that would show its rounds, so its numbers stand beside the group's last ones.
+            metrics = {number["name"]: number["value"] for number in each.history}
+            rows = [{**rows[-1], "round": result.rows[-1]["round"], "metrics": metrics}]
         own = dataclasses.replace(result, name=each.name, rows=rows, report=report, measured_on=each.rows)
         results.append(dataclasses.replace(own, rehearsal=None, is_baseline=True))
     return results
+
+
+def _has_rounds(history: Sequence[PooledNumber]) -> bool:
+    return any(each["loop"] for each in history)
 
 
 def _of_furthest_member(folder: Path, name: str) -> Result:

@@ -21,6 +21,7 @@ from p2pfl.app.runs.script_folders import member_folder
 from p2pfl.app.status.stored_runs import answer_about, runs_answer
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.group.status.pooled import MEAN, PooledNumber
+from p2pfl.rounds.stopping import Goal
 from tests.app.status.group_folders import HOSTILE
 from tests.group.members import Hosts
 
@@ -38,14 +39,14 @@ def history(*losses: float, sites: int = 3) -> list[PooledNumber]:
     ]
 
 
-ALONE = Baseline("alone", history(4, 3, 2), "Each site has measured its own rows.")
-POOLED = Baseline("pooled", history(4, 1, 0.25, sites=1), f"One site has measured {HOSTILE}.")
+ALONE = Baseline("alone", history(4, 3, 2), "each model, on its own rows")
+POOLED = Baseline("pooled", history(4, 1, 0.25, sites=1), f"one model, on {HOSTILE}")
 REFUSED = Baseline("pooled", [], "", "Its weight is not the total.")
 
 
 def record(**changes) -> None:
     sites = [SimulatedSite(name, 2_000_000, 3600.0, 3, 0, has_ended=True) for name in SITES]
-    rows, member = "All sites have measured the global model.", "site-0/state"
+    rows, member = "the global model, on all rows", "site-0/state"
     rehearsal = Rehearsal("train.py", 0, 7200.0, 3, sites, history(4, 2, 0.5), rows, [ALONE, POOLED], member, True)
     RECORD.write_bytes(msgspec.json.encode(msgspec.structs.replace(rehearsal, **changes)))
 
@@ -67,7 +68,6 @@ def written(tmp_path_factory) -> Path:
         assert p2pfl.run_virtual(Hosts(3, root / str(rounds), run="first").run(run)) == [None] * 3
     for index, site in enumerate(SITES):
         shutil.copytree(root / str(2 + (index == 1)) / str(index), root / "sites" / site / "state")
-        (root / "sites" / site / "state" / "identity.key").touch()
     return root / "sites"
 
 
@@ -77,7 +77,8 @@ def command(written, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for name in ("sim", "sim/alone", "killed", "launch"):
         shutil.copytree(written, Path("runs", name))
-    Path("runs/launch/network.key").touch()
+    for site in SITES:
+        Path("runs/launch", site, "state/identity.key").touch()
     record()
 
     def run(*arguments, code=0):
@@ -106,6 +107,13 @@ def test_the_page_names_no_winner_among_baselines(command):
     assert [run.name for run in compared.runs] == ["together", "alone", "pooled"]
     assert not any(column.best for column in compared.columns) and not any(run.reached for run in compared.runs)
     assert ALONE.rows in " ".join(compared.notes[0].lines)
+
+
+def test_numbers_after_the_loop_stand_in_the_same_round(command):
+    test = PooledNumber(name="test", value=0.5, round=None, loop=None, step=9, counted=SITES)
+    record(history=[*history(4, 2, 1), test], baselines=[Baseline("alone", [test], ALONE.rows)])
+    compared = answer_about(*_folders([Path("runs/sim")]), Goal("test")).comparison
+    assert [[point.round for point in run.points] for run in compared.runs] == [[3], [3]]
 
 
 @pytest.mark.parametrize("baselines", [[ALONE, REFUSED], [REFUSED]])
@@ -160,6 +168,13 @@ def test_a_damaged_record_gets_one_sentence_and_spares_the_lists(command, conten
         assert error.count("\n") == 1 and f"{RECORD} is damaged" in error
     assert "3 runs" in command("runs").out
     assert {"killed", "launch"} <= {run.name for run in runs_answer(Path("runs"), []).runs}
+
+
+def test_a_simulation_that_was_killed_in_its_baselines_can_be_removed(command):
+    shutil.copytree("runs/sim/alone", "runs/early/alone")
+    assert "only baselines" in command("export", "runs/early", code=2).err
+    command("runs", "remove", "early", "--unfinished", "--yes")
+    assert not Path("runs/early").exists()
 
 
 def test_scripts_are_listed_and_removed_unless_they_run_or_have_a_foreign_key(command):

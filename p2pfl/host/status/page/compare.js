@@ -46,7 +46,7 @@ function comparisonView(comparisons, width) {
     body: [
       el("div.pictures", {}, curvesFigure(comparison, left, chooser), clients.length > 0 && clientsFigure(comparison, right)),
       scrolling("The runs in figures", table(["run", ...columns.map((column) => column.title)], rows)),
-      notes.map((note) => verdictSection(note.lines, note.title)),
+      notes.map(simulationSection),
     ],
   };
 }

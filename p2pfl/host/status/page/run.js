@@ -17,7 +17,7 @@ function runView(status, width) {
       !status.group && verdictSection(status.verdict),
       status.result ? resultSections(status.result) : el("div.pictures", {},
         hasEnded(status) ? historyFigure(status, width) : [roundFigure(status, left), historyFigure(status, right)]),
-      status.group && verdictSection(status.verdict, "Summary"),
+      status.group && simulationSection({ title: "Summary", lines: status.verdict }),
       turnoverSection(status),
       privacySection(status),
     ],
@@ -35,9 +35,15 @@ function resultSections({ legend, notes, tables, figures }) {
   ];
 }
 
-function verdictSection(lines = [], title = "Verdict") {
+function verdictSection(lines = []) {
   const row = (text) => el("li", { class: text.startsWith("WARNING: ") && "urgent" }, text);
-  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
+  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, "Verdict"), el("ul", {}, lines.map(row)));
+}
+
+/** The summary of a simulated script, as the terminal has it. */
+function simulationSection({ title, lines }) {
+  const row = (text) => el("li", { class: text.startsWith(" ") && "row" }, text);
+  return lines.length > 0 && el("section.verdict.simulation", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
 }
 
 function troubleRow({ key, kind, title, note, meaning, advice, command }) {

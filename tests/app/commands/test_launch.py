@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 
 import pytest
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.terminal.labelled_output import LabelledOutput
 
 TELLING = """
 import os, sys
@@ -46,3 +48,18 @@ def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixtur
 
 def test_mistakes(tmp_path: Path) -> None:
     assert main(["launch", "1", __file__]) == main(["launch", "2", str(tmp_path / "none.py")]) == 2
+
+
+def test_the_same_traceback_is_shown_once(capsys: pytest.CaptureFixture[str]) -> None:
+    async def show() -> None:
+        output = LabelledOutput()
+        for rank in (1, 0):
+            stream = asyncio.StreamReader()
+            stream.feed_data(f"Traceback (most recent call last):\n  File a\nKeyError: {rank}\nmore".encode())
+            stream.feed_eof()
+            await output.show(rank, stream)
+
+    asyncio.run(show())
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[1:] == ["[1]   File a", "[1] KeyError: 1", "[1] more", lines[4], "[0] more"]
+    assert lines[4].startswith("[0] ") and lines[4].endswith("[1]: KeyError: 0")

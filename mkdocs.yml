@@ -22,6 +22,7 @@ nav:
   - First steps:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
+      - Simulate, launch and deploy a script: how-to/one-script.md
       - Train in rounds: how-to/rounds.md
       - Optimizers and personal layers: how-to/local-state.md
       - Curves: how-to/curves.md

@@ -18,9 +18,9 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
 TELLING = {
-    "demo.py": r"\Apeer 0 starts .*\n(round .* peer 0 leads .*\n){10}peer 0 is killed.*\n"
-    r"(round .* peer [1-4] leads .*\n){10,20}\npeer 1  (\w+)  test accuracy (0\.9[3-9]\d+)\n"
-    r"(peer [2-4]  \3  test accuracy \4\n){3}the models of the 4 survivors are EQUAL\nnext: .*init --peers .*\n\Z",
+    "demo.py": r"\A5 peers start .*\n(round .* leads .*\n){10}peer \d is killed.*\n(round .* leads .*\n){8,10}\n"
+    r"peer \d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(peer \d  model \3  test accuracy \4\n){3}"
+    r"the models of the 4 survivors are EQUAL\nnext: .*simulate .*\n\Z",
     "embed_in_aiohttp.py": r'^GET /status: 200 \{"round"[^$]*^afterwards:  200 \{"round": 15, "accuracy": 0\.9',
     "embed_in_fastapi.py": r'^GET /temperatures: 200 \{"attic":21\.5,"cellar":12\.0\}$',
     "fedavg.py": r"^round 12: 4 updates, accuracy 0\.[89]",
@@ -59,8 +59,8 @@ HERE = [name for name in TELLING if name not in (*ALONE, "gossip_privacy.py", "p
 
 
 def test_each_example_has_its_telling_line() -> None:
-    """group.py needs five processes; see test_group_example.py."""
-    assert sorted([*TELLING, "group.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
+    """group.py needs five processes; see test_group_example.py. demo.py runs train.py."""
+    assert sorted([*TELLING, "group.py", "train.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
 @pytest.mark.parametrize("name", TELLING)

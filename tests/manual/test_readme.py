@@ -1,4 +1,4 @@
-"""The three uses of the README work as they stand there, on real processes.
+"""The uses of the README work as they stand there, on real processes.
 
 Most are forks of a Python that has loaded only third-party libraries. The first simulation starts a new Python.
 """
@@ -11,6 +11,6 @@ from tests.manual import ways_in
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded
-@pytest.mark.parametrize("way", [ways_in.hosts, ways_in.simulations, ways_in.program])
+@pytest.mark.parametrize("way", [ways_in.script, ways_in.hosts, ways_in.simulations, ways_in.program])
 def test_a_use_of_the_readme(way, tmp_path):
     way(tmp_path)

@@ -8,11 +8,8 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -68,21 +65,14 @@ def start() -> Iterator[Start]:
 # -- your PyTorch model ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sockets
 @pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), slow(True, 4)])
-def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable: bool, hashes: int) -> None:
+def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
     program, trainable, _ = blocks(MODEL, "python")
     if only_trainable:
         program = program.replace("group.rounds(model, ROUNDS)", trainable.strip())
-    page: dict[str, Any] = {"__name__": "train"}
-    exec(program, page)
-    printed: list[tuple[str, ...]] = []
-    models = [page["Net"]() for _ in range(4)]  # threads would share the seed
-    page.update(ROUNDS=2, time=SimpleNamespace(sleep=lambda _: None), Net=models.pop)
-    page.update(HOSTS=[f"127.0.0.1:{free_port()}" for _ in range(4)], print=lambda *words, **_: printed.append(words))
-    with ThreadPoolExecutor(4) as pool:
-        list(pool.map(page["main"], range(4)))
-    found = [words[1] for words in printed if words[0] == "model hash"]
+    Path("train.py").write_text(program.replace("ROUNDS = 100", "ROUNDS = 2"))
+    assert main(["simulate", *command_lines(MODEL, "p2pfl simulate")[0]]) == 0
+    found = re.findall(r"model hash (\w+)", capsys.readouterr().out)
     assert (len(found), len(set(found))) == (4, hashes)
 
 
@@ -106,11 +96,12 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
 @pytest.mark.preloaded(*GROUP)
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
-    program = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda _: str(free_port()), blocks(MODEL, "python")[0])
+    program = blocks(MODEL, "python")[0]
     ending = "            if __import__('os').path.exists('last'):\n                group.finish()\n    torch.save"
     Path("train.py").write_text(program.replace("ROUNDS = 100", "ROUNDS = 10**6").replace("    torch.save", ending))
-    lines = command_lines(MODEL, "python train.py")
-    peers = [start("train.py", *arguments) for arguments in lines]
+    ports = {f":{7700 + number}": f":{free_port()}" for number in range(4)}
+    lines = [[ports.get(word, word) for word in line] for line in command_lines(MODEL, "python -m p2pfl.node")[:4]]
+    peers = [start("-m", "p2pfl.node", *arguments) for arguments in lines]
 
     def round_with(count: int) -> int:
         assert peers[1].stdout is not None
@@ -120,7 +111,7 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     round_with(4)
     peers[0].kill()
     round_with(3)
-    peers[0] = start("train.py", *lines[0])
+    peers[0] = start("-m", "p2pfl.node", *lines[0])
     round_with(4)
     Path("last").touch()
     ends = {peer.communicate()[0].splitlines()[-1] for peer in peers}

@@ -1,4 +1,4 @@
-"""Types what the README shows, with the p2pfl that is installed: the demo, and its three uses.
+"""Types what the README shows, with the p2pfl that is installed: the demo, and its uses.
 
 `make test-lowest` runs it with only the wheel and what that needs. So it imports nothing of the tests.
 """
@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -109,6 +110,17 @@ def demo(home: Path) -> None:
     print(Terminal(home).type("python -m p2pfl.examples.demo").splitlines()[-2])
 
 
+def script(home: Path) -> None:
+    """The demo has run the same script on hosts."""
+    terminal = Terminal(home)
+    (home / "train.py").write_text(files("p2pfl.examples").joinpath("train.py").read_text("utf-8"))
+    simulate, launch, _ = commands(section("Your own script"))
+    print(shown := terminal.type(f"{simulate} -- --rounds 3"))
+    assert re.search(r"together +alone +pooled\n +accuracy( +0\.\d+){3}\n", shown)
+    models = re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
+    assert len(models) == 4 and len(set(models)) == 1, models
+
+
 def hosts(home: Path) -> None:
     init, key, node = commands(section("The same command on each host"))
     terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
@@ -169,7 +181,7 @@ def program(home: Path) -> None:
 
 
 if __name__ == "__main__":
-    for way in (demo, hosts, simulations, program):
+    for way in (demo, script, hosts, simulations, program):
         print(f"== {way.__name__}", flush=True)
         with TemporaryDirectory(prefix="p2pfl-") as folder:
             way(Path(folder))

@@ -16,8 +16,8 @@ TOPICS = {
     "Groups": "Group GroupRounds GroupRound BlockingGroup",
     "Your loop in a course": "join Rounds Round TrainingNode",
     "The rules of a site": "Policy",
-    "Simulations and trained models": "simulate Outcome SimulatedRound sweep Sweep load_run load_config from_mapping "
-    "prepare Config Setup ALGORITHMS",
+    "Simulations and trained models": "simulate Outcome SimulatedRound ScriptOutcome SimulatedSite Baseline sweep "
+    "Sweep load_run load_config from_mapping prepare Config Setup ALGORITHMS",
     "Studies": "study Study MethodResult DescribedColumns TableOne GlmResult CoxResult SurvivalResult",
     "Nodes and messages": "Node Peer Message Request Stream Replies EventStream mount Tensors TensorSpec Vocabulary "
     "Reveals NodeSettings",
@@ -32,6 +32,9 @@ RETURNED = {
     "Rounds": "p2pfl.app.client.training_loop:Rounds",
     "Round": "p2pfl.app.client.training_loop:Round",
     "SimulatedRound": "p2pfl.sim.report:Round",
+    "ScriptOutcome": "p2pfl.app.simulation.scripts.outcome:ScriptOutcome",
+    "SimulatedSite": "p2pfl.app.runs.rehearsals:SimulatedSite",
+    "Baseline": "p2pfl.app.runs.rehearsals:Baseline",
     "MethodResult": "p2pfl.tables.results.method_result:MethodResult",
     "DescribedColumns": "p2pfl.tables.summary.described:DescribedColumns",
     "TableOne": "p2pfl.tables.summary.table_one:TableOne",
@@ -48,7 +51,7 @@ TABLES = (
 )  # fmt: skip
 """Classes whose fields are in docs/reference/course-files.md, and that have no other public members."""
 
-UNBUILT = ("BlockingGroup", "Study")
+UNBUILT = ("BlockingGroup", "ScriptOutcome", "Study")
 """Exported classes whose constructor needs objects that only the package has."""
 
 OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "Threads")

@@ -19,7 +19,11 @@ from p2pfl.privacy.policy import Policy
 from tests.reference import fields
 from tests.reference.fields import cell, kind_of, titled
 
-_FORMS = {"flower": ["flower simulate", "flower host", "flower join"]}
+_FORMS = {
+    "flower": ["flower simulate", "flower host", "flower join"],
+    "simulate": ["simulate", "simulate SCRIPT.py"],
+    "node": ["node", "node SCRIPT.py"],
+}
 NAMES = [each for name in COMMANDS for each in _FORMS.get(name, [name])]
 SHARED: dict[str, tuple[type, str]] = {
     "Compute options": (ComputeOptions, "--compute."),
@@ -27,7 +31,13 @@ SHARED: dict[str, tuple[type, str]] = {
     "Process options": (ProcessOptions, "--"),
 }
 """Groups of options that several commands take, with their prefixes. The page lists each option once."""
-_OF_COURSE = {"config": "every [setting of the course](course-files.md)", "spec": "every setting of `[data]`"}
+_OF_COURSE = {
+    "network": "the settings of [`[network]`](course-files.md#network)",
+    "devices": "those of [`[devices]`](course-files.md#devices)",
+    "availability": "those of [`[availability]`](course-files.md#availability)",
+    "config": "every [setting of the course](course-files.md)",
+    "spec": "every setting of `[data]`",
+}
 
 
 def declared(command: str) -> tuple[HelpPage, type, Sequence[Option]]:

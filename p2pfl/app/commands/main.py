@@ -155,8 +155,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if name == "--version":
         sys.stdout.write(f"p2pfl {p2pfl.__version__}\n")
         return Exit.DONE
-    is_script = name in _OF_SCRIPTS and bool(rest) and rest[0].lower().endswith(".py") and not rest[0].startswith("-")
-    command = _OF_SCRIPTS[name] if is_script else COMMANDS.get(name)
+    command = _OF_SCRIPTS[name] if name in _OF_SCRIPTS and _names_script(rest) else COMMANDS.get(name)
     try:
         if command is None:
             raise UserError(f"there is no command {name!r}; {_advice(name)}")
@@ -183,6 +182,12 @@ def _needing_packages(name: str) -> Iterator[None]:
         if error.name not in _BEYOND_CORE:
             raise
         raise UserError(f"p2pfl {name} needs {error.name}; install p2pfl with all its dependencies") from error
+
+
+def _names_script(arguments: list[str]) -> bool:
+    """Whether a Python file is the first argument, or follows an option that only a script has."""
+    files = [place for place, each in enumerate(arguments) if each.lower().endswith(".py") and each[0] != "-"]
+    return 0 in files or (bool(files) and "--nodes" in arguments)
 
 
 def _advice(name: str) -> str:

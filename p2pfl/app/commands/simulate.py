@@ -74,7 +74,7 @@ _HELP = HelpPage(
 
 @dataclass(frozen=True, slots=True)
 class SimulateOptions(CourseOptions):
-    """Simulate a course in one process, on virtual time."""
+    """Simulate a course in one process, on virtual time. For a script, see `p2pfl simulate SCRIPT.py --help`."""
 
     runs: Path = Path("runs")
     """Folder in which run folders are made."""

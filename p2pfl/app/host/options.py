@@ -181,7 +181,10 @@ class LocalTrain:
 
 @dataclass(frozen=True, slots=True)
 class Joining(StartOptions):
-    """Run a node that asks a peer for the course. With --course FILE, every field of the file is an option too."""
+    """Run a node that asks a peer for the course. With --course FILE, every field of the file is an option too.
+
+    For a script of your own, see `python -m p2pfl.node SCRIPT.py --help`.
+    """
 
     node: Flat[NodeOptions] = field(default_factory=NodeOptions)
     data: LocalData = field(default_factory=LocalData)

@@ -12,7 +12,7 @@ import os
 import shlex
 import socket
 import sys
-from asyncio.subprocess import PIPE, Process
+from asyncio.subprocess import PIPE, STDOUT, Process
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,29 +32,30 @@ async def main(home: Path) -> dict[str, str]:
         ports = [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(PEERS)]
     hosts = [f"127.0.0.1:{port}" for port in ports]
     print(f"{PEERS} peers start {SCRIPT.name}, each in its own process")
+    said: set[str] = set()
     async with asyncio.TaskGroup() as group:
-        tasks = {f"peer {index}": group.create_task(peer(home, hosts, index)) for index in range(PEERS)}
+        tasks = {f"peer {index}": group.create_task(peer(home, hosts, index, said)) for index in range(PEERS)}
     return {name: task.result() for name, task in tasks.items() if task.result()}
 
 
-async def peer(home: Path, hosts: list[str], index: int) -> str:
-    """Run one process. Its warnings appear on our stderr."""
+async def peer(home: Path, hosts: list[str], index: int, said: set[str]) -> str:
+    """Run one process. `said`: the warnings that any peer has given."""
     command = [sys.executable, "-m", "p2pfl.node", str(SCRIPT), "--network-key", "network.key", "--peers", *hosts]
     command += ["--listen", hosts[index], "--folder", f"state-{index}"]  # on real hosts, the defaults do
     variables = {**os.environ, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
     # In its own session, so that Ctrl-C reaches only this process, which then ends the others.
     process = await asyncio.create_subprocess_exec(
-        *command, cwd=home, env=variables, stdout=PIPE, start_new_session=True
+        *command, cwd=home, env=variables, stdout=PIPE, stderr=STDOUT, start_new_session=True
     )
     try:
-        return await follow(process, f"peer {index}")
+        return await follow(process, f"peer {index}", said)
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await process.communicate()
 
 
-async def follow(process: Process, name: str) -> str:
+async def follow(process: Process, name: str, said: set[str]) -> str:
     """Print the rounds that a peer leads, and kill it after the fatal one. Returns the last line of a survivor."""
     assert process.stdout is not None
     line = ""
@@ -62,6 +63,9 @@ async def follow(process: Process, name: str) -> str:
         line = raw.decode().strip()
         if line.startswith("round"):
             print(f"{line}  {name} leads  {'█' * round(30 * float(line.split()[-1]))}")
+        elif not line.startswith("model") and line not in said:
+            said.add(line)
+            print(line)
         if line.startswith(f"round {FATAL_ROUND} "):
             process.kill()
             print(f"{name} is killed, and never returns")

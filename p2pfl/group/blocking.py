@@ -6,26 +6,17 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
+from p2pfl.group.places.simulated import GroupThread
 
-__all__ = ["BlockingRound", "BlockingRounds", "GroupThread", "LoopThread"]
+__all__ = ["BlockingRound", "BlockingRounds", "LoopThread"]
 
 ResultT = TypeVar("ResultT")
 TreeT = TypeVar("TreeT")
 _LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C through
-
-
-class GroupThread(Protocol):
-    """Does the work of a blocking program on the event loop of its node. `LoopThread` describes each part."""
-
-    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT: ...
-
-    def call(self, function: Callable[[], ResultT]) -> ResultT: ...
-
-    def stop(self) -> None: ...
 
 
 class LoopThread:

@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
-from p2pfl.group.blocking import BlockingRounds, GroupThread, LoopThread
+from p2pfl.group.blocking import BlockingRounds, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry, GroupStay
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
@@ -17,7 +17,7 @@ from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_patience
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed
-from p2pfl.group.places.simulated import simulated_host
+from p2pfl.group.places.simulated import GroupThread, simulated_host
 from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.token_file import MonitorOptions

@@ -16,7 +16,7 @@ from p2pfl.app.runs.rehearsal_text import duration, summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.run_folder import fresh_folder, name_aside
 from p2pfl.app.simulation.scripts.process_state import is_users_file, load_torch
-from p2pfl.app.simulation.scripts.script import Script
+from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.simulation import ScriptSimulation
 from p2pfl.app.simulation.scripts.world import ScriptFailed
@@ -60,7 +60,7 @@ def simulate_script_command(arguments: list[str]) -> int:
     parsed = given_options(SimulateScriptOptions, arguments, "p2pfl simulate", page=_HELP)
     given = {".".join(path): value for path, value in parsed.items()}
     path = given.pop("script")
-    script = Script(path, given.pop("arguments", ()))
+    script = UserScript(path, given.pop("arguments", ()))
     runs = given.pop("runs", Path("runs"))
     name = given.pop("run", "")
     as_json = given.pop("json", False)

@@ -52,7 +52,7 @@ def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
 
 def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
     shown = [each for each in rehearsal.baselines if not each.refusal]
-    runs = {"together": _last(rehearsal.history), **{each.name: _last(each.history) for each in shown}}
+    runs = {"together": _last(rehearsal.history)} | {str(each.name): _last(each.history) for each in shown}
     names = list(runs["together"])[:_MOST_NUMBERS]
     rows = [(name, *(number(last[name]) if name in last else "" for last in runs.values())) for name in names]
     if rows:

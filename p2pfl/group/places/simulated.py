@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.blocking import GroupThread
 from p2pfl.group.loop.entry import GroupStay
 from p2pfl.group.member.site import GroupOptions
 
-__all__ = ["SIMULATED", "SIMULATING", "SimulatedHost", "refuse_in_simulation", "simulated_host"]
+__all__ = ["SIMULATED", "SIMULATING", "GroupThread", "SimulatedHost", "refuse_in_simulation", "simulated_host"]
+
+ResultT = TypeVar("ResultT")
+
+
+class GroupThread(Protocol):
+    """Does the work of a blocking program on the event loop of its node. `LoopThread` describes each part."""
+
+    def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT: ...
+
+    def call(self, function: Callable[[], ResultT]) -> ResultT: ...
+
+    def stop(self) -> None: ...
 
 
 class SimulatedHost(Protocol):

@@ -96,7 +96,7 @@ def option_of(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _parsed(name: str, text: str, default: object) -> object:
+def _parsed(name: str, text: str, default: object) -> Any:
     if isinstance(default, tuple):
         return tuple(text.replace(",", " ").split())
     if isinstance(default, bool):

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from p2pfl.app.runs.rehearsal_text import summary_lines
 from p2pfl.app.runs.rehearsals import Baseline, Rehearsal, SimulatedSite
-from p2pfl.app.simulation.scripts.script import Script
+from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.simulation import ScriptSimulation
 from p2pfl.app.simulation.scripts.world import ScriptFailed
@@ -70,7 +70,7 @@ def simulate_script(
 ) -> ScriptOutcome:
     """See `p2pfl.simulate`. `keywords`: further settings, such as `nodes`."""
     require(isinstance(settings or {}, Mapping), "settings is no dict; give one such as {'network.latency_ms': 50}")
-    script = Script(program if callable(program) else Path(program), arguments)
+    script = UserScript(program if callable(program) else Path(program), arguments)
     simulation = ScriptSimulation(script, ScriptSettings.of({**(settings or {}), **keywords}), lambda *_: None)
     with suppress(RuntimeError):
         asyncio.get_running_loop()

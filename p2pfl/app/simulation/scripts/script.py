@@ -12,11 +12,11 @@ from typing import Any
 from p2pfl.app.simulation.scripts.turns import ScriptThread
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["Script"]
+__all__ = ["UserScript"]
 
 
 @dataclass(frozen=True, slots=True)
-class Script:
+class UserScript:
     """A file gets its arguments in `sys.argv`, and a function in its call. Raises ConfigError."""
 
     program: Path | Callable[..., Any]

@@ -55,7 +55,7 @@ class ScriptSettings:
             for name in names:
                 is_given = isinstance(given.get(table), Mapping) and name in given[table]
                 require(not is_given, f"{table}.{name} is for courses, and has no effect on a script; leave it out")
-        tables, mistakes = readable_tables(with_profile(given), field_types(cls))
+        tables, mistakes = readable_tables(with_profile(given), field_types(ScriptSettings))
         if mistakes:
             raise ConfigError("\n".join(mistakes.values()))
         return cls(**tables)

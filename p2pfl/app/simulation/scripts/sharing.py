@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import weakref
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.group.loop.models import memory_of
+from p2pfl.sums.vectors import vector_hash
 from p2pfl.wire.arrays import bytes_of, is_torch
 
 __all__ = ["TensorOwners"]
@@ -24,7 +24,7 @@ class _Claim:
     owner: object
     memory: Callable[[], object]
     """Gives None once the memory is freed. Another tensor may then have its address."""
-    digest: bytes = b""
+    digest: str = ""
 
 
 class TensorOwners:
@@ -43,8 +43,8 @@ class TensorOwners:
         """`claim` for the tree of a call. Members may all pass one constant, so only a change shows the mistake."""
         for name, value in named:
             if _is_tensor(value) and (rival := self._rival(owner, value)) is not None:
-                digest = hashlib.blake2b(bytes_of(value)).digest()
-                if rival.digest not in (b"", digest):
+                digest = vector_hash(bytes_of(value))
+                if rival.digest not in ("", digest):
                     raise _shared(name)
                 rival.digest = digest
 

@@ -22,7 +22,7 @@ from p2pfl.app.simulation.scripts.baselines import ROWS_TOGETHER, alone_baseline
 from p2pfl.app.simulation.scripts.member import GroupPlan, ScriptStart
 from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
 from p2pfl.app.simulation.scripts.record import GroupRecord
-from p2pfl.app.simulation.scripts.script import Script
+from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.sharing import TensorOwners
 from p2pfl.app.simulation.scripts.stand_ins import standing_in
@@ -43,7 +43,9 @@ _ONE_AT_A_TIME = threading.Lock()  # a process has one set of default generators
 class ScriptSimulation:
     """Call `run` once, on a thread without an event loop."""
 
-    def __init__(self, script: Script, settings: ScriptSettings, progress: Callable[[str, float, int], object]) -> None:
+    def __init__(
+        self, script: UserScript, settings: ScriptSettings, progress: Callable[[str, float, int], object]
+    ) -> None:
         """`progress`: gets the name of a run, its virtual time and its number of means. Raises UserError."""
         if SIMULATED.get() is not None:
             raise UserError("a simulated script calls p2pfl.simulate; move that call to another file or function")

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.app.simulation.scripts.member import GroupPlan, ScriptStart
 from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
 from p2pfl.app.simulation.scripts.record import SiteRecord
-from p2pfl.app.simulation.scripts.script import Script
+from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.turns import ScriptLoop, ScriptThread
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
@@ -45,7 +45,7 @@ class ScriptFailed(Exception):
 class ScriptWorld:
     """The hosts of a group and the network between them. It needs a ScriptLoop."""
 
-    def __init__(self, plan: GroupPlan, script: Script, switch: ProcessSwitch) -> None:
+    def __init__(self, plan: GroupPlan, script: UserScript, switch: ProcessSwitch) -> None:
         settings = plan.settings
         self._plan = plan
         self._script = script

@@ -78,7 +78,7 @@ def test_a_command_line_is_taken(
     name, *arguments = shlex.split(line.replace("python -m p2pfl.node", "p2pfl node"))[1:]
     if name in ("topology", "data", "check"):
         assert main([name, *(str(tmp_path / each) if each.endswith(".svg") else each for each in arguments)]) == 0
-    elif name in ("simulate", "node") and arguments[0].endswith(".py"):
+    elif name in ("simulate", "node") and arguments[0].endswith(".py") and "--help" not in arguments:
         parse(declared(f"{name} SCRIPT.py")[1], arguments, f"p2pfl {name}")
     elif name in PARSERS and "--help" not in arguments:
         PARSERS[name](arguments)

@@ -31,10 +31,9 @@ SHARED: dict[str, tuple[type, str]] = {
     "Process options": (ProcessOptions, "--"),
 }
 """Groups of options that several commands take, with their prefixes. The page lists each option once."""
+_WORLD = "the settings of [links, speeds and outages](course-files.md#network-devices-and-availability)"
 _OF_COURSE = {
-    "network": "the settings of [`[network]`](course-files.md#network)",
-    "devices": "those of [`[devices]`](course-files.md#devices)",
-    "availability": "those of [`[availability]`](course-files.md#availability)",
+    **dict.fromkeys(("network", "devices", "availability"), _WORLD),
     "config": "every [setting of the course](course-files.md)",
     "spec": "every setting of `[data]`",
 }
@@ -76,7 +75,7 @@ def _tables(options: Sequence[Option]) -> Iterator[str]:
     taken = {link: found for link, group in of_groups.items() if (found := {each.name for each in group}) <= names}
     yield titled(each for each in rows if not any(each.name in found for found in taken.values()))
     links = [*taken, *(link for field, link in _OF_COURSE.items() if any(each.path[0] == field for each in options))]
-    yield f"It also takes: {'; '.join(links)}." if links else ""
+    yield f"It also takes: {'; '.join(dict.fromkeys(links))}." if links else ""
 
 
 def _rows(options: Iterable[Option]) -> list[fields.Option]:

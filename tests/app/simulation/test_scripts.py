@@ -16,6 +16,7 @@ import torch
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.app.simulation.scripts.sharing import TensorOwners
 from p2pfl.errors import ConfigError, CourseError, UserError
 from p2pfl.sim.loop import Stalled
 
@@ -112,6 +113,16 @@ def test_a_function_gives_the_model_of_a_hand_written_loop(function):
     for weights in outcome.results:
         torch.testing.assert_close(weights, by_hand(PARTS, range(3)).weight, atol=1e-5, rtol=0)
     assert [site.counted for site in outcome.sites] == [2, 2, 2]
+
+
+def test_work_for_threads_draws_from_its_own_members_generator():
+    async def function():
+        async with p2pfl.Group() as group:
+            random.seed(group.index)
+            await asyncio.sleep(100 - asyncio.get_running_loop().time())  # all wake at once
+            return await asyncio.to_thread(random.random)
+
+    assert p2pfl.simulate(function, nodes=3).results == [random.Random(index).random() for index in range(3)]
 
 
 def unseeded():
@@ -259,11 +270,12 @@ def drawing(patience):
     return draws
 
 
-def test_a_killed_script_starts_again_with_its_own_local_state(tmp_path):
+def test_a_killed_script_starts_again_with_its_own_local_state(tmp_path, caplog):
     settings = outage(tmp_path, "1,250,0", "1,400,1")
     waited = p2pfl.simulate(drawing, nodes=4, arguments=[HOUR], train_seconds=100, settings=settings)
     assert waited.results == [np.random.RandomState(5).rand(index + 5)[index:].tolist() for index in range(4)]
     assert [(site.restarts, site.counted) for site in waited.sites] == [(0, 5), (1, 5), (0, 5), (0, 5)]
+    assert "site-1 is back" in caplog.text  # as after a death, and not after a goodbye
     assert 700 < waited.virtual_seconds < 720
     missed = p2pfl.simulate(drawing, nodes=4, arguments=[0], train_seconds=100, settings=settings)
     assert missed.sites[0].counted == 5 > missed.sites[1].counted and missed.sites[1].has_ended
@@ -360,6 +372,16 @@ def test_frozen_weights_and_constants_may_be_shared_but_a_baseline_leaves_no_tra
     assert all(site.has_ended for site in p2pfl.simulate(function, nodes=3).sites)
     with pytest.raises(ConfigError, match="p2pfl launch"):
         p2pfl.simulate(function, nodes=3, baselines=True)
+
+
+def test_freed_memory_may_serve_another_member():
+    owners = TensorOwners()
+    addresses = []
+    for member in range(20):
+        weights = np.zeros(8)
+        owners.claim(member, [("w", weights)])
+        addresses.append(weights.ctypes.data)
+    assert len(set(addresses)) < 20
 
 
 def enter():

@@ -40,22 +40,26 @@ run_simulation(server, client, num_supernodes=int(sys.argv[1]), backend_config=b
 """
 
 
+def offline_environment(home: Path) -> dict[str, str]:
+    """Prepare `home`, and return the variables with which Flower and Ray contact no other host."""
+    # Without this file, Ray asks the metadata services of clouds where it runs, even if it reports no usage.
+    (home / "ray_bootstrap_config.yaml").write_text("{}")
+    return os.environ | {
+        "HOME": str(home),
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "FLWR_TELEMETRY_ENABLED": "0",
+        "FLWR_DISABLE_UPDATE_CHECK": "1",
+        "OMP_NUM_THREADS": "1",
+        "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
+    }
+
+
 def measure(arguments: list[str], nodes: int, rounds: int) -> tuple[float, float, list[float]]:
     """The median seconds of a round, the seconds of the whole process, and the final model."""
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder)
-        # Without this file, Ray asks the metadata services of clouds where it runs, even if it reports no usage.
-        (home / "ray_bootstrap_config.yaml").write_text("{}")
         (home / "pyproject.toml").write_text(_PROJECT)
-        environment = os.environ | {
-            "HOME": folder,
-            "RAY_USAGE_STATS_ENABLED": "0",
-            "FLWR_TELEMETRY_ENABLED": "0",
-            "FLWR_DISABLE_UPDATE_CHECK": "1",
-            "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
-            "BENCHMARK": json.dumps({"nodes": nodes, "rounds": rounds}),
-        }
+        environment = offline_environment(home) | {"BENCHMARK": json.dumps({"nodes": nodes, "rounds": rounds})}
         began = time.perf_counter()
         ended = subprocess.run(
             [sys.executable, *arguments], cwd=home, env=environment, capture_output=True, text=True, check=False

@@ -147,25 +147,25 @@ def programs_of(options: argparse.Namespace) -> dict[str, Program]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Host:
+class Host:
     address: str
     interface: str = "lo"
     prefix: Sequence[str] = ()  # of a command that runs on it
 
 
 @contextmanager
-def _hosts(load: Load) -> Iterator[list[_Host]]:
+def _hosts(load: Load) -> Iterator[list[Host]]:
     with ExitStack() as stack:
         yield _limited_hosts(stack, load) if load.mbps else _local_hosts(load)
 
 
-def _local_hosts(load: Load) -> list[_Host]:
+def _local_hosts(load: Load) -> list[Host]:
     with ExitStack() as stack:
         servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(load.peers)]
-        return [_Host(f"127.0.0.1:{server.getsockname()[1]}") for server in servers]
+        return [Host(f"127.0.0.1:{server.getsockname()[1]}") for server in servers]
 
 
-def _limited_hosts(stack: ExitStack, load: Load) -> list[_Host]:
+def _limited_hosts(stack: ExitStack, load: Load) -> list[Host]:
     """A network namespace for each peer. Both ends of its link to the others have a token bucket."""
     import pytest
 
@@ -181,28 +181,28 @@ def _limited_hosts(stack: ExitStack, load: Load) -> list[_Host]:
         site = internet.site(number)
         internet.run(site, f"tc qdisc add dev wan {bucket}")
         internet.run("core", f"tc qdisc add dev {site} {bucket}")
-        hosts.append(_Host(internet.address(number), "wan", internet.inside(site)))
+        hosts.append(Host(internet.address(number), "wan", internet.inside(site)))
     return hosts
 
 
-def _start(stack: ExitStack, command: Sequence[object], host: _Host, folder: Path) -> subprocess.Popen[bytes]:
+def start_peer(stack: ExitStack, command: Sequence[object], host: Host, folder: Path) -> subprocess.Popen[bytes]:
     variables = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     variables |= {"HOME": str(folder), "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
     variables["GLOO_SOCKET_IFNAME"] = host.interface
     output = stack.enter_context((folder / "output").open("wb"))
     words = [*host.prefix, *map(str, command)]
     process = subprocess.Popen(words, cwd=folder, env=variables, stdout=output, stderr=output, process_group=0)
-    stack.callback(_end, process)
+    stack.callback(end_group, process)
     return process
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def end_group(process: subprocess.Popen[bytes]) -> None:
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGKILL)  # with those that it has started
     process.wait()
 
 
-def _wait(processes: Sequence[subprocess.Popen[bytes]], folders: Sequence[Path]) -> None:
+def wait_for_peers(processes: Sequence[subprocess.Popen[bytes]], folders: Sequence[Path]) -> None:
     deadline = time.monotonic() + _MOST_SECONDS
     while set(codes := [process.poll() for process in processes]) != {0}:
         if any(codes) or time.monotonic() > deadline:
@@ -222,8 +222,8 @@ def _marks(program: Program, load: Load) -> list[list[dict[str, float]]]:
         processes = []
         for number, (host, folder) in enumerate(zip(hosts, folders, strict=True)):
             folder.mkdir()
-            processes.append(_start(stack, program(load, Seat(number, addresses, folder, key)), host, folder))
-        _wait(processes, folders)
+            processes.append(start_peer(stack, program(load, Seat(number, addresses, folder, key)), host, folder))
+        wait_for_peers(processes, folders)
         lines = [(folder / "marks.jsonl").read_text("utf-8").splitlines() for folder in folders]
     if (counts := [len(each) for each in lines]) != [load.trainings] * load.peers:
         raise RuntimeError(f"the peers have trained {counts} times, and not {load.trainings}; is the host busy?")

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-__all__ = ["children", "cpu_seconds", "peak_bytes", "proportional_bytes"]
+__all__ = ["children", "cpu_seconds", "own_cpu_seconds", "peak_bytes", "proportional_bytes"]
 
 PROC = Path("/proc")
 _TICK = os.sysconf("SC_CLK_TCK")
@@ -32,6 +32,11 @@ def cpu_seconds() -> float:
     ticks = sum(sum(map(int, _stat(pid)[11:15])) for pid in children(os.getpid()))
     waited = os.times()
     return time.process_time() + ticks / _TICK + waited.children_user + waited.children_system
+
+
+def own_cpu_seconds(pid: int) -> float:
+    """The CPU time of a process without its children, to 10 ms; 0 if it is gone."""
+    return sum(map(int, _stat(pid)[11:13])) / _TICK
 
 
 def peak_bytes() -> int:

@@ -1,7 +1,8 @@
 """The CPU time and memory of 20 masked members, beside Flower's simulation with SecAgg+.
 
 Flower runs with as many shares and the same threshold as a group, and with the three shares of its own example, which
-protect less. Each engine makes a short and a long run; their difference gives the cost of a further round.
+protect less. The aim is half of the former's cost. Each engine makes a short and a long run; their difference gives the
+cost of a further round.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from tests.benchmarks.scripts.usage import Usage, measure, simulate
 NODES = 20
 OURS = "`p2pfl simulate`"
 # The shares of a secret, and the number that recover it. A group of 20 has the first pair; see sums/thresholds.py.
-FLOWERS = {"Flower, 14 of 20 shares": (20, 14), "Flower, 2 of 3 shares": (3, 2)}
+EQUAL = "Flower, 14 of 20 shares"
+FLOWERS = {EQUAL: (20, 14), "Flower, 2 of 3 shares": (3, 2)}
 _SHORT_ROUNDS = 2
 _MOST_RATIO = 0.5
 _LOSS_TOLERANCE = 0.01  # relative; both engines draw the same batches, and differ only in how they quantize
@@ -74,7 +76,7 @@ def run(options: argparse.Namespace) -> list[str]:
     for engine in FLOWERS:
         cpu, round, memory = (medians[OURS][column] / medians[engine][column] for column in range(3))
         print(f"Ratios to {engine}: CPU time {cpu:.2f}, a further round {round:.2f}, memory {memory:.2f}")
-        if max(cpu, memory) > _MOST_RATIO:
+        if engine == EQUAL and max(cpu, memory) > _MOST_RATIO:
             misses.append(f"p2pfl takes more than half of the CPU time or the memory of {engine}")
         if not math.isclose(medians[OURS][-1], medians[engine][-1], rel_tol=_LOSS_TOLERANCE):
             misses.append(f"p2pfl ends with another loss than {engine}")

@@ -15,7 +15,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -113,7 +112,7 @@ def demo(home: Path) -> None:
 def script(home: Path) -> None:
     """The demo has run the same script on hosts."""
     terminal = Terminal(home)
-    (home / "train.py").write_text(files("p2pfl.examples").joinpath("train.py").read_text("utf-8"))
+    shutil.copy(ROOT / "examples/train.py", home)
     simulate, launch, _ = commands(section("Your own script"))
     print(shown := terminal.type(f"{simulate} -- --rounds 3"))
     assert re.search(r"together +alone +pooled\n +accuracy( +0\.\d+){3}\n", shown)

@@ -78,7 +78,7 @@ def _group_folder(options: LaunchOptions) -> Path:
 
         sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
     elif folder.exists():
-        sys.stderr.write(f"the members go on in {folder}; to begin anew, write p2pfl launch --fresh\n")
+        sys.stderr.write(f"{folder} has a run, which the members load; for a new one, write p2pfl launch --fresh\n")
     return folder
 
 

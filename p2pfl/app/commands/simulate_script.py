@@ -20,7 +20,7 @@ from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.simulation import ScriptSimulation
 from p2pfl.app.simulation.scripts.world import ScriptFailed
-from p2pfl.app.terminal.exit_codes import Exit, exit_of
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, ScriptArguments
 from p2pfl.app.terminal.parser import given_options
@@ -81,7 +81,7 @@ def simulate_script_command(arguments: list[str]) -> int:
         return Exit.DONE
     lines = summary_lines(rehearsal)
     if "train_seconds" not in given:
-        lines.append("note: a training took its weight / --devices.examples-per-second; --train-seconds sets its time")
+        lines.append("note: the time of a training is only a guess from its weight; give it with --train-seconds")
     sys.stdout.writelines(f"{line}\n" for line in (*lines, f"next: {command_line('view', folder)}"))
     return Exit.DONE
 
@@ -106,9 +106,12 @@ def _tell_of(failure: ScriptFailed) -> Exit:
     trace = error.__traceback__
     while trace is not None and not is_users_file(trace.tb_frame.f_code.co_filename):
         trace = trace.tb_next
-    traceback.print_exception(type(error), error, trace)
+    report = traceback.TracebackException(type(error), error, trace)
+    while isinstance(error, P2pflError) and report.stack and not is_users_file(report.stack[-1].filename):
+        report.stack.pop()  # its sentence says all
+    sys.stderr.writelines(report.format())
     sys.stderr.write(f"failed: the script of {failure.site} has raised this error, so all are stopped\n")
-    return exit_of(error) if isinstance(error, P2pflError) else Exit.FAILED
+    return Exit.FAILED
 
 
 class _Progress:

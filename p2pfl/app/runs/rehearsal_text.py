@@ -33,7 +33,7 @@ def duration(seconds: float) -> str:
 
 def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     seconds = rehearsal.virtual_seconds
-    made = f"{counted(rehearsal.means, 'mean')} among {counted(len(rehearsal.sites), 'member')}"
+    made = f"{counted(rehearsal.means, 'mean')} of models among {counted(len(rehearsal.sites), 'member')}"
     yield f"{'the run would take' if rehearsal.has_ended else 'the run was stopped after'} {duration(seconds)}: {made}"
     rows = [
         (

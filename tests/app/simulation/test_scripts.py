@@ -198,7 +198,7 @@ def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(scrip
         assert main(["simulate", script(REAL), "--nodes", "3", "--run", "a", "--", "--data", "{rank}.csv"]) == 0
         lines = capsys.readouterr().out.splitlines()
         assert sorted(lines[:3]) == [f"[{index}] 2.000 --data {index}.csv" for index in range(3)]
-        assert "2 means among 3 members" in lines[3]
+        assert "2 means of models among 3 members" in lines[3]
     assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["a", "a-earlier"]
     assert (tmp_path / "runs/a/site-2/real/group.lock").exists() and not (tmp_path / "real").exists()
     assert "parts.state" not in sys.modules and signal.getsignal(signal.SIGTERM) is handler
@@ -253,6 +253,28 @@ def test_a_loop_of_bare_means_and_a_sleep_take_virtual_time():
     assert [(round(site.training_seconds), site.counted) for site in outcome.sites] == [(20, 2), (120, 2), (220, 2)]
 
 
+def test_a_scripts_clock_sees_its_sleeps():
+    def timed():
+        with p2pfl.Group():
+            end = time.monotonic() + HOUR
+            return sum(time.sleep(1000) or 1 for _ in range(10) if time.monotonic() < end)
+
+    assert p2pfl.simulate(timed, nodes=3).results == [4] * 3
+
+
+def test_torchs_modes_belong_to_one_member():
+    async def function():
+        async with p2pfl.Group() as group:
+            if group.index == 1:
+                torch.set_default_dtype(torch.float64)
+            with torch.set_grad_enabled(group.index != 2):
+                await group.sum(1)
+                return torch.zeros(1).element_size(), torch.is_grad_enabled()
+
+    assert p2pfl.simulate(function, nodes=3).results == [(4, True), (8, True), (4, False)]
+    assert torch.get_default_dtype() is torch.float32
+
+
 def outage(tmp_path, *changes):
     (tmp_path / "trace.csv").write_text("\n".join(changes))
     return {"availability.trace": str(tmp_path / "trace.csv")}
@@ -299,6 +321,21 @@ def test_baselines_are_the_sites_alone_and_all_rows_in_one_place():
     assert last(outcome.baselines["pooled"].history, "loss") == pytest.approx(pooled, rel=1e-2)
     assert last(outcome.history, "loss") == pytest.approx(loss(by_hand(PARTS, range(3)), everything), rel=1e-3)
     assert [last(each.history, "rows") for each in (outcome, *outcome.baselines.values())] == [60, 60, 60]
+
+
+def test_a_site_that_stops_early_alone_counts_on_with_its_last_number():
+    def stopping():
+        with p2pfl.Group() as group:
+            for round in group.rounds(np.zeros(2), 3):
+                round.average()
+                if group.average({"loss": 10.0 - round.number})["loss"] <= 10 - group.index and group.size > len(
+                    group.members
+                ):
+                    break
+            group.sum(group.index, name="after")
+
+    alone = p2pfl.simulate(stopping, nodes=3, baselines=True).baselines["alone"].history
+    assert [(each["round"], each["value"]) for each in alone] == [(1, 10), (2, 28 / 3), (3, 9), (None, 3)]
 
 
 def test_pooled_is_not_shown_if_the_script_reads_one_sites_rows():

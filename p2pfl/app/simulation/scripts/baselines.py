@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from p2pfl.app.runs.rehearsals import Baseline
 from p2pfl.app.simulation.scripts.record import GroupRecord
@@ -13,28 +14,70 @@ from p2pfl.group.status.pooled import MEAN, PooledNumber
 __all__ = ["ROWS_TOGETHER", "alone_baseline", "pooled_baseline"]
 
 ROWS_TOGETHER = "the group's model, measured at each site on the rows that the script gives it, and pooled"
-_ROWS_ALONE = "each site's own model, measured only on the rows that the script gives that site, and pooled alike"
+_ROWS_ALONE = (
+    "each site's own model, measured only on the rows that the script gives that site, and then added or averaged"
+)
 _ROWS_POOLED = "one model, measured on the rows that the script loads with index 0 and size 1"
 _WEIGHT_TOLERANCE = 0.02  # a script may drop a remainder when it splits its rows
 
 
+class _Place(NamedTuple):
+    """Says which numbers of different sites belong together."""
+
+    stage: int
+    """See `Position.stage`."""
+    round: int
+    """Outside of rounds, it counts the numbers of this name."""
+    name: str
+
+    @property
+    def curve(self) -> tuple[int, str]:
+        return self.stage, self.name
+
+
+class _Part(NamedTuple):
+    """One site's number."""
+
+    number: PooledNumber
+    weight: float | None
+    """None in a sum."""
+
+
 def alone_baseline(records: Sequence[GroupRecord], failure: str) -> Baseline:
-    """Pool the numbers that all sites have, as their calls would in a group. `failure`: that of a script, if any."""
+    """Add or average the sites' numbers. A site that has stopped early counts on with its last ones.
+
+    `failure`: that of a script, if any.
+    """
     if failure:
         return Baseline("alone", [], _ROWS_ALONE, failure)
-    places: defaultdict[object, list[tuple[PooledNumber, float | None]]] = defaultdict(list)
-    for record in records:
-        seen: Counter[object] = Counter()
-        for number in _measured(record):
-            place = (number["loop"], number["round"], number["name"])
-            seen[place] += 1
-            places[place, seen[place]].append((number, record.sites[0].weights[number["step"]]))
-    return Baseline("alone", [_pooled(each) for each in places.values() if len(each) == len(records)], _ROWS_ALONE)
+    sites = [_by_place(record) for record in records]
+    latest: list[dict[object, _Part]] = [{} for _ in sites]  # by curve
+    history = []
+    places = {place: None for site in sites for place in site}
+    for place in sorted(places, key=lambda place: (place.stage, place.round)):
+        for site, own in zip(sites, latest, strict=True):
+            if place in site:
+                own[place.curve] = site[place]
+        if all(place.curve in own for own in latest):
+            history.append(_pooled([own[place.curve] for own in latest]))
+    return Baseline("alone", history, _ROWS_ALONE)
 
 
-def _pooled(parts: Sequence[tuple[PooledNumber, float | None]]) -> PooledNumber:
-    """`parts`: each site's number with its weight, which is None in a sum."""
-    pooled = parts[0][0].copy()
+def _by_place(record: GroupRecord) -> dict[_Place, _Part]:
+    parts = {}
+    stage = 0
+    repeats: Counter[tuple[int, str]] = Counter()
+    for number in record.history:
+        stage = 2 * number["loop"] - 1 if number["loop"] else stage + stage % 2
+        repeats[stage, number["name"]] += 1
+        if number["name"] != MEAN:
+            place = _Place(stage, number["round"] or repeats[stage, number["name"]], number["name"])
+            parts[place] = _Part(number, record.sites[0].weights[number["step"]])
+    return parts
+
+
+def _pooled(parts: Sequence[_Part]) -> PooledNumber:
+    pooled = max((part.number for part in parts), key=lambda number: (number["round"] or 0, number["step"])).copy()
     pooled["counted"] = [name for number, _ in parts for name in number["counted"]]
     weighted = [(number["value"], weight) for number, weight in parts if weight is not None]
     if weighted:

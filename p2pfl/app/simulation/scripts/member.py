@@ -57,6 +57,7 @@ class ScriptStart:
         self.site = site
         self.turns = turns
         self.new_node = new_node
+        self.clock = asyncio.get_running_loop().time
         self.entries: list[SimulatedEntry] = []
         """The groups that it is in."""
         self._key = object()  # stands for it in `plan.owners`, which must not keep its tensors alive
@@ -99,12 +100,11 @@ class ScriptStart:
             raise Killed
         record = self.plan.record
         record.longest_training = max(record.longest_training, seconds)
-        clock = asyncio.get_running_loop().time
-        began = clock()
+        began = self.clock()
         try:
             await asyncio.sleep(seconds)
         finally:
-            self.site.training_seconds += clock() - began
+            self.site.training_seconds += self.clock() - began
 
     def claim(self, named: Any, *, may_be_constant: bool = False) -> None:
         """See `TensorOwners`."""

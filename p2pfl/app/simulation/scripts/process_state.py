@@ -38,6 +38,8 @@ class ProcessState:
     """That of the default generators, until the member has run."""
     generators: dict[str, Any] = field(default_factory=dict)
     singletons: dict[str, dict[str, Any]] = field(default_factory=dict)
+    torch_modes: tuple[Any, bool] | None = None
+    """The default dtype, and whether gradients are recorded. Async scripts share the thread that keeps the latter."""
 
 
 class ProcessSwitch:
@@ -54,7 +56,9 @@ class ProcessSwitch:
         """That of a process which the caller has just started. `path`: goes before the caller's `sys.path`."""
         caller = self._caller
         environment = {**caller.environment, **variables}
-        return ProcessState(argv, [*path, *caller.path], caller.folder, environment, {**caller.modules}, seed)
+        state = ProcessState(argv, [*path, *caller.path], caller.folder, environment, {**caller.modules}, seed)
+        state.torch_modes = caller.torch_modes
+        return state
 
     def activate(self, state: ProcessState) -> None:
         if state is self._active:
@@ -73,6 +77,9 @@ class ProcessSwitch:
         for name, shared in _singletons().items():
             shared.clear()
             shared.update(state.singletons.get(name, {}))
+        if state.torch_modes is not None and state.torch_modes != parked.torch_modes:
+            sys.modules["torch"].set_default_dtype(state.torch_modes[0])
+            sys.modules["torch"].set_grad_enabled(state.torch_modes[1])
         if state.seed:
             _seed_generators(state.seed)
             state.seed = ""
@@ -92,6 +99,8 @@ class ProcessSwitch:
         state.environment = os.environ.copy()
         state.modules = self._own_modules(state)
         state.singletons = {name: shared.copy() for name, shared in _singletons().items()}
+        if (torch := sys.modules.get("torch")) is not None:
+            state.torch_modes = torch.get_default_dtype(), torch.is_grad_enabled()
         accesses = {name: access_to(generator) for name, generator in default_generators().items()}
         state.generators = {name: access.read() for name, access in accesses.items() if access is not None}
         return state

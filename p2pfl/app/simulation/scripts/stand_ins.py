@@ -25,6 +25,7 @@ def standing_in() -> Iterator[None]:
     """
     stand_ins = (
         (time, "sleep", partial(_sleep, time.sleep)),
+        *((time, name, partial(_clock, getattr(time, name))) for name in ("time", "monotonic", "perf_counter")),
         (asyncio, "run", partial(_run, asyncio.run)),
         (signal, "signal", partial(_signal, signal.signal)),
         (sys, "stdout", _LabelledStream(sys.stdout)),
@@ -50,6 +51,14 @@ def _sleep(real: Callable[[float], None], seconds: float) -> None:
         real(seconds)
     else:
         start.turns.run(lambda: start.work(seconds))
+
+
+def _clock(real: Callable[[], float]) -> float:
+    """A script's clock must see its sleeps. Real time counts too, or a loop that computes for a second never ends."""
+    start = ScriptStart.current()
+    if start is None or not is_users_file(sys._getframe(1).f_code.co_filename):
+        return real()
+    return real() + start.clock()
 
 
 def _run(real: Callable[..., Any], main: Coroutine[Any, Any, Any], **options: Any) -> Any:

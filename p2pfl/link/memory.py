@@ -95,6 +95,7 @@ class MemoryNetwork:
         self.offline: dict[str, asyncio.Event] = {}  # unreachable nodes; an event is set when its node is back
         self.sides: Callable[[str], int] | None = None  # see `split`
         self.dial_seconds: Callable[[], float] | None = None  # draws the time that a dial takes; by default none
+        self.on_rest: Callable[[str, float], None] | None = None  # gets a link's end, and its seconds without pings
         self._dials = 0
         self._draws = count()
         self._starts = count()

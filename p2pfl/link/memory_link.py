@@ -78,6 +78,7 @@ class MemoryLink:
         "_network",
         "_queued",
         "_receiver",
+        "_rest_began",
         "_rouse",
         "_used_at",
         "_wake",
@@ -126,6 +127,7 @@ class MemoryLink:
         self._wake: asyncio.Event | None = None  # made by the first task that waits
         self._used_at = self._loop.time()  # arrival time of the last packet that was no ping or pong
         self._rouse: Callable[[], None] | None = None  # set while this end rests
+        self._rest_began = 0.0
 
     @property
     def path(self) -> tuple[str, str]:
@@ -262,6 +264,7 @@ class MemoryLink:
         if not (self._is_calm(idle_seconds) and self.peer._is_calm(idle_seconds)):
             return False
         self._rouse = rouse
+        self._rest_began = self._loop.time()
         return True
 
     def _is_calm(self, idle_seconds: float) -> bool:
@@ -275,6 +278,8 @@ class MemoryLink:
             if end._rouse is not None:
                 self._loop.call_soon(end._rouse, context=end._context)
                 end._rouse = None
+                if self._network.on_rest is not None:
+                    self._network.on_rest(end.local, self._loop.time() - end._rest_began)
 
     def _put(self, item: Packet | LinkError, size: int) -> None:
         self._queued += size

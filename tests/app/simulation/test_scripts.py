@@ -228,6 +228,7 @@ def test_the_slowest_member_sets_the_time():
     by_weight = p2pfl.simulate(counting, nodes=3, settings={"devices.examples_per_second": 10})
     assert [site.training_seconds for site in by_weight.sites] == pytest.approx([300, 600, 900])
     assert 900 < by_weight.virtual_seconds < 910
+    assert all(site.sent_bytes > 2 * 150 * 900 for site in by_weight.sites)  # two idle links
     given = p2pfl.simulate(counting, nodes=3, train_seconds=100, settings={"devices.spread": 0.5})
     seconds = [site.training_seconds for site in given.sites]
     assert len(set(seconds)) == 3 and min(seconds) > 100 and max(seconds) < given.virtual_seconds < max(seconds) + 10
@@ -297,7 +298,7 @@ def test_a_killed_script_starts_again_with_its_own_local_state(tmp_path, caplog)
     waited = p2pfl.simulate(drawing, nodes=4, arguments=[HOUR], train_seconds=100, settings=settings)
     assert waited.results == [np.random.RandomState(5).rand(index + 5)[index:].tolist() for index in range(4)]
     assert [(site.restarts, site.counted) for site in waited.sites] == [(0, 5), (1, 5), (0, 5), (0, 5)]
-    assert "site-1 is back" in caplog.text  # as after a death, and not after a goodbye
+    assert caplog.text.count("site-1 is back") == 1  # as after a death, and not after a goodbye
     assert 700 < waited.virtual_seconds < 720
     missed = p2pfl.simulate(drawing, nodes=4, arguments=[0], train_seconds=100, settings=settings)
     assert missed.sites[0].counted == 5 > missed.sites[1].counted and missed.sites[1].has_ended

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import sys
 import time
@@ -13,8 +14,11 @@ from typing import Any, TextIO
 
 from p2pfl.app.simulation.scripts.member import ScriptStart, is_importing
 from p2pfl.app.simulation.scripts.process_state import is_users_file
+from p2pfl.app.simulation.scripts.record import GroupRecord
 
 __all__ = ["standing_in"]
+
+_ECHO_SECONDS = 60.0  # in which all members notice the same thing
 
 
 @contextmanager
@@ -35,6 +39,9 @@ def standing_in() -> Iterator[None]:
         for module, name, stand_in in stand_ins:
             undo.callback(setattr, module, name, getattr(module, name))
             setattr(module, name, stand_in)
+        events = logging.getLogger("p2pfl.events")
+        events.addFilter(once := _OncePerGroup())
+        undo.callback(events.removeFilter, once)
         yield
 
 
@@ -69,6 +76,23 @@ def _run(real: Callable[..., Any], main: Coroutine[Any, Any, Any], **options: An
 def _signal(real: Callable[..., Any], number: int, handler: object) -> Any:
     """A simulated member gets no signals, and must not take those of the simulation."""
     return real(number, handler) if ScriptStart.current() is None else signal.getsignal(number)
+
+
+class _OncePerGroup(logging.Filter):
+    """Drops a warning that another member has just given in the same words."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._last: dict[str, tuple[GroupRecord, float]] = {}  # by text: its group, and the virtual time
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if (start := ScriptStart.current()) is None:
+            return True
+        if start.plan.is_baseline or start.turns.is_killed:
+            return False
+        group, told_at = self._last.get(text := record.getMessage(), (None, 0.0))
+        self._last[text] = start.plan.record, start.clock()
+        return group is not start.plan.record or start.clock() - told_at > _ECHO_SECONDS
 
 
 class _LabelledStream:

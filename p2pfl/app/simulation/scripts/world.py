@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from contextvars import copy_context
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,7 @@ from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.places.simulated import SIMULATED, SIMULATING
 from p2pfl.host.status.words import span
 from p2pfl.link.memory import MemoryNetwork
-from p2pfl.link.memory_delays import Line
+from p2pfl.link.memory_delays import SEGMENT_BYTES, Line
 from p2pfl.link.memory_secrets import seeded_bytes
 from p2pfl.node.node import Node
 from p2pfl.node.settings import OF_HOSTS
@@ -31,6 +32,9 @@ __all__ = ["ScriptFailed", "ScriptWorld"]
 _PATIENCE_SECONDS = 86_400.0  # without any result, beyond trainings and outages; a group waits an hour at most
 _PARTING_SECONDS = 3600.0  # the same once a script has ended; the others may then wait for a majority for ever
 _PATIENT_TRAININGS = 10  # a group waits as long for a member that it has never timed
+_HEADER_BYTES = 66  # of Ethernet, IP and TCP, on each segment
+_IDLE_BYTES_PER_SECOND = 200  # a ping, a pong and an acknowledgement in 1.25 s, with their headers
+_SETTINGS = replace(OF_HOSTS, report_seconds=math.inf)  # nobody can act on a wait, and `run` finds stalls
 
 
 class ScriptFailed(Exception):
@@ -60,6 +64,7 @@ class ScriptWorld:
         losses = Losses(breaks_every, settings.seed) if breaks_every else None
         self._memory = MemoryNetwork(lines=self._line, opened=losses, seed=settings.seed)
         self._memory.has_steady_delays = True
+        self._memory.on_rest = self._count_pings
         self._running: dict[int, ScriptStart] = {}  # by index
         self._is_halted = False
         self._failure: ScriptFailed | None = None
@@ -181,15 +186,20 @@ class ScriptWorld:
     def _new_node(self, site: SiteRecord) -> Node:
         signer = self._signers[site.index]
         transport = self._memory.transport(signer.peer_id, signer=signer)
-        node = Node(transport=transport, listen=site.name, name=site.name, settings=OF_HOSTS)
+        node = Node(transport=transport, listen=site.name, name=site.name, settings=_SETTINGS)
         node.announce_pauses()
         return node
+
+    def _count_pings(self, source: str, seconds: float) -> None:
+        """Idle links do not ping on virtual time. With long rounds and a small model, pings are most of the traffic."""
+        self._by_id[source].sent_bytes += round(_IDLE_BYTES_PER_SECOND * seconds)
 
     def _line(self, source: str, destination: str) -> Line:
         sender = self._by_id[source]
         delay = self._wire.line(sender.name, self._by_id[destination].name)
 
         def counting(size: int, now: float) -> float:
+            size += _HEADER_BYTES * math.ceil(size / SEGMENT_BYTES)
             sender.sent_bytes += size
             return delay(size, now)
 

@@ -45,6 +45,7 @@ class _Medium(Protocol):
     muted: BlockedPaths
     lags: dict[tuple[str, str], float]
     has_steady_delays: bool
+    on_rest: Callable[[str, float], None] | None
 
     def line(self, source: str, destination: str) -> Line | None: ...
     def first_byte_seconds(self, size: int) -> float: ...

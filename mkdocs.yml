@@ -28,6 +28,7 @@ nav:
       - Curves: how-to/curves.md
       - Get the model: how-to/get-the-model.md
       - One site's accident: how-to/outliers.md
+      - An epsilon for each record: how-to/record-noise.md
       - First weights: how-to/first-weights.md
       - Pre-empted jobs: how-to/preemption.md
       - Train among peers: how-to/peers.md

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
         UserError,
     )
     from p2pfl.group.group import BlockingGroup, Group
+    from p2pfl.learn.noise.records import RecordNoise
     from p2pfl.link.memory import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
@@ -85,7 +86,8 @@ __all__ = [
     "HandlerFailed", "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError",
     "Listening", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage",
     "NetworkKey", "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved",
-    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RankLost", "RemoteError",
+    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RankLost", "RecordNoise",
+    "RemoteError",
     "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study",
     "SumLost", "Sweep", "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble",
     "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport",
@@ -109,6 +111,7 @@ _HOMES = {
         "InvalidTree RankLost SumLost TooFewMembers UntrustedPeer UserError "
     ),
     "group.group": "BlockingGroup Group",
+    "learn.noise.records": "RecordNoise",
     "link.memory": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",
     "node.events": (

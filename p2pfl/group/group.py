@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -24,6 +25,7 @@ from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
 from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
 
 __all__ = ["BlockingGroup", "Group"]
 
@@ -70,6 +72,7 @@ class Group:
         run: str = "",
         gone: str | Sequence[str] = (),
         patience: float = 0,
+        noise: NoisyTraining | None = None,
         wait: bool = True,
         advertise: str | Sequence[str] = (),
         dial_only: bool = False,
@@ -105,6 +108,8 @@ class Group:
         `patience`: the least time in seconds to wait for a member that is slow, is dead or has left before the end;
         `math.inf` waits for all. It only lengthens the default limits. If members differ, the largest counts.
 
+        `noise`: a `RecordNoise`, whose steps are charged before any call sends a value.
+
         `metrics_open`, `metrics_off`, `metrics_listen` and `live_token`: who can read /healthz, /metrics and the
         live page, as with the options of `p2pfl node`.
 
@@ -132,6 +137,7 @@ class Group:
             run=checked_name("run", run),
             gone=address_tuple("gone", gone),
             patience=checked_patience(patience),
+            noise=checked_noise(noise),
             monitor=MonitorOptions(
                 metrics_open, metrics_off, metrics_listen, None if live_token is None else Path(live_token).expanduser()
             ),
@@ -146,7 +152,7 @@ class Group:
         """Wait until this node is a member, as every call does. Only a group that was entered at once needs that."""
         await self._open_entry().ready()
 
-    def rounds(
+    def rounds(  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
         count: int,
@@ -156,6 +162,7 @@ class Group:
         overlap: bool = False,
         local: object = (),
         outliers: Outliers = "warn",
+        noise: NoisyTraining | None = None,
     ) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the common state.
 
@@ -173,12 +180,14 @@ class Group:
         `outliers`: with "warn", a member warns if its update, or that of the others, is far too long. With "skip", a
         member whose update is far too long also withdraws from that mean. All members must pass the same.
 
+        `noise`: as for `Group`. Give it here if the script loads its data by `group.index`.
+
         The loop raises InvalidTree if the run has another model.
         """
         entry = self._open_entry()
         bits = entry.checked_bits(bits)
         settings = LoopSettings.checked(count, momentum, bits, overlap=overlap, local=local, outliers=outliers)
-        return entry.rounds(model, settings)
+        return entry.rounds(model, replace(settings, noise=checked_noise(noise)))
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
@@ -375,7 +384,7 @@ class BlockingGroup:
         self._group = group
         self._thread = thread
 
-    def rounds(
+    def rounds(  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
         count: int,
@@ -385,9 +394,10 @@ class BlockingGroup:
         overlap: bool = False,
         local: object = (),
         outliers: Outliers = "warn",
+        noise: NoisyTraining | None = None,
     ) -> BlockingRounds[TreeT]:
         rounds = self._group.rounds(
-            model, count, momentum=momentum, bits=bits, overlap=overlap, local=local, outliers=outliers
+            model, count, momentum=momentum, bits=bits, overlap=overlap, local=local, outliers=outliers, noise=noise
         )
         return BlockingRounds(rounds, self._thread)
 

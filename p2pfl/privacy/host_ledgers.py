@@ -45,7 +45,7 @@ class HostLedgers:
             "beginning with a letter or a digit",
         )
 
-    def of_data(self, seat: int, *, create: bool = True, unit: str = "node") -> PrivacyLedger:
+    def of_data(self, seat: int | None, *, create: bool = True, unit: str = "node") -> PrivacyLedger:
         """The ledger of this host's data, for a node in this seat. Raises ConfigError and JournalError.
 
         Without `create`, a ledger that has no file yet stays in memory.

@@ -31,8 +31,8 @@ class Policy:
     )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
     sites besides the hub, or among peers besides the one that reads it. `noise`: they leave only with differential
-    privacy; set epsilon_max or example_epsilon_max too. Without this rule, whoever collects the updates can see those
-    of this site."""
+    privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too. Without this rule, whoever
+    collects the updates can see those of this site."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
@@ -78,8 +78,8 @@ class Policy:
     """The limit for the epsilon of this site's data, over all runs. A course without noise is refused. So is one that
     protects only single examples, unless example_epsilon_max is set too. 0: only the course's own limit."""
     example_epsilon_max: float = field(default=0.0, metadata={"example": 8.0, "of_data": True})
-    """The limit for the epsilon of each example of this site, over all runs with privacy.unit = "example". Other
-    courses are refused, unless epsilon_max is set too and allows them. 0: only the course's own limit."""
+    """The limit for the epsilon of each example of this site, over all runs with privacy.unit = "example" or
+    RecordNoise. Others are refused, unless epsilon_max is set too and allows them. 0: only the run's own limit."""
     epsilon_delta: float = field(default=DELTA, metadata={"example": DELTA})
     """The delta at which both limits hold, whatever delta the course has."""
 
@@ -136,6 +136,16 @@ class Policy:
     def epsilon_rules(self) -> list[str]:
         """The limits for epsilon that are set."""
         return [name for name in _LIMITS if getattr(self, name)]
+
+    @property
+    def noise_rule(self) -> str:
+        """A rule that demands noise; empty if there is none."""
+        return 'require = "noise"' if self.require == "noise" else next(reversed(self.epsilon_rules), "")
+
+    @property
+    def takes_record_noise(self) -> bool:
+        """Whether an epsilon for each record can keep the rules. It does not count against `epsilon_max`."""
+        return bool(self.example_epsilon_max or not self.epsilon_max)
 
     @property
     def hiding_rules(self) -> list[str]:

@@ -9,8 +9,10 @@ from typing import Literal
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
-__all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "PrivacySpec"]
+__all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "WEAK_EPSILON", "PrivacySpec"]
 
+WEAK_EPSILON = 100.0
+"""Noise that leaves a run with a larger epsilon than this counts as none."""
 DELTA = 1e-5
 """The default delta, whatever the number of nodes."""
 

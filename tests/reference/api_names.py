@@ -15,7 +15,7 @@ WHOLE = ("p2pfl", "p2pfl.algorithms")
 TOPICS = {
     "Groups": "Group GroupRounds GroupRound BlockingGroup",
     "Your loop in a course": "join Rounds Round TrainingNode",
-    "The rules of a site": "Policy",
+    "The rules of a site": "Policy RecordNoise",
     "Simulations and trained models": "simulate Outcome SimulatedRound ScriptOutcome SimulatedSite Baseline sweep "
     "Sweep load_run load_config from_mapping prepare Config Setup ALGORITHMS",
     "Studies": "study Study MethodResult DescribedColumns TableOne GlmResult CoxResult SurvivalResult",
@@ -60,7 +60,8 @@ OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "T
 INTERNAL = {
     "Replies": "arrived_at call leave_open",
     "GroupRounds": "advance average close failure finish is_interrupted is_open tell_of_dropped",
-    "Policy": "allows_column epsilon_rules floors lists_value row_rule rows sum_rules",
+    "RecordNoise": "begin_training budget other_training rows steps trains",
+    "Policy": "allows_column epsilon_rules floors lists_value noise_rule row_rule rows sum_rules takes_record_noise",
     "Setup": "adopt adversary at check context course_tests divided former_tier graph_name has_external_model "
     "has_overlay host_nodes is_bare kind newer own_layout plain_layout record reread sleepers tally trains variants "
     "with_former_names with_host_train",

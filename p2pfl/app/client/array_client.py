@@ -47,6 +47,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.own_roles import SeatRoles, roles_at
+from p2pfl.privacy.record_budget import RecordBudget
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.rounds.secure_settings import plain_notes
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
@@ -73,6 +74,7 @@ class JoinedCourse:
     """All seats that train."""
     state: tuple[StateEntry, ...] = ()
     """The state dict of the course's model; empty if it has just the arrays of the vector."""
+    run: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +91,8 @@ class Script:
     """For both, see `script_course`."""
     roles: SeatRoles | None = None
     """See `p2pfl.join`."""
+    budget: RecordBudget | None = None
+    """That of its RecordNoise."""
 
 
 class ArrayClient:
@@ -125,6 +129,9 @@ class ArrayClient:
         self.node.announce_pauses()  # they may hold the GIL
         self._policy = PolicyCheck(self.node, options, self._display, self._process.board.sent)
         self._policy.has_own_roles = self._code.roles is not None
+        if script is not None and script.budget is not None:
+            self._policy.has_own_noise = True
+            self._process.board.record_budget = script.budget
         self._joiner = Joiner(self._policy)
 
     async def preview(self) -> None:
@@ -259,7 +266,9 @@ class ArrayClient:
                 "masks or compression"
             )
         if self._entered is not None:
-            self._entered(JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state))
+            self._entered(
+                JoinedCourse(seat, shape.trains[seat], shape, kept.folder.path, trainers, course.state, kept.mark.run)
+            )
 
     def _trainer(self, course: CourseText, kept: OpenRun) -> ArrayTrainer:
         layout, terms, seat, code = ArrayLayout(course.layout), course.terms, kept.mark.seat, self._code

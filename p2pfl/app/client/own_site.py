@@ -46,6 +46,7 @@ class SiteSeat:
     number: int
     settings: TrainSpec
     folder: str
+    run: str
     rounds: int
     is_elected: bool
     is_server: bool
@@ -63,6 +64,7 @@ class SiteSeat:
             number=entry.seat,
             settings=entry.settings,
             folder=str(entry.folder),
+            run=entry.run,
             rounds=course.rounds,
             is_elected=course.is_elected,
             is_server=shape.flow == "server" and entry.seat == 0,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 
 from p2pfl.app.client.array_client import Script
 from p2pfl.app.client.client_thread import ClientThread, ModelToRate, ModelToTrain
+from p2pfl.app.client.course_noise import CourseNoise
 from p2pfl.app.client.keyword_options import process_options
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
@@ -29,6 +30,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.own_roles import check_seat_roles
+from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
 
 if TYPE_CHECKING:
     from torch import nn
@@ -45,6 +47,7 @@ def join(
     model: nn.Module | MutableMapping[str, Any] | None = None,
     *,
     evaluate: Evaluate | None = None,
+    noise: NoisyTraining | None = None,
     **options: Unpack[NodeKeywords],
 ) -> Rounds:
     """Make your own training loop a node of a course.
@@ -62,6 +65,7 @@ def join(
     `model`: a torch module on any device, or a dict of numpy arrays. Each round begins with the course's weights in it.
     `evaluate`: called with the model between rounds, among peers or if the course lets clients evaluate; it returns the
     number of examples and the metrics by name. If it has a parameter `round`, it gets that model's round, from 1.
+    `noise`: a `RecordNoise`, whose steps are charged before an update leaves. The course needs no [privacy] for it.
     `options`: those of `p2pfl client`, such as `network_key="network.key"`. With `course="course.toml"` and `listen`,
     but no other peers, this script starts the course. With peers, it takes part only in the course of that file. If
     they include its own address, all sites can run the same script: they agree on which of them starts the course.
@@ -90,8 +94,10 @@ def join(
     require(has_peers or bool(process.listen), "course is given without peers or listen; add listen=':7700'")
     nodes = 0 if launched is None else launched.size
     script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes, roles=roles)
+    guard = CourseNoise(checked_noise(noise), own, process, evaluates=evaluate is not None)
+    script = replace(script, budget=None if noise is None else noise.budget)
     client = ClientThread(process, own.weights, script, evaluates=evaluate is not None)
-    return Rounds(client, own, None if evaluate is None else partial(_evaluated, evaluate, model))
+    return Rounds(client, own, None if evaluate is None else partial(_evaluated, evaluate, model), guard)
 
 
 def _is_own(peer: str, options: SiteOptions) -> bool:
@@ -167,7 +173,10 @@ class Rounds:
     never come, or reach only some of the sites that leave.
     """
 
-    def __init__(self, client: ClientThread, model: OwnModel, evaluate: Callable[[int], object] | None):
+    def __init__(
+        self, client: ClientThread, model: OwnModel, evaluate: Callable[[int], object] | None, noise: CourseNoise
+    ):
+        self._noise = noise
         self._client = client
         self._model = model
         self._site = OwnSite(client, model)
@@ -292,6 +301,7 @@ class Rounds:
 
     def _start(self) -> None:
         try:
+            self._noise.before_start(is_one_process=type(self._site) is OwnSite, speaks=self._site.speaks)
             self._site.start()
         except BaseException:
             self._site.hang_up()
@@ -374,6 +384,7 @@ class Rounds:
         match news:
             case SiteSeat():
                 self._entry = news
+                self._noise.take_seat(news.run, news.number)
                 if self._evaluate is None and news.clients_evaluate:
                     self._warn(
                         "the course lets clients evaluate, but this client does not; to take part, use "
@@ -412,6 +423,7 @@ class Rounds:
         def done(num_examples: int, metrics: Metrics) -> None:
             if self._model.module is not None and (warning := self._model.module.watch.warning()):
                 self._warn(warning)
+            num_examples = self._noise.before_update(training.round, num_examples, metrics)
             begun = self._site.send(training, num_examples, metrics)
             if self._newest is not None and self._newest.arrays is training.weights:  # they now hold the update
                 self._newest = replace(self._newest, arrays=begun)
@@ -420,6 +432,7 @@ class Rounds:
         if not self._follows_personal_training(training):
             self._newest = _CourseWeights(training.weights, f"with which round {training.round + 1} began")
         self._model.begin_training(training.correction)
+        self._noise.begin_round()
         self._site.reseed(training.seed)
         self._round = Round(training, self._known, done)
         return self._round

@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 
 from p2pfl.app.site.exposure import exposures
-from p2pfl.app.site.terms import WEAK_EPSILON, Terms
+from p2pfl.app.site.terms import Terms
 from p2pfl.data.names import as_setting, in_order
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.rounds.secure_settings import HOOD
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.thresholds import plan
@@ -48,6 +49,8 @@ class SiteFacts:
     """Whether its user's code reads the data and trains."""
     without_torch: bool = False
     """Whether it sends the results of that code as they are. It can neither mask its update nor add noise."""
+    own_noise: bool = False
+    """Whether that code trains with RecordNoise, which keeps the rules about noise itself."""
     gives_model: bool = False
     """Whether the course would begin with the weights of that code's model."""
     rows: int | None = None
@@ -247,6 +250,8 @@ def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
 
 
 def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    if site.own_noise and policy.takes_record_noise and terms.noise.plain:
+        return
     rules = [_NOISE] if policy.require == "noise" and (site.trains or site.scaling_rows is not None) else []
     limit = terms.budget_rule
     limited = limit in policy.epsilon_rules
@@ -254,6 +259,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
             fix = f"ask the hub for {terms.kind.with_noise}"
+            fix += ", pass noise=p2pfl.RecordNoise(...) to p2pfl.join" * (site.own_code and policy.takes_record_noise)
             cause += _NO_TORCH if site.without_torch else fix
         elif rule not in (_NOISE, limit):
             cause = f"privacy.unit of the course is {terms.noise.unit!r}, whose epsilon does not count against that "

@@ -12,15 +12,13 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.specs import DataSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, SeatTables
-from p2pfl.privacy.spec import LARGE_DELTA
+from p2pfl.privacy.spec import LARGE_DELTA, WEAK_EPSILON
 from p2pfl.privacy.spent import Spent
 from p2pfl.rounds.secure_settings import HOOD, MASKED, PRIVACY, SECAGG, SecAggSpec
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["WEAK_EPSILON", "Terms"]
 
-WEAK_EPSILON = 100.0
-"""Noise that leaves a run with a larger epsilon than this counts as none."""
 _NOISE = {"plain": 0, "cdp": 1, "ddp": 2, "decor": 2, "ldp": 3}  # the higher, the fewer parties must be trusted
 
 

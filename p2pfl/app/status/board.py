@@ -37,6 +37,7 @@ from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.node.events import Event, PeerLost, PeerNamed
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
+from p2pfl.privacy.record_budget import RecordBudget
 from p2pfl.wire.packet import Body, Incoming
 
 __all__ = ["StatusBoard"]
@@ -52,6 +53,8 @@ class StatusBoard:
         self.folder: RunFolder | None = None
         self.command = ""
         """What others type to join."""
+        self.record_budget: RecordBudget | None = None
+        """That of a script with RecordNoise."""
         self._simulated = simulated
         self._slow: SlowPeers | None = None
         self._table = MemberTable(self.tracker)
@@ -244,11 +247,14 @@ class StatusBoard:
         left = sent.answer(may_show_rows=not (facts.only_models or only_noisy_sums))
         if self._simulated:
             left = PrivacyAnswer("Nothing: this is a simulation", f"From seat 0: {left.answer.lower()}. {left.detail}")
+        spent, budget = budget_answer(facts, self._budget[1]), self._budget[1]
+        if self.record_budget is not None and budget is None:
+            spent, budget = self.record_budget.status()
         return PrivacyStatus(
             left=left,
             readers=who_can_read(facts.tables, facts.view),
-            spent=budget_answer(facts, self._budget[1]),
-            budget=self._budget[1],
+            spent=spent,
+            budget=budget,
             sent=[*sent.latest],
             sent_count=sent.count,
             sent_since=sent.since,

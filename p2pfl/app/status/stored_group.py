@@ -17,7 +17,7 @@ from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
 from p2pfl.group.status.watching import GROUP_STATUS
-from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, TroubleRow
+from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, TroubleRow
 from p2pfl.host.status.status_file import aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -118,7 +118,8 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     status.seat = int(seat["seat"])
     status.run = run.name
     status.about = group_about(status.name, is_masked=bool(seat["masked"]))
-    status.privacy = group_privacy(is_masked=bool(seat["masked"]), has_folder=True)
+    unknown = PrivacyAnswer(detail="If the script had RecordNoise, the ledger of this host has its steps.")
+    status.privacy = replace(group_privacy(is_masked=bool(seat["masked"]), has_folder=True), spent=unknown)
     status.round, last = latest_sum(state)
     status.group = group = GroupSummary(step=state.step, unit="round" if state.has_loops else "step")
     status.ends = written

@@ -204,6 +204,7 @@ class GroupEntry:
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
+        await self.program.noise.adopt(self._options.noise)
         if self._options.track:
             self._track(member)
         return self.program

@@ -21,6 +21,7 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
+from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.recorder import HistoryRecorder
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.member.member import GroupMember
@@ -83,6 +84,7 @@ class Program:
         self.member = member
         self.history = member.caller.history
         self.recorder = HistoryRecorder(member)
+        self.noise = GroupNoise(member)
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
@@ -149,6 +151,8 @@ class Program:
         is_in_round = self.position.round != NO_ROUND
         with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
             form, addend = await self.copy(read, weight)
+            weight = await self.noise.before_call(operation, asked.tree, weight)
+            addend = addend._replace(weight=weight)
             identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
             names = self.recorder.names_in(identity, form.layout)

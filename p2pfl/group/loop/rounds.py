@@ -17,6 +17,7 @@ from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.models import frozen_digest
+from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.loop.phases import (
     FragmentDue,
@@ -93,6 +94,7 @@ class GroupRounds(Generic[ModelT]):
         self._phase: LoopPhase = LoopUnopened()
         self._task = _LoopTask()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
+        self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
         self._calls: LoopCalls  # from LoopOpening on
         self._taken: StepResult  # from LoopEntered on: the global model that was loaded last, whole or in a fragment
 
@@ -121,13 +123,21 @@ class GroupRounds(Generic[ModelT]):
 
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
+        self._charge_local_state()
         await self._script.end_round()
         round = await self._next_round()
         if self._script.needs_restoring:
             await self._restore(round)
         if round is not None:
             self._script.begin_round(round.number)
+            if self._noise is not None:
+                self._noise.begin_round(round.number, self._model)
         return round
+
+    def _charge_local_state(self) -> None:
+        """It is saved only after a mean, so only steps since that mean can be uncharged."""
+        if self._noise is not None and self._settings.local and not isinstance(self._phase, RoundTraining):
+            self._noise.before_save()
 
     async def _restore(self, round: GroupRound[ModelT] | None) -> None:
         rounds = self._global_rounds() if round is None else round.number
@@ -192,6 +202,9 @@ class GroupRounds(Generic[ModelT]):
             self._calls = LoopCalls(program, self._settings)
             self._enter(LoopOpening())
             form, addend = await program.copy(self._borrowed, 1.0)
+            self._noise = program.noise
+            await self._noise.adopt(self._settings.noise)
+            await self._noise.before_loop(self._model, self._settings.local)
             frozen = await asyncio.to_thread(self._frozen_digest)
             await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
@@ -245,6 +258,7 @@ class GroupRounds(Generic[ModelT]):
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
         if warning := self._model.watch.warning():
             self._emit(MeanUndone(warning))
+        weight = await self._calls.program.noise.before_mean(weight)
         number = training.number
         travelling = training.travelling
         read = self._flat if self._settings.overlap else self._borrowed
@@ -311,6 +325,8 @@ class GroupRounds(Generic[ModelT]):
     def close(self) -> None:
         """End the loop, and load the last common state."""
         self._model.watch.close()
+        if self.is_open:
+            self._charge_local_state()
         self._script.leave()
         phase = self._phase
         if isinstance(phase, LoopUnopened | LoopClosed):

@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pfl.errors import require
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 
 __all__ = ["LoopSettings", "Outliers", "checked_bits", "checked_patience", "local_objects"]
@@ -28,6 +29,7 @@ class LoopSettings:
     overlap: bool
     local: tuple[Any, ...] = ()
     outliers: Outliers = "warn"
+    noise: NoisyTraining | None = None
 
     @classmethod
     def checked(

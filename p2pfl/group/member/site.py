@@ -29,6 +29,7 @@ from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.node.security import FolderIdentity
 from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.sums.thresholds import FEWEST_MASKED
@@ -68,6 +69,7 @@ class GroupOptions:
     """That of its node, in a trial."""
     track: tuple[str, ...] = ()
     """The trackers that a command has named."""
+    noise: NoisyTraining | None = None
     is_simulated: bool = False
     """Whether the limits of the policy go by the event loop's clock, and not by the wall clock."""
 
@@ -90,6 +92,8 @@ class GroupSite:
     patience: float = 0.0
     addresses: dict[str, str] = field(default_factory=dict)
     """The stored address of each member, by id, also of those that were declared gone."""
+    policy: Policy = field(default_factory=Policy)
+    is_simulated: bool = False
     is_proxied: bool = False
     """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int
@@ -128,6 +132,8 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         stored = stored_addresses(run.disk)
         dialling = MemberDialling(node, hosts, run.disk, stored)
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience)
+        site.policy = policy
+        site.is_simulated = options.is_simulated
         for addresses in (*map(stored_addresses, run.former_disks()), stored):
             site.addresses |= {owner: short_address(address) for address, owner in addresses.items()}
         if network is None:
@@ -141,7 +147,8 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         await held.enter_async_context(dialling.running(node.dialler.wanted if network is None else ()))
         if folder is not None:
             held.enter_context(_SentTap(site).writing_to(folder))
-        if policy.min_rows is not None and policy.min_rows > 1:
+        counts_rows = options.noise is not None or bool(policy.noise_rule)  # RecordNoise knows them
+        if policy.min_rows is not None and policy.min_rows > 1 and not counts_rows:
             node.emit(RowsUncounted(policy.min_rows))
         yield site
 

@@ -1,7 +1,7 @@
 """A site's policy in a group. Each rule binds, or is refused; only `min_rows` is left to the program, with a warning.
 
-The rules about sums bind through `Policy.floors`. The others that are not named here only allow something that a group
-never does, such as running a peer's code or choosing seeds.
+The rules about sums bind through `Policy.floors`, and those about noise through `RecordGuard`. The others that are not
+named here only allow something that a group never does, such as running a peer's code or choosing seeds.
 """
 
 from __future__ import annotations
@@ -36,8 +36,11 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
     Raises ConfigError if it cannot be read, and PolicyError if the group cannot keep it.
     """
     policy = given if isinstance(given, Policy) else _read(given)
-    if noise_rules := ['require = "noise"'] if policy.require == "noise" else policy.epsilon_rules:
-        raise PolicyError(f"the policy has {noise_rules[0]}, but a group adds no noise; run a course with [privacy]")
+    if not policy.takes_record_noise:
+        raise PolicyError(
+            "the policy has epsilon_max, but a group has no noise for whole sites; allow RecordNoise with "
+            "example_epsilon_max, or run a course with [privacy]"
+        )
     if table_rule := "columns" if policy.columns else "person" if policy.person else "":
         raise PolicyError(
             f"the policy has {table_rule}, but a group never sees your table; keep that rule in your program, and "

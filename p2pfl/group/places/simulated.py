@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.loop.entry import GroupStay
-from p2pfl.group.member.site import GroupOptions
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from p2pfl.group.loop.entry import GroupStay
+    from p2pfl.group.member.site import GroupOptions
+    from p2pfl.privacy.noise import Source
 
 __all__ = ["SIMULATED", "SIMULATING", "GroupThread", "SimulatedHost", "refuse_in_simulation", "simulated_host"]
 
@@ -34,6 +39,9 @@ class SimulatedHost(Protocol):
 
     def thread(self) -> GroupThread:
         """Raises UserError."""
+
+    def noise_home(self) -> tuple[Path, Source]:
+        """For a RecordNoise: the folder of this member's ledgers, and a source that follows from the seed."""
 
 
 SIMULATED: ContextVar[SimulatedHost | None] = ContextVar("simulated", default=None)

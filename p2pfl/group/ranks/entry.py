@@ -8,7 +8,7 @@ import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
-from p2pfl.errors import ConfigError, RankLost, UserError
+from p2pfl.errors import ConfigError, RankLost, UserError, require
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import TreeCall
@@ -20,6 +20,7 @@ from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice, seen_through
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
+from p2pfl.privacy.record_guard import ONE_PROCESS
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
@@ -154,6 +155,7 @@ class RankEntry:
         return rebuilt
 
     def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+        require(settings.noise is None, ONE_PROCESS)
         return RankRounds(self._voice, self._loop, model, settings)
 
     async def finish(self) -> None:
@@ -162,6 +164,7 @@ class RankEntry:
     # -- life --------------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
+        require(self._options.noise is None, ONE_PROCESS)
         await self._voice.together(lambda: self._voice.spoken("the start of `with`", GroupEntry.open))
 
     async def close(self, error: type[BaseException] | None) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from p2pfl.consensus.host_list import HostList
@@ -69,7 +70,7 @@ class GroupBoard(Bystander, Observer):
         self.record = RoundRecord()
         self._attendance = attendance
         self._hosts = hosts
-        self._script = script
+        self.script = script
         self._run = run
         self._is_masked = is_masked
         self._links: dict[str, tuple[float, PeerLost | None]] = {}  # by id: when its link began, or ended and why
@@ -96,8 +97,8 @@ class GroupBoard(Bystander, Observer):
     def follow(self) -> None:
         """Note a new result. Call it after each change at the node."""
         seated = self._attendance.seated
-        if seated is not None and self._script.entered is not None:
-            self.record.follow(seated.commits.state, seated.commits.consensus.seats.values(), self._script.entered)
+        if seated is not None and self.script.entered is not None:
+            self.record.follow(seated.commits.state, seated.commits.consensus.seats.values(), self.script.entered)
 
     def times_round(self, status: NodeStatus) -> bool:
         """Every member hears of each result."""
@@ -107,12 +108,12 @@ class GroupBoard(Bystander, Observer):
         """Make the last status."""
         status = self.status()
         assert status.group is not None, "it is the status of a group"
-        status.state = "finished" if self._script.has_left else "stopped"
+        status.state = "finished" if self.script.has_left else "stopped"
         status.round = self.record.done
         status.ends = status.time
         status.troubles = [row for row in status.troubles if row.key.startswith(("left out", "counted"))]
         status.group.waits_for = []
-        add_ending(status, status.group, status.time, self._script.ending)
+        add_ending(status, status.group, status.time, self.script.ending)
         self._last = status
         self.has_left = True
 
@@ -125,13 +126,13 @@ class GroupBoard(Bystander, Observer):
         census = self._census()
         members = self._members(census, absent)
         group = GroupSummary(
-            is_member=self._script.entered is not None,
+            is_member=self.script.entered is not None,
             unit="step" if self.record.stage is None else "round",
             step=0 if self._attendance.seated is None else self._attendance.seated.commits.state.step,
             leader=next((member.name for member in members if member.leads), ""),
             waits_for=[member.name for member in members if member.awaited],
             left_out=absent,
-            pooled=self._script.curves.shown(),
+            pooled=self.script.curves.shown(),
         )
         if self._held_for:
             group.waits_for = [self._held_for]
@@ -164,6 +165,9 @@ class GroupBoard(Bystander, Observer):
             ),
             machine=machine_status(self.node, self.folder),
         )
+        if self.script.budget is not None:
+            spent, budget = self.script.budget.status()
+            status.privacy = msgspec.structs.replace(status.privacy, spent=spent, budget=budget)
         if census is None or not group.is_member:
             status.peers = self._summary_of_hosts(members)
             return status
@@ -172,7 +176,7 @@ class GroupBoard(Bystander, Observer):
         status.round = record.done + 1
         status.round_started = record.started
         status.last_round_ended = record.last_ended
-        if record.stage is not None and record.stage == self._script.stage:
+        if record.stage is not None and record.stage == self.script.stage:
             self._add_loop(status, is_held_up=bool(group.waits_for))
         return status
 
@@ -192,7 +196,7 @@ class GroupBoard(Bystander, Observer):
 
     def _add_loop(self, status: NodeStatus, *, is_held_up: bool) -> None:
         record = self.record
-        count = self._script.count
+        count = self.script.count
         status.round = record.done if self._is_after_loop else min(status.round, max(record.done, count))
         if count >= _ENDLESS:
             return
@@ -202,7 +206,7 @@ class GroupBoard(Bystander, Observer):
 
     @property
     def _is_after_loop(self) -> bool:
-        return self._script.ending is not None and self.record.stage == self._script.stage
+        return self.script.ending is not None and self.record.stage == self.script.stage
 
     def _summary_of_hosts(self, members: list[MemberStatus]) -> PeerSummary:
         alive = sum(member.state != "missing" for member in members)
@@ -281,7 +285,7 @@ class GroupBoard(Bystander, Observer):
                 for each, member in found.items()
                 if each not in strangers or each in listed or member.awaited
             }
-        is_joining = self._script.entered is None
+        is_joining = self.script.entered is None
         for peer_id in (node.id, *(listed if is_joining else ()), *(host.id for host in absent)):
             if peer_id and peer_id not in found:
                 found[peer_id] = self._member(peer_id, -1 - len(found), None)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.group.status.curves import PooledCurves
+from p2pfl.privacy.record_budget import RecordBudget
 
 __all__ = ["LoopEnding", "ScriptProgress"]
 
@@ -28,6 +30,10 @@ class ScriptProgress:
     """None until that loop has ended."""
     has_left: bool = False
     """Whether the script has ended without an error."""
+    budget: RecordBudget | None = None
+    """That of its RecordNoise."""
+    on_charge: Callable[[], object] = bool
+    """Saves the status, so that one which a kill leaves behind has the epsilon of all that has left."""
     curves: PooledCurves = field(default_factory=PooledCurves)
 
     def begin_loop(self, stage: int, count: int) -> None:

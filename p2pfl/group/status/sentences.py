@@ -27,7 +27,7 @@ def group_about(name: str, *, is_masked: bool) -> str:
 
 
 def group_privacy(*, is_masked: bool, has_folder: bool, trusts_leader: bool = False) -> PrivacyStatus:
-    """The answers follow from `masked`, since a group has no other protection."""
+    """The answers for a script without RecordNoise."""
     record = "sent.jsonl in this member's folder lists each message."
     if not has_folder:
         record = "Without a folder, no message is recorded."

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +39,7 @@ async def watched(
             from p2pfl.group.status.pages import serving  # noqa: PLC0415 - loads aiohttp and prometheus_client
 
             await held.enter_async_context(serving(board, options, owns_port=owns_port, is_proxied=is_proxied))
+        board.script.on_charge = partial(_save, board)
         tasks = [asyncio.create_task(_follow(board)), asyncio.create_task(_keep_saved(board))]
         try:
             yield

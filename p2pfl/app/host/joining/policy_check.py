@@ -49,6 +49,8 @@ class PolicyCheck:
     """The trial that the node runs, if the course is one of a search."""
     has_own_roles: bool = False
     """Whether the program of this host adds roles to the course."""
+    has_own_noise: bool = False
+    """See `SiteFacts.own_noise`."""
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
         """The rules that a course breaks. Those that only warn count once the seat is known.
@@ -59,7 +61,7 @@ class PolicyCheck:
             if changes := self.changes(terms, offered):
                 return changes
             self.trial = offered.trial
-        found = breaches(self.options, terms.with_train(self.own_train), site)
+        found = breaches(self.options, terms.with_train(self.own_train), replace(site, own_noise=self.has_own_noise))
         if not any(breach.binding for breach in found):
             kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains)
             requires_protection = None in kinds

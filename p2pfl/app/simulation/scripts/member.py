@@ -24,8 +24,10 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import on_trial
 from p2pfl.group.places.simulated import SIMULATED, refuse_in_simulation
+from p2pfl.link.memory_secrets import seeded_bytes
 from p2pfl.node.naming import known_name
 from p2pfl.node.node import Node
+from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
@@ -60,6 +62,7 @@ class ScriptStart:
         self.clock = asyncio.get_running_loop().time
         self.entries: list[SimulatedEntry] = []
         """The groups that it is in."""
+        self._noise_source = Keyed(seeded_bytes(f"{plan.settings.seed}/noise/{site.index}/{site.starts}", 32))
         self._key = object()  # stands for it in `plan.owners`, which must not keep its tensors alive
         self._unfinished_lines: dict[TextIO, str] = {}
 
@@ -87,6 +90,9 @@ class ScriptStart:
         peers = tuple(site.name for site in plan.record.sites)
         options = replace(on_trial(options, self.site.index, plan.folder), peers=peers, is_simulated=True)
         return SimulatedEntry(replace(options, masked=False, policy=Policy()) if plan.is_baseline else options, self)
+
+    def noise_home(self) -> tuple[Path, Source]:
+        return self.plan.folder / self.site.name / "privacy", self._noise_source
 
     async def train(self, weight: float) -> None:
         """Let the time pass in which the script has trained for a mean with this weight."""

@@ -1,0 +1,64 @@
+"""Puts a `RecordGuard` before all that a script with `p2pfl.join` sends. Call it on the script's thread."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+from p2pfl.app.client.own_model import OwnModel
+from p2pfl.app.host.service.process_options import SiteOptions
+from p2pfl.errors import require
+from p2pfl.host.addresses import HostAddresses
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.record_guard import ONE_PROCESS, NoisyTraining, RecordGuard
+
+__all__ = ["CourseNoise"]
+
+log = logging.getLogger("p2pfl.app")
+
+
+class CourseNoise:
+    """Each method may raise UserError and JournalError."""
+
+    def __init__(self, noise: NoisyTraining | None, model: OwnModel, options: SiteOptions, *, evaluates: bool) -> None:
+        is_module = model.module is not None
+        require(noise is None or is_module, "noise is given, but model is a dict; pass the module that Opacus trains")
+        self._noise = noise
+        self._model = model
+        self._options = options
+        self._evaluates = evaluates
+        policy = Policy() if noise is None else options  # without RecordNoise, the course's own noise must keep it
+        self._guard = RecordGuard(policy, lambda warning: log.warning("%s", warning.sentence))
+
+    def before_start(self, *, is_one_process: bool, speaks: bool) -> None:
+        """Before the first weights can leave."""
+        if self._noise is not None:
+            require(is_one_process, ONE_PROCESS)
+            self._guard.adopt(self._noise, "", None)
+            if self._evaluates:
+                self._guard.check_values("the metrics of evaluate")
+            self._guard.charge_or_refuse()
+        if speaks:
+            self._check_model()
+
+    def take_seat(self, run: str, seat: int) -> None:
+        """The course may share other tensors than the script would."""
+        if self._noise is not None:
+            options = self._options
+            is_trial = HostAddresses(peers=(*options.peers, *options.listen), relays=options.relays).are_others_local
+            self._guard.adopt(self._noise, run, seat if is_trial else None)
+            self._check_model()
+
+    def _check_model(self) -> None:
+        if (module := self._model.module) is not None:
+            self._guard.check_model(module.tensors(), module.module.parameters())
+
+    def begin_round(self) -> None:
+        if self._model.module is not None:
+            self._guard.begin_training(self._model.module.module)
+
+    def before_update(self, round: int, examples: int, metrics: Mapping[str, float]) -> int:
+        """Returns the number of examples with which the update may leave."""
+        if metrics and self._noise is not None:
+            self._guard.check_values("the metrics of round.done")
+        return int(self._guard.weight_of_update(round, examples))

@@ -1,0 +1,102 @@
+"""Puts a `RecordGuard` before the calls of a member's program. The ledger's disk must not block the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from p2pfl.errors import ConfigError
+from p2pfl.group.local.objects import LocalObjects
+from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.member.member import GroupMember
+from p2pfl.privacy.record_guard import NoiseWarning, NoisyTraining, RecordGuard
+from p2pfl.sums.trees.walk import walk
+
+__all__ = ["GroupNoise"]
+
+ResultT = TypeVar("ResultT")
+
+
+class GroupNoise:
+    """Each method comes before something leaves, or is stored. All raise UserError and JournalError."""
+
+    def __init__(self, member: GroupMember) -> None:
+        self._member = member
+        self._warnings: deque[NoiseWarning] = deque()  # from other threads, too
+        self._guard = RecordGuard(member.site.policy, self._warnings.append)
+        self._round = 0
+
+    async def adopt(self, noise: NoisyTraining | None) -> None:
+        """Guard this training from now on; None: the last one."""
+        if noise is None or noise is self._guard.noise:
+            return
+        site = self._member.site
+        run = self._member.node.members.own.run
+        seat = self._seat_in_trial()
+        await self._guarded(lambda: self._guard.adopt(noise, run, seat, is_simulated=site.is_simulated), blocks=True)
+        self._member.script.budget = noise.budget
+        await self._guarded(self._guard.tell_of_start)
+
+    def _seat_in_trial(self) -> int | None:
+        """On a real host, all charges count. It could come back to the run at another place."""
+        network = self._member.site.network
+        if network is not None and network.addresses.are_others_local:
+            with suppress(ConfigError):
+                return self._member.index
+        return None
+
+    async def before_loop(self, model: SharedModel, local: Sequence[Any]) -> None:
+        """Before the first weights."""
+        others = [*model.tensors()]
+        if self._guard.noise is not None:
+            from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+            others += personal_tensors(LocalObjects(local).personal())
+        tree = model.tree()
+        shared = tree if model.module is not None else dict(walk(tree)[0])
+        await self._guarded(lambda: self._guard.check_model(shared, others))
+        await self._guarded(self._guard.charge_or_refuse)
+
+    def begin_round(self, number: int, model: SharedModel) -> None:
+        self._round = number
+        self._guard.begin_training(model.module)
+
+    async def before_mean(self, weight: float) -> float:
+        """Returns the weight with which the model may leave."""
+        return await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
+
+    async def before_call(self, operation: str, tree: Any, weight: float) -> float:
+        """The same for a call of `start_from`, `average` or `sum`. A script without `rounds` sends its model so."""
+        if not weight:
+            return weight
+        noise = self._guard.noise
+        named = walk(tree)[0]
+        if noise is None or operation == "sum" or not all(noise.trains(leaf) for _, leaf in named):
+            await self._guarded(lambda: self._guard.check_values(f"the values of group.{operation}", named))
+        elif operation == "average":
+            return await self.before_mean(weight)
+        else:
+            await self._guarded(self._guard.charge_or_refuse)
+        return weight
+
+    def before_save(self) -> None:
+        """Before the local state is saved, through which steps would outlast a restart. It blocks."""
+        self._guard.charge(self._round, is_forced=True)
+        self._tell()
+
+    async def _guarded(self, work: Callable[[], ResultT], *, blocks: bool = False) -> ResultT:
+        noise = self._guard.noise
+        is_charging = noise is not None and noise.budget.has_uncharged
+        try:
+            return await asyncio.to_thread(work) if blocks or is_charging else work()
+        finally:
+            self._tell()
+            if is_charging:
+                self._member.script.on_charge()
+
+    def _tell(self) -> None:
+        while self._warnings:
+            self._member.node.emit(self._warnings.popleft())

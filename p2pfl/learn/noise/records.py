@@ -1,0 +1,249 @@
+"""`p2pfl.RecordNoise`: record-level differential privacy (DP-SGD) in a script. Opacus clips, and p2pfl does the rest.
+
+M. Abadi and others: "Deep Learning with Differential Privacy", CCS 2016, https://arxiv.org/abs/1607.00133. Each site
+adds all of its noise, so it trusts nobody. Noise that is split among sites is unsound with several local steps.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Sampler
+
+from p2pfl.errors import ConfigError, needs_package, require
+from p2pfl.group.places.simulated import simulated_host
+from p2pfl.learn.noise.clipping import add_noise
+from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
+from p2pfl.privacy.ledger import Limit
+from p2pfl.privacy.noise import Secret, Source, uniform
+from p2pfl.privacy.record_budget import RecordBudget
+from p2pfl.privacy.record_guard import ONE_PROCESS
+from p2pfl.privacy.spec import DELTA
+
+__all__ = ["RecordNoise"]
+
+_GHOST_PASSES = 2  # the first backward pass finds the norms, and the second one clips
+_OTHER_CHANGE = "a change of the parameters outside of the step of Opacus' optimizer"
+
+
+class _BudgetSpent(Exception):
+    """Leaves Opacus' step before it changes the model."""
+
+
+class RecordNoise:
+    """Gives each record of this site an epsilon that holds against all other sites, through restarts and further runs.
+
+        model, optimizer, loader = PrivacyEngine().make_private_with_epsilon(...)
+        noise = p2pfl.RecordNoise(optimizer, loader, epsilon=3)
+        with p2pfl.Group(noise=noise) as group:
+            for round in group.rounds(model, 50):
+                train(model, optimizer, noise.loader)
+                round.average(weight=len(data))
+
+    It changes the optimizer and the loader in place. They then draw noise and batches from a secret source, and each
+    batch seeds torch's default generator from it. The steps are charged to the host's ledger before the model leaves.
+    The number of rows counts as public.
+    """
+
+    def __init__(
+        self,
+        optimizer: Any,
+        loader: DataLoader[Any],
+        epsilon: float,
+        delta: float = DELTA,
+        *,
+        privacy_data: str = USUAL_DATA,
+        privacy_ledgers: str | Path | None = None,
+    ) -> None:
+        """`optimizer` and `loader`: those that Opacus has returned. `epsilon` and `delta`: the limit for all runs on
+        these data. At the limit, the optimizer makes no more steps.
+
+        `privacy_data`: the name of the data, each of which has its own ledger. `privacy_ledgers`: their folder; by
+        default that of courses. A simulation uses neither.
+
+        Raises ConfigError for a training whose steps cannot be counted. `optimizer.step` raises it too, if the step is
+        not made on exactly one new batch of the loader.
+        """
+        is_limit = isinstance(epsilon, Real) and 0 < epsilon < math.inf
+        require(is_limit, f"epsilon is {epsilon!r:.60}; it must be a number above 0, such as 3")
+        require(isinstance(delta, Real) and 0 < delta < 1, f"delta is {delta!r:.60}; it must be between 0 and 1")
+        self._is_ghost = _check_opacus(optimizer, loader)
+        ledgers = HostLedgers(usual_folder() if privacy_ledgers is None else Path(privacy_ledgers), privacy_data)
+        self._source: Source = Secret()
+        if (host := simulated_host()) is not None:
+            folder, self._source = host.noise_home()
+            ledgers = HostLedgers(folder, privacy_data)
+        limit = Limit(float(epsilon), float(delta), "epsilon of RecordNoise")
+        self.budget = RecordBudget(limit, ledgers, is_simulated=host is not None)
+        self.loader = loader
+        """The loader, whose batches are now secret Poisson samples."""
+        self.rows: int = len(loader.dataset)  # type: ignore[arg-type]  # Opacus takes only data sets with a length
+        self.steps = 0
+        self._optimizer = optimizer
+        self._batches = _SecretBatches(self._source, self.rows, loader.sample_rate, len(loader))  # type: ignore[attr-defined]  # of DPDataLoader
+        self._clip = optimizer.max_grad_norm
+        self._examples = 0  # in the present step, which may come in pieces
+        self._backward_passes = 0  # for the present piece
+        self._is_stepping = False
+        self._norms: Tensor | None = None  # of the parameters, as the last round or step has left them
+        self._batch_norms: list[nn.Module] = []
+        self._other_training = ""
+        self._take_over(optimizer, loader)
+
+    def _take_over(self, optimizer: Any, loader: DataLoader[Any]) -> None:
+        vars(loader)["batch_sampler"] = self._batches  # a loader refuses the assignment
+        vars(loader)["_iterator"] = None  # persistent workers have the old sampler's batches
+        self._opacus_pre_step = optimizer.pre_step
+        optimizer.pre_step = self._pre_step
+        optimizer.add_noise = self._add_noise
+        optimizer.original_optimizer.register_step_post_hook(self._after_step)
+        if self._is_ghost:
+            optimizer.params[0].register_hook(self._count_backward_pass)
+
+    @property
+    def spent(self) -> float:
+        """The epsilon of these data at `delta`: of all earlier runs, and of all steps so far."""
+        return self.budget.epsilon
+
+    def __repr__(self) -> str:
+        return f"<RecordNoise at epsilon {self.spent:.3g} of {self.budget.limit.epsilon:g}>"
+
+    # -- a step ------------------------------------------------------------------------------------------------------
+
+    def _pre_step(self, closure: object = None) -> bool:
+        """Opacus calls it for each piece of a batch. Returns whether the step is to be made."""
+        optimizer = self._optimizer
+        if self.budget.refusal or not optimizer.params:
+            return False
+        self._look_for_other_training()
+        if any(layer.training for layer in self._batch_norms):
+            self._other_training = "a BatchNorm layer in training mode, which mixes the records of a batch"
+        self._examples += self._ghost_examples() if self._is_ghost else len(optimizer.grad_samples[0])
+        try:
+            self._is_stepping = self._opacus_pre_step(closure)
+        except _BudgetSpent:
+            return False
+        return self._is_stepping
+
+    def _count_backward_pass(self, gradient: Tensor) -> None:
+        self._backward_passes += 1
+
+    def _ghost_examples(self) -> int:
+        """With ghost clipping, the criterion clips, by the module's bound. The optimizer only trusts that."""
+        optimizer = self._optimizer
+        passes, self._backward_passes = self._backward_passes, 0
+        require(passes >= _GHOST_PASSES, "the gradients are not clipped; use the criterion that Opacus has returned")
+        is_fixed = optimizer.max_grad_norm == self._clip and not hasattr(optimizer, "_adjusted_noise_multiplier")
+        require(is_fixed, "max_grad_norm has changed, which ghost clipping does not follow; keep it as it was")
+        return len(optimizer.params[0]._norm_sample)
+
+    def _add_noise(self) -> None:
+        optimizer = self._optimizer
+        examples, self._examples = self._examples, 0
+        self._batches.use(examples)
+        multiplier = float(optimizer.noise_multiplier)
+        require(0 < multiplier < math.inf, f"noise_multiplier is {multiplier:g}; it must be above 0")
+        if not self.budget.take_step(self._batches.rate, multiplier):
+            raise _BudgetSpent
+        self.steps += 1
+        for weight in optimizer.params:
+            total = weight.summed_grad.flatten().to(torch.promote_types(weight.dtype, torch.float32), copy=True)
+            add_noise(self._source, total, multiplier * optimizer.max_grad_norm)
+            weight.grad = total.to(weight.dtype).view_as(weight)
+            weight.summed_grad = None  # without zero_grad, the next step would add this batch again
+
+    def _after_step(self, *_: object) -> None:
+        """The wrapped optimizer can also be stepped by itself, on gradients without noise."""
+        if self._is_stepping:
+            self._norms = self._present_norms()
+        else:
+            self._other_training = _OTHER_CHANGE
+        self._is_stepping = False
+
+    # -- for RecordGuard ---------------------------------------------------------------------------------------------
+
+    def trains(self, leaf: Any) -> bool:
+        """Whether this is a parameter of the optimizer, or its entry in a state dict."""
+        return isinstance(leaf, Tensor) and any(leaf.data_ptr() == each.data_ptr() for each in self._optimizer.params)
+
+    def begin_training(self, module: nn.Module | None) -> None:
+        """From now on, only steps with noise may change the parameters."""
+        layers = () if module is None else module.modules()
+        self._batch_norms = [layer for layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+        self._norms = self._present_norms()
+
+    def other_training(self) -> str:
+        """The words for a way in which the model has learnt without noise; empty if none was seen. It ends a round."""
+        self._look_for_other_training()
+        self._norms = None  # until the next weights are loaded
+        return self._other_training
+
+    def _look_for_other_training(self) -> None:
+        if self._norms is not None and not self._norms.allclose(self._present_norms(), 0, 0, equal_nan=True):
+            self._other_training = _OTHER_CHANGE
+
+    def _present_norms(self) -> Tensor:
+        """They also show a change through `.data`, which a tensor's version does not."""
+        groups = self._optimizer.param_groups
+        weights = (each.detach() for group in groups for each in group["params"] if hasattr(each, "summed_grad"))
+        return torch.stack([torch.linalg.vector_norm(each).double().cpu() for each in weights])
+
+
+class _SecretBatches(Sampler[list[int]]):
+    """Poisson samples. Only a secret sample that is used once gives the epsilon of its rate."""
+
+    def __init__(self, source: Source, rows: int, rate: float, count: int) -> None:
+        self.rate = rate
+        self._source = source
+        self._rows = rows
+        self._count = count
+        self._unused: Counter[int] = Counter()  # the batches, by their sizes; a loader may draw ahead
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for _ in range(self._count):
+            batch: list[int] = (uniform(self._source, self._rows) < self.rate).nonzero()[0].tolist()
+            self._unused[len(batch)] += 1
+            # With known masks of dropout, one record would change the gradients of all that follow it in the batch.
+            torch.manual_seed(int.from_bytes(self._source.draw(8)))
+            yield batch
+
+    def use(self, examples: int) -> None:
+        """Raise ConfigError unless a batch of this size is waiting for its step."""
+        require(
+            self._unused[examples] > 0,
+            "this step is not made on exactly one new batch of noise.loader, so its epsilon is unknown; make one step "
+            "for each batch, with one example for each row, and divide a large one with Opacus' BatchMemoryManager",
+        )
+        self._unused[examples] -= 1
+
+
+def _check_opacus(optimizer: Any, loader: object) -> bool:
+    """Returns whether it uses ghost clipping. Raises ConfigError and MissingPackage."""
+    with needs_package("RecordNoise", "opacus>=1.5.4"):
+        from opacus import optimizers  # noqa: PLC0415 - an optional package
+        from opacus.data_loader import DPDataLoader  # noqa: PLC0415
+    kind = type(optimizer)
+    if not isinstance(optimizer, optimizers.DPOptimizer):
+        raise ConfigError(f"optimizer is a {kind.__name__}; pass the one that Opacus' make_private has returned")
+    require(not hasattr(optimizer, "world_size"), ONE_PROCESS)
+    is_known = kind in (
+        optimizers.DPOptimizer,
+        optimizers.DPPerLayerOptimizer,
+        optimizers.DPOptimizerFastGradientClipping,
+    )
+    require(is_known, f"the steps of a {kind.__name__} cannot be counted; use clipping='flat' or 'per_layer'")
+    require("add_noise" not in vars(optimizer), "optimizer has a RecordNoise already; use that one for all rounds")
+    require(bool(optimizer.params), "optimizer has no trainable parameter; call requires_grad_() on those to train")
+    is_sampled = isinstance(loader, DPDataLoader) and not loader.distributed
+    require(is_sampled, "loader draws no Poisson samples; pass the one that Opacus has returned with poisson_sampling")
+    return kind is optimizers.DPOptimizerFastGradientClipping

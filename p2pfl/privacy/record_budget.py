@@ -1,0 +1,157 @@
+"""Counts the DP-SGD steps of a script, and charges them to the host's ledger before their result leaves."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from bisect import bisect_left
+from contextlib import suppress
+from functools import partial
+
+from p2pfl.errors import PrivacySpent
+from p2pfl.host.status.status import BudgetStatus, PrivacyAnswer
+from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.privacy.ledger import Limit, PrivacyLedger
+from p2pfl.privacy.pld import Steps
+from p2pfl.privacy.spent import Spent
+
+__all__ = ["NO_GUARANTEE", "RecordBudget"]
+
+NO_GUARANTEE = "in a simulation, batches and noise follow from the seed, so this model has no privacy guarantee"
+
+
+class RecordBudget:
+    """A step is allowed only if it can be charged. It is charged later, so a training that a kill has lost is free."""
+
+    def __init__(self, limit: Limit, ledgers: HostLedgers, *, is_simulated: bool) -> None:
+        """`limit`: the script's, for all runs on these data. Raises ConfigError and JournalError."""
+        self.limit = limit
+        self.is_simulated = is_simulated
+        self.refusal = ""
+        """A sentence, once a step was beyond a limit. No further step is allowed in this process."""
+        self._ledgers = ledgers
+        self._uncharged = Spent()
+        self._kind = (0.0, 0.0)  # the sampling rate and the noise multiplier of the last step
+        self._allowed = 0  # further steps of that kind that are known to fit
+        self._usual = 1  # the steps of the last charge
+        self._turn = threading.Lock()  # the thread of a cancelled charge goes on
+        self._open("", None, None)
+
+    def enter_run(self, run: str, seat: int | None, cap: Limit | None) -> None:
+        """Charge further steps to this run. `cap`: the limit of the site's policy. Raises JournalError.
+
+        `seat`: given in a trial on one host, where the other members of the run have other rows, but this ledger.
+        """
+        with self._turn:
+            self._closing()
+            self._open(run, seat, cap)
+
+    def _open(self, run: str, seat: int | None, cap: Limit | None) -> None:
+        self._run = run
+        self._seat = seat
+        self._ledger: PrivacyLedger = self._ledgers.of_data(seat, unit="example")
+        self._ledger.limit = cap
+        self._closing = weakref.finalize(self, self._ledger.close)
+        self._allowed = 0
+
+    @property
+    def _charged(self) -> Spent:
+        return self._ledger.spent if self._seat is None else self._ledger.spent_in(self._run)
+
+    @property
+    def epsilon(self) -> float:
+        """That of all runs on these data, with the steps that are not charged yet."""
+        return (self._charged + self._uncharged).epsilon(self.limit.delta)
+
+    @property
+    def has_uncharged(self) -> bool:
+        return bool(self._uncharged.steps)
+
+    def take_step(self, rate: float, multiplier: float) -> bool:
+        """Count a step. Returns False if it is beyond a limit, and must not be made."""
+        with self._turn:
+            if self.refusal:
+                return False
+            if self._kind != (rate, multiplier):
+                self._kind = rate, multiplier
+                self._allowed = 0
+            if not self._allowed:
+                self._allowed = self._most_steps()
+            if not self._allowed:
+                self.refusal = self._refusal(self._broken_limit(1))
+                return False
+            self._allowed -= 1
+            self._uncharged += Spent(steps=(Steps(rate, multiplier, 1),))
+            return True
+
+    def _most_steps(self) -> int:
+        """Look a round ahead, since an epsilon takes longer to compute than a small step."""
+        wanted = max(self._usual, _count(self._uncharged))
+        if self._broken_limit(wanted) is None:
+            return wanted
+        return bisect_left(range(1, wanted), True, key=lambda steps: self._broken_limit(steps) is not None)
+
+    def _broken_limit(self, steps: int) -> Limit | None:
+        cost = self._uncharged + Spent(steps=(Steps(*self._kind, steps),))
+        for spent, limit in ((self._charged, self.limit), (self._ledger.spent, self._ledger.limit)):
+            if limit is not None and (spent + cost).epsilon(limit.delta) > limit.epsilon:
+                return limit
+        return None
+
+    def _refusal(self, limit: Limit | None) -> str:
+        limit = limit or self.limit
+        spent = self._charged if limit is self.limit else self._ledger.spent
+        epsilon = (spent + self._uncharged).epsilon(limit.delta)
+        return (
+            f"the privacy budget is spent: all runs in {self._ledger.path} have an epsilon of {epsilon:.3g}, and "
+            f"{limit.option} is {limit.epsilon:g}, so the optimizer makes no more steps, and this site adds nothing "
+            "more; raise that limit, or if these are other people's data, give RecordNoise their own privacy_data"
+        )
+
+    def charge(self, round: int, *, is_forced: bool = False) -> bool:
+        """Put the steps so far on disk. Returns whether their result may leave. It blocks. Raises JournalError.
+
+        They are refused only if another process has spent the budget meanwhile. `is_forced`: record them even then,
+        because their result is stored, and could leave after a restart with a higher limit.
+        """
+        with self._turn:
+            if not self.has_uncharged:
+                return True
+            charge = partial(self._ledger.charge, self._run, round, self._uncharged, delta=self.limit.delta)
+            with suppress(PrivacySpent):
+                charge(most=self.limit.epsilon)
+                self._note_charge()
+                return True
+            self.refusal = self._refusal(self._broken_limit(0))
+            if is_forced:
+                cap, self._ledger.limit = self._ledger.limit, None
+                charge(most=0)
+                self._ledger.limit = cap
+                self._note_charge()
+            return False
+
+    def _note_charge(self) -> None:
+        self._usual = _count(self._uncharged)
+        self._uncharged = Spent()
+        self._allowed = 0  # the ledger now has the charges of other processes, too
+
+    def status(self) -> tuple[PrivacyAnswer, BudgetStatus]:
+        """The charged epsilon, against the lower of the limits."""
+        spent, limit = self._charged, self.limit
+        if (cap := self._ledger.limit) is not None and cap.epsilon < limit.epsilon:
+            spent, limit = self._ledger.spent, cap
+        epsilon = spent.epsilon(limit.delta)
+        earlier = sum((each.spent for each in self._ledger.charges if each.run != self._run), Spent())
+        budget = BudgetStatus(spent=epsilon, limit=limit.epsilon, earlier=earlier.epsilon(limit.delta))
+        answer = f"{epsilon:.2f} of {limit.epsilon:g}{', and used up' * bool(self.refusal)}"
+        if self.is_simulated:
+            return PrivacyAnswer(
+                "No guarantee", f"The noise follows from the seed. A host would have {answer}."
+            ), budget
+        return PrivacyAnswer(
+            answer, f"At delta {limit.delta:.2g}, for each record, over all runs on these data."
+        ), budget
+
+
+def _count(spent: Spent) -> int:
+    return sum(each.times for each in spent.steps)

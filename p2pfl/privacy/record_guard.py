@@ -1,0 +1,181 @@
+"""Decides what may leave a script that trains with `RecordNoise`, in a group or in a course.
+
+A model leaves only after its steps are charged. Anything else is outside of the epsilon: it gets one warning, or is
+refused if the site's policy demands noise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
+
+from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, require
+from p2pfl.node.events import Trouble
+from p2pfl.privacy.ledger import Limit
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.record_budget import NO_GUARANTEE, RecordBudget
+from p2pfl.privacy.spec import WEAK_EPSILON
+from p2pfl.text import joined
+
+__all__ = ["ONE_PROCESS", "NoiseWarning", "NoisyTraining", "RecordGuard", "checked_noise"]
+
+ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
+_PLAIN_OPACUS = (
+    "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
+    "subtract its noise, and its accountant begins at zero after a restart; pass noise=p2pfl.RecordNoise(...)"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NoiseWarning(Trouble):
+    """The privacy budget is spent, or its epsilon does not cover all that leaves."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@runtime_checkable
+class NoisyTraining(Protocol):
+    """The part of `RecordNoise` that needs no torch here. That class describes each member."""
+
+    budget: RecordBudget
+    rows: int
+    steps: int
+
+    def trains(self, leaf: Any) -> bool: ...
+
+    def begin_training(self, module: Any) -> None: ...
+
+    def other_training(self) -> str: ...
+
+
+def checked_noise(noise: object) -> NoisyTraining | None:
+    """The argument `noise`. Raises ConfigError."""
+    if noise is None or isinstance(noise, NoisyTraining):
+        return noise
+    raise ConfigError(f"noise is a {type(noise).__name__}; pass p2pfl.RecordNoise(optimizer, loader, epsilon=...)")
+
+
+def _is_trained_by_opacus(named: Iterable[tuple[str, Any]]) -> bool:
+    """Its optimizer marks the parameters, and its wrapper the names in a state dict."""
+    return any(hasattr(tensor, "summed_grad") or name.startswith("_module.") for name, tensor in named)
+
+
+class RecordGuard:
+    """That of one script in one run. Without a `RecordNoise`, all may leave unless the policy demands one."""
+
+    def __init__(self, policy: Policy, tell: Callable[[NoiseWarning], object]) -> None:
+        self.noise: NoisyTraining | None = None
+        self._policy = policy
+        self._tell = tell
+        self._told: set[str] = set()  # the kinds of warnings
+        self._earlier_values = ""  # the words for some that have left before there was noise
+        self._steps_sent = 0  # `noise.steps` at the last mean
+
+    def adopt(self, noise: NoisyTraining, run: str, seat: int | None, *, is_simulated: bool = False) -> None:
+        """Guard this training from now on. `seat`: see `RecordBudget.enter_run`. It blocks. Raises UserError."""
+        policy = self._policy
+        budget = noise.budget
+        require(budget.is_simulated == is_simulated, "make the RecordNoise within the script that is simulated")
+        if policy.min_rows is not None and noise.rows < policy.min_rows:
+            raise PolicyError(f"min_rows is {policy.min_rows}, but the loader has {noise.rows} rows; bring more rows")
+        if policy.noise_rule and not policy.example_epsilon_max and budget.limit.epsilon > WEAK_EPSILON:
+            raise PolicyError(f"the policy has {policy.noise_rule}, but epsilon is above {WEAK_EPSILON:g}; lower it")
+        self.charge_or_refuse()  # the steps of a former training may be in this model
+        cap = Limit(policy.example_epsilon_max, policy.epsilon_delta, "example_epsilon_max of the policy")
+        budget.enter_run(run, seat, cap if cap.epsilon else None)
+        self.noise = noise
+        self._steps_sent = 0
+
+    def check_model(self, shared: Mapping[str, Any], others: Iterable[Any]) -> None:
+        """Call it before the first weights leave. `others`: the site's further tensors. Raises PolicyError."""
+        if (noise := self.noise) is None:
+            self._check_without_noise("this model", shared.items())
+            return
+        outside = {name: leaf for name, leaf in shared.items() if not noise.trains(leaf)}
+        if trained := [name for name, leaf in outside.items() if getattr(leaf, "requires_grad", False)]:
+            cure = "freeze it, or give it to that optimizer"
+            self._uncovered("parameters", f"{joined(trained)}, which is shared but not in Opacus' optimizer", cure)
+        if buffers := [name for name in outside if name not in trained]:
+            cure = "put it into local=, register it with persistent=False, or share only the parameters"
+            self._uncovered("buffers", f"{joined(buffers)}, which is shared without noise", cure)
+        shared_ids = set(map(id, shared.values()))
+        personal = (each for each in others if getattr(each, "requires_grad", False) and id(each) not in shared_ids)
+        if not all(map(noise.trains, personal)):
+            what = "a personal layer outside of Opacus' optimizer, through which a record reaches the others' gradients"
+            self._uncovered("personal", what, "freeze it, or give it to that optimizer")
+
+    def begin_training(self, module: Any) -> None:
+        """Call it when a round has loaded its weights. `module`: None for a pytree."""
+        if self.noise is not None:
+            self.noise.begin_training(module)
+
+    def weight_of_update(self, round: int, weight: float) -> float:
+        """Charge the training. Returns the weight with which it may leave; 0 for none. It blocks.
+
+        Raises PolicyError and JournalError.
+        """
+        if (noise := self.noise) is None or not weight:
+            return weight
+        if weight not in (1, noise.rows):
+            what = f"the weight {weight:g}, which is not the public number of rows"
+            self._uncovered("weight", what, f"pass {noise.rows}, which is len(loader.dataset)")
+        if what := noise.other_training():
+            self._uncovered("training", what, "let only the step of Opacus' optimizer learn from the records")
+        is_idle = noise.steps == self._steps_sent
+        self._steps_sent = noise.steps
+        may_leave = self.charge(round)
+        return weight if may_leave and not (is_idle and noise.budget.refusal) else 0
+
+    def check_values(self, what: str, named: Iterable[tuple[str, Any]] = ()) -> None:
+        """Call it before anything but the model leaves, such as a metric. It blocks. Raises UserError."""
+        if self.noise is None:
+            self._check_without_noise(what, named)
+            self._earlier_values = self._earlier_values or what
+            return
+        self._uncovered("values", what, "send no metric of private rows, or measure on public ones")
+        self.charge_or_refuse()
+
+    def tell_of_start(self) -> None:
+        """Say what the user must know of a training that has been adopted."""
+        if self.noise is not None and self.noise.budget.is_simulated:
+            self._say("simulation", f"{NO_GUARANTEE}; this host's ledger is not charged")
+        if self._earlier_values:
+            self._uncovered("values", self._earlier_values, "send no numbers from private rows")
+
+    def charge(self, round: int, *, is_forced: bool = False) -> bool:
+        """See `RecordBudget.charge`."""
+        if self.noise is None:
+            return True
+        budget = self.noise.budget
+        may_leave = budget.charge(round, is_forced=is_forced)
+        if budget.refusal:
+            self._say("spent", budget.refusal)
+        return may_leave
+
+    def charge_or_refuse(self) -> None:
+        """Charge for something that cannot leave with a weight of 0. Raises PrivacySpent and JournalError."""
+        if self.noise is not None and not self.charge(0):
+            raise PrivacySpent(self.noise.budget.refusal)
+
+    def _check_without_noise(self, what: str, named: Iterable[tuple[str, Any]]) -> None:
+        if rule := self._policy.noise_rule:
+            raise PolicyError(
+                f"the policy has {rule}, but {what} would leave without noise; train with Opacus, pass "
+                "noise=p2pfl.RecordNoise(...), and send only the model"
+            )
+        if _is_trained_by_opacus(named):
+            self._say("opacus", _PLAIN_OPACUS)
+
+    def _uncovered(self, kind: str, what: str, cure: str) -> None:
+        if rule := self._policy.noise_rule:
+            raise PolicyError(f"the policy has {rule}, but the epsilon does not cover {what}; {cure}")
+        self._say(kind, f"the epsilon does not cover {what}; {cure}")
+
+    def _say(self, kind: str, sentence: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            self._tell(NoiseWarning(sentence))

@@ -1,7 +1,9 @@
-"""The tensors of a module, under the names that they have without torch's wrappers.
+"""The tensors of a module, under the names that they have without wrappers.
 
-`torch.compile`, `DataParallel`, `DistributedDataParallel` and activation checkpointing each put a level into the names,
-at any depth. Nothing is cached here, since a program may wrap, move or shard its module between two rounds.
+`torch.compile`, `DataParallel`, `DistributedDataParallel`, activation checkpointing and Opacus each put a level into
+the names, at any depth. Nothing is cached here, since a program may wrap, move or shard its module between two rounds.
+
+With `is_former`, names keep the levels of Opacus' wrappers, as they do in the stored runs of 0.6.0.
 """
 
 from __future__ import annotations
@@ -24,6 +26,10 @@ _WRAPPERS = (  # the module that defines it, the class, and the name of the chil
     ("torch._dynamo.eval_frame", "OptimizedModule", "_orig_mod"),
     ("torch.distributed.algorithms._checkpoint.checkpoint_wrapper", "ActivationWrapper", "_checkpoint_wrapped_module"),
     ("lightning.fabric.wrappers", "_FabricModule", "_forward_module"),
+)
+_OPACUS_WRAPPERS = (
+    ("opacus.grad_sample.gsm_base", "AbstractGradSampleModule", "_module"),
+    ("opacus.distributed", "DifferentiallyPrivateDistributedDataParallel", "module"),
 )
 
 
@@ -60,37 +66,38 @@ def named_tensors(module: nn.Module) -> list[NamedTensor]:
     return found
 
 
-def plain_state(module: nn.Module) -> dict[str, Tensor]:
+def plain_state(module: nn.Module, *, is_former: bool = False) -> dict[str, Tensor]:
     """The tensors of the state dict, as the bare module names them. They are the module's own, not copies."""
     _settle(module)
     state = module.state_dict(keep_vars=True)
-    return {plain_name(module, name): value for name, value in state.items() if isinstance(value, Tensor)}
+    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    return {plain_name(module, name, is_former=is_former): tensor for name, tensor in tensors.items()}
 
 
-def plain_name(module: nn.Module, name: str) -> str:
+def plain_name(module: nn.Module, name: str, *, is_former: bool = False) -> str:
     """A name from `named_parameters` or `state_dict`, without the levels of wrappers."""
     *path, key = name.split(".")
     kept = []
     layer: nn.Module | None = module
     for step in path:
-        while layer is not None and (child := _wrapped_child(layer)) not in (None, step):
+        while layer is not None and (child := _wrapped_child(layer, is_former)) not in (None, step):
             layer = layer._modules[child]  # some wrappers leave their level out of the state dict
-        if layer is None or _wrapped_child(layer) is None:
+        if layer is None or _wrapped_child(layer, is_former) is None:
             kept.append(step)
         if layer is not None:
             layer = layer._modules[step] if step in layer._modules else None  # noqa: SIM401 - a script has no `get`
     return ".".join([*kept, key])
 
 
-def bare(module: nn.Module) -> nn.Module:
+def bare(module: nn.Module, *, is_former: bool = False) -> nn.Module:
     """The module within the outer wrappers."""
-    while (child := _wrapped_child(module)) is not None:
+    while (child := _wrapped_child(module, is_former)) is not None:
         module = module.get_submodule(child)
     return module
 
 
-def _wrapped_child(layer: nn.Module) -> str | None:
-    for home, name, child in _WRAPPERS:
+def _wrapped_child(layer: nn.Module, is_former: bool) -> str | None:
+    for home, name, child in _WRAPPERS if is_former else _WRAPPERS + _OPACUS_WRAPPERS:
         if _is_instance(layer, home, name):
             internal(layer, child)  # raises if the child has another name now
             return child

@@ -14,7 +14,7 @@ __all__ = ["CHECKPOINTED", "layer_named", "plain_keys", "plain_layers", "tensor_
 CHECKPOINTED = "_checkpoint_wrapped_module"
 """The level that activation checkpointing puts into a path."""
 
-_LEVELS = ("_orig_mod", CHECKPOINTED, "module")
+_LEVELS = ("_orig_mod", CHECKPOINTED, "module", "_module")
 
 
 def tensor_paths(module: nn.Module) -> dict[str, str]:

@@ -166,5 +166,6 @@ class TrainingNode(Generic[ModuleT]):
 
 def _load(module: nn.Module, state: Mapping[str, Tensor]) -> None:
     """Load a state with plain names, or with those of the module's wrappers, which earlier releases stored."""
-    wrapped = {plain_name(module, name): name for name in module.state_dict()}
+    names = list(module.state_dict())
+    wrapped = {plain_name(module, name, is_former=is_former): name for is_former in (True, False) for name in names}
     module.load_state_dict({wrapped.get(name, name): tensor for name, tensor in state.items()})

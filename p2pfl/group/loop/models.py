@@ -125,7 +125,7 @@ class _Module:
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
 
         module = self.module if self.is_former else without_engine(self.module)
-        found = state_tensors(module, by_type=self.is_former)
+        found = state_tensors(module, is_former=self.is_former)
         own = set(map(id, personal_tensors(self._personal)))
         found |= {name: each._replace(kind="local") for name, each in found.items() if id(each.tensor) in own}
         self._kinds = self._kinds or {name: kind for name, (_, kind) in found.items()}

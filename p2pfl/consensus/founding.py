@@ -129,12 +129,7 @@ class Founding:
         """
         node = self._node
         began = asyncio.get_running_loop().time()
-        node.dialler.hurry()  # the node may have opened its port after it had dialled itself
-        with node.waiting(unlisted) if unlisted else nullcontext():
-            while self.hosts.position is None:
-                looked = node.changes
-                self._tell_hosts()
-                await node.change(looked)
+        await self.until_listed(unlisted)
         with node.waiting("the listed hosts") as reword:
             while True:
                 looked = node.changes
@@ -149,6 +144,16 @@ class Founding:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(vote_at if is_early else None):
                         await node.change(looked)
+
+    async def until_listed(self, unlisted: str = "") -> None:
+        """Wait until this node has found itself in the list. It gives no vote meanwhile. `unlisted`: see `win`."""
+        node = self._node
+        node.dialler.hurry()  # the node may have opened its port after it had dialled itself
+        with node.waiting(unlisted) if unlisted else nullcontext():
+            while self.hosts.position is None:
+                looked = node.changes
+                self._tell_hosts()
+                await node.change(looked)
 
     def retire(self) -> None:
         """Leave the vote, because this node joins a run. Cancel `win` first."""

@@ -49,7 +49,7 @@ from p2pfl.modules.internals import internal
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.pytrees import tree_map_only
 
-__all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module", "task_of", "trial_batches"]
+__all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module", "check_names", "task_of", "trial_batches"]
 
 _OF_ONE_TENSOR = ("logistic", "mlp", "cnn")
 _FREEZE_LATER = "leave it trainable in the constructor, and let forward freeze it for as long as you need"
@@ -477,6 +477,13 @@ def build_module(spec: ModelSpec, inferred: Mapping[str, object], seed: int) -> 
         if isinstance(layer, nn.DataParallel) and layer.device_ids:  # compute.device decides where a course trains
             layer.cpu().device_ids = []
     return module
+
+
+def check_names(spec: ModelSpec) -> None:
+    """Raise ConfigError for a model or loss that cannot be found or imported. It builds nothing."""
+    if spec.loss != "auto":
+        _find("model.loss", spec.loss, LOSSES)
+    _keywords(spec, _find("model.name", spec.name, MODELS), {})
 
 
 def _find(field_name: str, name: str, known: Mapping[str, Callable[..., Any]]) -> Callable[..., Any]:

@@ -334,7 +334,8 @@ TABLE = (
     Requirement(
         _EXAMPLE,
         {"train.function": UNSET, "model.name": other_than("own", "a model that p2pfl trains")},
-        "your own code would train without clipping and noise",
+        "your own code would train without clipping and noise (for a script, remove [privacy], and pass "
+        "noise=p2pfl.RecordNoise(...) to p2pfl.join)",
     ),
     Requirement(
         _EXAMPLE,

@@ -225,12 +225,16 @@ class ArrayClient:
 
     def _listed_hosts(self) -> ListedHosts:
         from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch
-        from p2pfl.app.host.listed_hosts import ListedHosts  # noqa: PLC0415 - only scripts with a course need it
+        from p2pfl.app.host.enrolment import Enrolment  # noqa: PLC0415 - only scripts with a course need it
+        from p2pfl.app.host.options import LocalData, NodeOptions  # noqa: PLC0415 - the same
 
         script = self._script
         assert script is not None, "only a script has a course"
         config = script_course(script.file, script.nodes, self._options.code, None, warns=False)
-        return ListedHosts(self._joiner, config)
+        given = NodeOptions(**{each.name: getattr(self._options, each.name) for each in fields(SiteOptions)})
+        listed = Enrolment(self.node, given, config, LocalData(), self._display, self._policy, self._code).listed
+        assert listed is not None, "the script has peers"
+        return listed
 
     def _trainer_node(self, offered: str | None) -> TrainerNode:
         from p2pfl.app.client.script_course import script_course  # noqa: PLC0415 - loads torch

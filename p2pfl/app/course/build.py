@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import require
 from p2pfl.topology.schedule import Schedule
 
-__all__ = ["Setup", "prepare"]
+__all__ = ["Setup", "check_without_data", "prepare"]
 
 
 @default_modes()
@@ -58,6 +59,29 @@ def prepare(
     return setup
 
 
+def check_without_data(config: Config[Any]) -> None:
+    """Raise the UserError with which `prepare` refuses a course whatever its data are. It builds no model."""
+    check_config(config := with_declared_settings(config))
+    kind = kind_of_algorithm(ALGORITHMS[config.course.name])
+    seats = training_seats(config, build_topology(config).union)
+    if kind.trains:
+        _check_seats(config, seats)
+    if kind.shares_model:
+        from p2pfl.learn.model import check_names  # noqa: PLC0415 - loads torch
+        from p2pfl.learn.training.optimizers import check_optimizer  # noqa: PLC0415 - the same
+
+        check_names(config.model)
+        for train in config.shape.trains.different:
+            check_optimizer(train)
+
+
+def _check_seats(config: Config[Any], seats: Sequence[int]) -> None:
+    for group, members in config.metrics.groups.items():
+        for at in members:
+            require(at in seats, f"metrics.groups: {group} has seat {at}, which holds no examples; leave it out")
+    config.shape.trains.check(seats)
+
+
 def built_setup(
     config: Config[Any], topology: Schedule, seat: int | None, like: ExpectedSchema | None, *, blank: bool, data: Any
 ) -> Setup:
@@ -66,11 +90,7 @@ def built_setup(
     from p2pfl.app.course.building.vertical import by_columns  # noqa: PLC0415 - loads torch
 
     course = ALGORITHMS[config.course.name]
-    seats = training_seats(config, topology.union)
-    for group, members in config.metrics.groups.items():
-        for at in members:
-            require(at in seats, f"metrics.groups: {group} has seat {at}, which holds no examples; leave it out")
-    config.shape.trains.check(seats)
+    _check_seats(config, training_seats(config, topology.union))
     if course.party_model is not None:
         return by_columns(config, course, topology, seat, data)
     return by_examples(config, topology, seat, like, blank=blank, data=data)

@@ -31,6 +31,11 @@ def refuse_own_code(tables: object, *, hooks: bool) -> None:
         )
     if reason := why_not_own_code(name := shape.settings.personal, hooks=hooks):
         raise ConfigError(f"course.personal is {name!r}, which cannot train with your own code: {reason}; leave it out")
+    if shape.noise_unit == "example":
+        raise ConfigError(
+            "privacy.unit is 'example', but your own code would train without clipping and noise; remove [privacy], "
+            "and pass noise=p2pfl.RecordNoise(...) to p2pfl.join"
+        )
     if shape.has_seat_variants:
         raise ConfigError(f"[nodes] gives seats their own data or model, which p2pfl builds; leave that out, {mend}")
     if shape.attack:

@@ -79,7 +79,9 @@ class Enrolment:
         self.site = SiteData(options, data, display, own_course=is_own, own_code=code is not None)
         self.opener = RunOpener(self.policy, self.site, config, code)
         self.founder = Founder(self.opener)
-        self.listed = ListedHosts(self.opener, config) if config is not None and is_own and options.peers else None
+        self.listed: ListedHosts | None = None
+        if config is not None and is_own and options.peers:
+            self.listed = ListedHosts(self.opener, config, partial(self.founder.check_before_vote, config))
 
     async def enrol(self) -> Enrolled:
         """Become the hub of a course, or join or resume a run. Raises UserError, CourseError.

@@ -10,10 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pfl.app.course.build import check_without_data
 from p2pfl.app.course.building.notes import topology_notes
 from p2pfl.app.course.building.seats import build_topology, hides_statistics, may_pool
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, seat_tables, to_mapping
+from p2pfl.app.course.config import Config, check_config, seat_tables, to_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
 from p2pfl.app.course.shape import OWN_MODEL
@@ -27,13 +28,14 @@ from p2pfl.app.host.joining.pooled_statistics import DataOffers, JointPreparatio
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun, left_behind
 from p2pfl.app.host.joining.seats import SeatAllocator, claim_seat, hub_seat
 from p2pfl.app.host.joining.steps import Seated
-from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, named_as_begun
+from p2pfl.app.host.run_opening import Enrolled, RunOpener, as_begun, load_training, named_as_begun
 from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
 from p2pfl.app.runs.agreement import Agreement
+from p2pfl.app.site.rules import breaches, refuse
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, is_import_path
@@ -67,8 +69,8 @@ class Founder:
             self.policy.warn(sentence)
         seat = self.first_seat(config) if before is None else before.mark.seat
         config, like = as_begun(config, before)
-        seats, hubless = build_topology(config).n, config.shape.is_hubless
-        require(hubless or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
+        hubless = config.shape.is_hubless
+        _check_seat(config, seat, is_any=hubless)
         is_first = not (config.shape.all_give_seats and before is None and seat)
         require(is_first, f"--seat is {seat}, but the author of an open course with an elected leader has seat 0")
         setup = await self._own_setup(config, seat, like, before)
@@ -90,13 +92,34 @@ class Founder:
         await self._receive(config, seated.course, enrolled.kept)
         return enrolled
 
-    def first_seat(self, config: Config[Any]) -> int:
-        """The seat of the hub, from its options, the topology file or its place in the list of peers."""
+    async def check_before_vote(self, config: Config[Any]) -> None:
+        """Raise the UserError with which `found` would refuse a course that this host cannot join either.
+
+        It reads no examples, prints nothing, and leaves out what only a founder needs.
+        """
+        await load_training(config.shape)
+        seat, code = self._wanted_seat(config), self.opener.code
+        _check_seat(config, seat, is_any=config.topology.open)
+        facts = replace(self.site.before_reading(config, seat), columns=())  # the founder's data decide the columns
+        refuse(breaches(self.options, terms_of(config).with_train(self.policy.own_train), facts))
+        is_external = self.opener.has_external_model(config)
+        if is_external:
+            self.opener.check_external_model(config, trains=seat in holders_of(config))
+        if code is not None and code.first is not None:
+            await self.opener.bare(config, seat, await asyncio.to_thread(code.first))
+        else:
+            await asyncio.to_thread(check_config if is_external else check_without_data, config)
+
+    def _wanted_seat(self, config: Config[Any]) -> int:
         kept = _kept_seats(config)
         ours = [member.seat for member in kept if member.id == self.node.id or member.name == self.options.name]
         choices = (self.options.seat, *ours, ListedSeats(self.node, self.options, config.shape).own, 0)
-        seat = next(each for each in choices if each is not None)
-        owner = next((member.id for member in kept if member.seat == seat), None)
+        return next(each for each in choices if each is not None)
+
+    def first_seat(self, config: Config[Any]) -> int:
+        """The seat of the hub, from its options, the topology file or its place in the list of peers."""
+        seat = self._wanted_seat(config)
+        owner = next((member.id for member in _kept_seats(config) if member.seat == seat), None)
         require(
             owner in (None, self.node.id),
             f"the topology file gives seat {seat} to the node {str(owner)[:10]}, but this node is {self.node.id[:10]}; "
@@ -250,6 +273,11 @@ class Founder:
                 named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
         self.display.lines(lines)
+
+
+def _check_seat(config: Config[Any], seat: int, *, is_any: bool) -> None:
+    seats = build_topology(config).n
+    require(is_any or 0 <= seat < seats, f"--seat is {seat}; the course has seats 0 to {seats - 1}")
 
 
 def _keeps_raw_data(setup: Setup) -> bool:

@@ -6,11 +6,13 @@ If the peers include the host itself, all hosts may have the same command. They 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.identity import agreed_settings
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.joining.driver import Joiner
 from p2pfl.app.host.joining.listed_seats import host_list
 from p2pfl.app.host.joining.offers import stored_text
@@ -19,7 +21,7 @@ from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.voters.stored_runs import has_rounds
 from p2pfl.app.runs.run_folder import reported_runs
 from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
-from p2pfl.errors import ConfigError, RunReplaced, require
+from p2pfl.errors import ConfigError, RunReplaced, UserError, require
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.owned import make_owned_folder
@@ -31,12 +33,16 @@ STILL_RUNNING = (
     "stop all hosts and start them with --fresh"
 )
 
+_LOADING_SECONDS = 30.0  # for a hub that loads its first weights; the vote waits as long for a silent host
+
 
 class ListedHosts:
     """The hosts at the addresses of --peers, as seen by a node that has the course."""
 
-    def __init__(self, joiner: Joiner, config: Config[Any]) -> None:
+    def __init__(self, joiner: Joiner, config: Config[Any], check: Callable[[], Awaitable[None]]) -> None:
+        """`check`: raises UserError if this host refuses the course, whichever host founds the run."""
         self._joiner = joiner
+        self._check = check
         self._config = config
         self._node = joiner.node
         self._options = joiner.options
@@ -130,7 +136,7 @@ class ListedHosts:
 
     async def _vote(self, founding: Founding) -> Offered | None:
         """Vote, until this node has won or is offered a run. That may also be the run of a hub that does not vote."""
-        winning = asyncio.create_task(founding.win())
+        winning = asyncio.create_task(self._win(founding))
         offering = asyncio.create_task(self._new_offer())
         try:
             await asyncio.wait((winning, offering), return_when=asyncio.FIRST_COMPLETED)
@@ -145,6 +151,21 @@ class ListedHosts:
             raise errors[0]
         founding.retire()
         return offering.result()
+
+    async def _win(self, founding: Founding) -> None:
+        """Check the course, and then vote. If only the founder refused it, the others would wait for ever."""
+        if len(self._hosts.addresses) > 1:
+            await founding.until_listed()
+            try:
+                await self._check()
+            except UserError:
+                # A hub that has begun its run must hear of the refusal. Scripts can join one with model.start.
+                model = self._config.model
+                await asyncio.sleep(_LOADING_SECONDS if model.start and model.name == OWN_MODEL else SETTLE_SECONDS)
+                while self._hosts.run_of_majority:  # its offer is on the way, and joining has its own checks
+                    await self._node.change()
+                raise
+        await founding.win()
 
     async def _new_offer(self) -> Offered:
         """Wait for the offer of a run that this node has no unfinished folder of."""

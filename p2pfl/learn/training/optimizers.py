@@ -23,7 +23,18 @@ from p2pfl.learn.training.transfers import copy_on
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-__all__ = ["Slots", "climb", "is_mindful", "memory_numel", "norm", "optimizer_of", "restore", "slots_of", "take_step"]
+__all__ = [
+    "Slots",
+    "check_optimizer",
+    "climb",
+    "is_mindful",
+    "memory_numel",
+    "norm",
+    "optimizer_of",
+    "restore",
+    "slots_of",
+    "take_step",
+]
 
 _ETA = 0.01  # of ASAM: lets weights move that are zero
 _TINY = 1e-12
@@ -43,6 +54,12 @@ def memory_numel(layout: Layout, spec: TrainSpec) -> int:
     if spec.optimizer != "sgd":
         return slots_of(spec).numel(layout)
     return layout.numel if is_mindful(spec) else 0
+
+
+def check_optimizer(spec: TrainSpec) -> None:
+    """Raise ConfigError as `optimizer_of` does, without a model."""
+    if spec.optimizer != "sgd":
+        optimizer_of(spec, [torch.zeros(1, 1, device="cpu")], spec.lr)
 
 
 def optimizer_of(spec: TrainSpec, weights: Sequence[Tensor], lr: float) -> Optimizer:

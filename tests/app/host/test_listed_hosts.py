@@ -16,7 +16,7 @@ from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.runs.run_folder import RunMark
-from p2pfl.errors import ConfigError, ListenFailed, RunReplaced
+from p2pfl.errors import ConfigError, ListenFailed, RunReplaced, UserError
 from p2pfl.journal.journal import Commit
 from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
@@ -248,6 +248,40 @@ async def test_a_host_with_another_course_names_the_settings(tmp_path: Path, is_
         ):
             await sites.tasks["a"]
         await sites.one_run("b", "c")
+
+
+@pytest.mark.parametrize(
+    ("tables", "options", "field"),
+    [
+        ({"model": {"name": "logistik"}}, {}, "model.name"),
+        ({"model": {"name": "no_such_package:Net"}}, {}, "model.name"),
+        ({"model": {"name": "logistic", "loss": "hinj"}}, {}, "model.loss"),
+        ({"model": {"name": "own"}, "course": {"name": "dpsgd"}}, {}, "model.name"),
+        ({"metrics": {"groups": {"north": [0]}}}, {}, "metrics.groups"),
+        pytest.param({"train": {"optimizer": "Adamm"}}, {}, "train.optimizer", marks=pytest.mark.slow),
+        ({"course": {"name": "dpsgd"}}, {"require": "noise"}, "noise"),
+        ({}, {"seat": 7}, "--seat"),
+    ],
+)
+async def test_each_host_refuses_what_the_founder_would(
+    tmp_path: Path, tables: dict[str, Any], options: dict[str, Any], field: str
+) -> None:
+    async with equal_sites(tmp_path, small(**tables)) as sites:
+        sites.start(*LISTED, **options)
+        sites.start("alone", peers=("alone",), **options)
+        await asyncio.wait(sites.tasks.values())
+        errors = [task.exception() for task in sites.tasks.values()]
+    assert all(isinstance(error, UserError) for error in errors)
+    (sentence,) = set(map(str, errors))
+    assert field in sentence
+    assert not [file for name in LISTED for file in (tmp_path / name).iterdir()], "no host has voted"
+
+
+async def test_a_host_without_data_still_takes_part(tmp_path: Path) -> None:
+    async with equal_sites(tmp_path, small(course={"evaluate": "clients"})) as sites:
+        sites.start("b", "c")
+        sites.start("a", without_data=True)
+        await sites.one_run(*LISTED)
 
 
 async def test_a_list_of_one_makes_its_host_the_founder(tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ sockets = pytest.mark.sockets(patient=True)
 STAR = '[course]\nname = "fedavg"\nrounds = 3\nevaluate = "clients"\n[topology]\nn = 2\n'
 PEERS = '[course]\nname = "dpsgd"\nrounds = 2\n[topology]\nfamily = "full"\nn = 2\n'
 OWN = '[model]\nname = "own"\n'
+PRIVATE = STAR.replace("clients", "none") + '[privacy]\nmode = "ldp"\nunit = "example"\nepsilon = 3.0\n'
 NAMED = '[model]\nname = "{home}/task.py:Net"\n'
 TASK = "from torch import nn\ndef Net():\n    return nn.Conv2d(3, 2, 2)\n"
 
@@ -59,7 +60,7 @@ async def hub(home: Path, course: str, *options: str, task: str = TASK) -> Async
         await asyncio.wait([run])
 
 
-async def adding(address: str, model: Any, *, examples: int = 20, until: int = 0, **options: Any) -> list[float]:
+async def adding(address: Any, model: Any, *, examples: int = 20, until: int = 0, **options: Any) -> list[float]:
     """A script that adds 1 to its bias in each round. Returns the biases that the rounds begin with."""
     seen = []
     async with p2pfl.join(address, model, **options) as rounds:
@@ -193,6 +194,27 @@ async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         sites = [group.create_task(site(seat)) for seat in (0, 1)]
     assert [sorted(set(each.result())) for each in sites] == [[0, 1, 2]] * 2
+
+
+@sockets
+@pytest.mark.parametrize(
+    ("course", "cure"),
+    [
+        (PRIVATE, r"\[privacy\].*p2pfl\.RecordNoise"),
+        (PRIVATE + OWN, r"p2pfl\.RecordNoise"),
+        (STAR.replace("rounds = 3", 'rounds = 3\nprivate = ["head.*"]'), r"course\.private"),
+    ],
+    ids=["privacy", "privacy and own model", "no such layer"],
+)
+async def test_a_listed_script_refuses_its_course_without_waiting_for_the_others(
+    course: str, cure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.app.host.listed_hosts.SETTLE_SECONDS", 0.0)
+    (file := tmp_path / "course.toml").write_text(course)
+    hosts = [f"127.0.0.1:{free_port()}" for _ in "ab"]
+    with pytest.raises(ConfigError, match=cure):
+        async with asyncio.timeout(30):
+            await adding(hosts, nn.Linear(1, 1), course=file, listen=hosts[1], **files(tmp_path, 1))
 
 
 @sockets

@@ -34,7 +34,6 @@ _PARTING_SECONDS = 3600.0  # the same once a script has ended; the others may th
 _PATIENT_TRAININGS = 10  # a group waits as long for a member that it has never timed
 _HEADER_BYTES = 66  # of Ethernet, IP and TCP, on each segment
 _IDLE_BYTES_PER_SECOND = 200  # a ping, a pong and an acknowledgement in 1.25 s, with their headers
-_SETTINGS = replace(OF_HOSTS, report_seconds=math.inf)  # nobody can act on a wait, and `run` finds stalls
 
 
 class ScriptFailed(Exception):
@@ -186,7 +185,8 @@ class ScriptWorld:
     def _new_node(self, site: SiteRecord) -> Node:
         signer = self._signers[site.index]
         transport = self._memory.transport(signer.peer_id, signer=signer)
-        node = Node(transport=transport, listen=site.name, name=site.name, settings=_SETTINGS)
+        settings = replace(OF_HOSTS, report_seconds=math.inf)  # nobody can act on a wait, and `run` finds stalls
+        node = Node(transport=transport, listen=site.name, name=site.name, settings=settings)
         node.announce_pauses()
         return node
 

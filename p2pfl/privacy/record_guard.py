@@ -7,34 +7,22 @@ refused if the site's policy demands noise.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
 from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, require
-from p2pfl.node.events import Trouble
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_budget import NO_GUARANTEE, RecordBudget
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.text import joined
 
-__all__ = ["ONE_PROCESS", "NoiseWarning", "NoisyTraining", "RecordGuard", "checked_noise"]
+__all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
 
 ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
 _PLAIN_OPACUS = (
     "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
     "subtract its noise, and its accountant begins at zero after a restart; pass noise=p2pfl.RecordNoise(...)"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class NoiseWarning(Trouble):
-    """The privacy budget is spent, or its epsilon does not cover all that leaves."""
-
-    sentence: str
-
-    def __str__(self) -> str:
-        return f"WARNING: {self.sentence}"
 
 
 @runtime_checkable
@@ -67,7 +55,8 @@ def _is_trained_by_opacus(named: Iterable[tuple[str, Any]]) -> bool:
 class RecordGuard:
     """That of one script in one run. Without a `RecordNoise`, all may leave unless the policy demands one."""
 
-    def __init__(self, policy: Policy, tell: Callable[[NoiseWarning], object]) -> None:
+    def __init__(self, policy: Policy, tell: Callable[[str], object]) -> None:
+        """`tell`: gets the sentence of each warning."""
         self.noise: NoisyTraining | None = None
         self._policy = policy
         self._tell = tell
@@ -178,4 +167,4 @@ class RecordGuard:
     def _say(self, kind: str, sentence: str) -> None:
         if kind not in self._told:
             self._told.add(kind)
-            self._tell(NoiseWarning(sentence))
+            self._tell(sentence)

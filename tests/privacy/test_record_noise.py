@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import p2pfl
 from p2pfl import ConfigError, Policy, PolicyError
 from p2pfl.app.commands.main import main
+from p2pfl.group.loop.noise import NoiseWarning
 from p2pfl.privacy.host_ledgers import HostLedgers, usual_folder
-from p2pfl.privacy.record_guard import NoiseWarning
 from tests.end_to_end.process import free_port
 from tests.group.members import Hosts
 from tests.manual.test_docs import blocks

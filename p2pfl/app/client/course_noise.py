@@ -28,7 +28,7 @@ class CourseNoise:
         self._options = options
         self._evaluates = evaluates
         policy = Policy() if noise is None else options  # without RecordNoise, the course's own noise must keep it
-        self._guard = RecordGuard(policy, lambda warning: log.warning("%s", warning.sentence))
+        self._guard = RecordGuard(policy, lambda sentence: log.warning("%s", sentence))
 
     def before_start(self, *, is_one_process: bool, speaks: bool) -> None:
         """Before the first weights can leave."""

@@ -6,18 +6,30 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from p2pfl.errors import ConfigError
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.member.member import GroupMember
-from p2pfl.privacy.record_guard import NoiseWarning, NoisyTraining, RecordGuard
+from p2pfl.node.events import Trouble
+from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
 
-__all__ = ["GroupNoise"]
+__all__ = ["GroupNoise", "NoiseWarning"]
 
 ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class NoiseWarning(Trouble):
+    """The privacy budget is spent, or its epsilon does not cover all that leaves."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
 
 
 class GroupNoise:
@@ -25,7 +37,7 @@ class GroupNoise:
 
     def __init__(self, member: GroupMember) -> None:
         self._member = member
-        self._warnings: deque[NoiseWarning] = deque()  # from other threads, too
+        self._warnings: deque[str] = deque()  # from other threads, too
         self._guard = RecordGuard(member.site.policy, self._warnings.append)
         self._round = 0
 
@@ -99,4 +111,4 @@ class GroupNoise:
 
     def _tell(self) -> None:
         while self._warnings:
-            self._member.node.emit(self._warnings.popleft())
+            self._member.node.emit(NoiseWarning(self._warnings.popleft()))

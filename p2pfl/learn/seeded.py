@@ -20,8 +20,18 @@ import numpy as np
 from p2pfl.modules.internals import call_internal
 
 __all__ = [
-    "SecretSeed", "branching", "device_generators", "drawn_from", "reseed", "restart_loaders", "secret_seed",
-    "seed_words", "seeded", "seeded_in_case", "set_device_generators",
+    "SecretSeed",
+    "branching",
+    "device_generators",
+    "drawn_from",
+    "reseed",
+    "restart_loaders",
+    "secret_seed",
+    "seed_generators",
+    "seed_words",
+    "seeded",
+    "seeded_in_case",
+    "set_device_generators",
 ]  # fmt: skip
 
 # A thread that has seeded the generators blocks all others until it has restored them. It may seed them again.
@@ -114,8 +124,13 @@ def branching() -> Callable[[str], AbstractContextManager[None]]:
 
 
 def reseed(seed: int) -> None:
-    """Seed the default generators of Python and numpy and, if it is loaded, of torch on all devices."""
+    """Seed the default generators for a round, and let persistent workers follow."""
     restart_loaders()
+    seed_generators(seed)
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the default generators of Python and numpy and, if it is loaded, of torch on all devices."""
     random.seed(seed)
     np.random.seed(seed_words(seed))
     if _torch() is not None:

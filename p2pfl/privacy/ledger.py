@@ -107,6 +107,12 @@ class PrivacyLedger:
         with nullcontext() if self._file is None else self._turn(self._file):
             self._add(run, round, cost, most, delta, person)
 
+    def refresh(self) -> None:
+        """Read the charges that others have added to the file. Raises JournalError."""
+        if self._file is not None:
+            with self._turn(self._file):
+                pass
+
     def of(self, run: str) -> list[Charge]:
         """The charges of this node in one run."""
         return [each for each in self.charges if each.run == run and self._is_own(run, each.run, each.seat)]

@@ -61,7 +61,9 @@ class RecordBudget:
     @property
     def epsilon(self) -> float:
         """That of all runs on these data, with the steps that are not charged yet."""
-        return (self._charged + self._uncharged).epsilon(self.limit.delta)
+        with self._turn:
+            self._ledger.refresh()
+            return (self._charged + self._uncharged).epsilon(self.limit.delta)
 
     @property
     def has_uncharged(self) -> bool:
@@ -86,6 +88,7 @@ class RecordBudget:
 
     def _most_steps(self) -> int:
         """Look a round ahead, since an epsilon takes longer to compute than a small step."""
+        self._ledger.refresh()
         wanted = max(self._usual, _count(self._uncharged))
         if self._broken_limit(wanted) is None:
             return wanted

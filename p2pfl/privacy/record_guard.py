@@ -89,13 +89,19 @@ class RecordGuard:
             cure = "freeze it, or give it to that optimizer"
             self._uncovered("parameters", f"{joined(trained)}, which is shared but not in Opacus' optimizer", cure)
         if buffers := [name for name in outside if name not in trained]:
-            cure = "put it into local=, register it with persistent=False, or share only the parameters"
+            cure = "put it into local=, or register it with persistent=False"
             self._uncovered("buffers", f"{joined(buffers)}, which is shared without noise", cure)
         shared_ids = set(map(id, shared.values()))
         personal = (each for each in others if getattr(each, "requires_grad", False) and id(each) not in shared_ids)
         if not all(map(noise.trains, personal)):
             what = "a personal layer outside of Opacus' optimizer, through which a record reaches the others' gradients"
             self._uncovered("personal", what, "freeze it, or give it to that optimizer")
+
+    def note_unwatched(self, what: str) -> None:
+        """Call it for a model whose layers, or whose training between two means, cannot be seen. Raises PolicyError."""
+        if self.noise is not None:
+            cure = "pass the whole module to group.rounds, which does not send frozen parameters"
+            self._uncovered("unwatched", f"all that can happen to {what}, such as BatchNorm or another optimizer", cure)
 
     def begin_training(self, module: Any) -> None:
         """Call it when a round has loaded its weights. `module`: None for a pytree."""

@@ -4,9 +4,11 @@ import asyncio
 import itertools
 import json
 import logging
+import random
 import re
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -59,16 +61,15 @@ class Site:
         x[:, 0] = torch.arange(1.0, ROWS + 1)
         self.bare = model or nn.Linear(200, 1, bias=False)
         self.inner = torch.optim.SGD((trained or self.bare).parameters(), 0.1, momentum=options.pop("momentum", 0))
-        self.model, self.optimizer, *criterion, self.loader = opacus.PrivacyEngine().make_private(
+        self.model, self.optimizer, *_, self.loader = opacus.PrivacyEngine().make_private(
             module=self.bare, optimizer=self.inner, data_loader=DataLoader(TensorDataset(x), BATCH),
-            criterion=nn.MSELoss(), noise_multiplier=sigma, **{"max_grad_norm": 1.0, **options},
+            noise_multiplier=sigma, **{"max_grad_norm": 1.0, **options},
         )  # fmt: skip
-        self.criterion = next(iter(criterion), nn.MSELoss())
         if epsilon:
             self.noise = p2pfl.RecordNoise(self.optimizer, self.loader, epsilon, privacy_data=f"site{number}")
 
     def backward(self, x):
-        self.criterion(self.model(x).flatten(), torch.full([len(x)], 1e4)).backward()
+        (self.model(x) - 1e4).square().mean().backward()
 
     def step(self, x):
         self.optimizer.zero_grad()
@@ -89,12 +90,15 @@ class Site:
 
 def test_batches_noise_and_dropout_are_secret_whatever_the_seed():
     def draws():
+        np.random.seed(0)
+        random.seed(0)
         site = Site()
         batches = [x[:, 0].tolist() for (x,) in site.noise.loader]
         of_dropout = torch.rand(1).item()
+        of_augmentation = np.random.rand(), random.random()
         torch.manual_seed(0)
         site.train()
-        return batches, of_dropout, site.weights[1].item()
+        return batches, of_dropout, *of_augmentation, site.weights[1].item()
 
     assert all(one != other for one, other in zip(draws(), draws(), strict=True))
 
@@ -105,15 +109,16 @@ def test_batches_are_poisson_samples():
     assert sizes.mean() == pytest.approx(BATCH, abs=0.7) and sizes.var() == pytest.approx(BATCH * 2 / 3, rel=0.3)
 
 
-@pytest.mark.parametrize(
-    ("options", "piece"),
-    [({}, ROWS), ({}, 6), ({"grad_sample_mode": "ghost"}, ROWS), ({"grad_sample_mode": "ghost"}, 6),
-     ({"clipping": "per_layer", "max_grad_norm": [1.0]}, ROWS)],
-)  # fmt: skip
+PER_LAYER = {"clipping": "per_layer", "max_grad_norm": [1.0]}
+
+
+@pytest.mark.parametrize(("options", "piece"), [({}, ROWS), ({}, 6), (PER_LAYER, ROWS)])
 def test_each_batch_is_clipped_gets_the_noise_once_and_counts_once(options, piece):
     from opacus.utils.batch_memory_manager import BatchMemoryManager
 
     site = Site(**options)
+    if options:
+        site.optimizer.max_grad_norm = 0.01  # as a scheduler does; per-layer clipping ignores it
     before = site.weights
     with BatchMemoryManager(
         data_loader=site.noise.loader, max_physical_batch_size=piece, optimizer=site.optimizer
@@ -156,15 +161,17 @@ def test_a_step_that_is_not_one_new_batch_is_refused(train):
             train(site)
 
 
-def test_ghost_clipping_needs_its_criterion_and_its_bound():
-    site = Site(grad_sample_mode="ghost")
-    site.optimizer.max_grad_norm = 0.1
-    with pytest.raises(ConfigError, match="max_grad_norm"):
-        site.train()
-    site = Site(grad_sample_mode="ghost")
-    site.criterion = nn.MSELoss()
-    with pytest.raises(ConfigError, match="criterion"):
-        site.train()
+def test_a_step_in_16_bits_is_refused():
+    site = Site(model=nn.Linear(200, 1, bias=False).bfloat16())
+    with pytest.raises(ConfigError, match="float32"):
+        site.train((x.bfloat16(),) for (x,) in site.loader)
+
+
+def test_a_checkpoint_of_the_optimizer_is_charged_and_another_training_sees_that():
+    first, second = Site(), Site()
+    second.train()
+    second.optimizer.state_dict()
+    assert first.noise.spent == pytest.approx(outside_epsilon(STEPS), rel=0.02)
 
 
 def test_mistakes():
@@ -177,6 +184,7 @@ def test_mistakes():
         ((site.optimizer, site.loader, 0), "epsilon"),
         ((site.optimizer, site.loader, 3, 1), "delta"),
         ((other.optimizer, other.loader, 3), "clipping"),
+        ((Site(epsilon=0, grad_sample_mode="ghost").optimizer, site.loader, 3), "ghost"),
         ((Site().optimizer, site.loader, 3), "already"),
     ]:
         with pytest.raises(ConfigError, match=said):
@@ -316,8 +324,9 @@ async def test_a_loop_of_bare_means_is_charged_too():
 
     hosts = Hosts(3)
     for number, site in enumerate(sites):
-        hosts.start(number, program, noise=site.noise, policy=Policy(require="noise"))
+        hosts.start(number, program, noise=site.noise)
     assert await hosts.outcomes() == [STEPS] * 3
+    assert ["outside of rounds" in each for each in warnings_of(hosts)] == [True] * 3
 
 
 # -- beside the epsilon ------------------------------------------------------------------------------------------------
@@ -330,10 +339,13 @@ async def leak(kind, group, number):
     if kind == "scale":
         model.register_buffer("scale", torch.ones(1))
     site = Site(number, model=model, trained=first)
+    if kind == "mixes":
+        model[1] = nn.BatchNorm1d(1, affine=False, track_running_stats=False).eval()
+    shared = dict(model.named_parameters()) if kind == "pytree" else site.model
     if kind == "group.sum":
         await group.sum(1)
     local = [model[1]] if kind in ("personal", "BatchNorm") else []
-    async for round in group.rounds(site.model, 2, noise=site.noise, local=local):
+    async for round in group.rounds(shared, 2, noise=site.noise, local=local):
         for (x,) in site.loader:
             site.model.zero_grad()
             site.step(x) if len(x) > 1 else None
@@ -351,6 +363,8 @@ LEAKS = [
     "shared",
     "personal",
     "BatchNorm",
+    "mixes",
+    "pytree",
     "outside of the step",
     "a change",
     "weight 59",

@@ -70,6 +70,8 @@ class GroupNoise:
         tree = model.tree()
         shared = tree if model.module is not None else dict(walk(tree)[0])
         await self._guarded(lambda: self._guard.check_model(shared, others))
+        if model.module is None:
+            await self._guarded(lambda: self._guard.note_unwatched("a pytree"))
         await self._guarded(self._guard.charge_or_refuse)
 
     def begin_round(self, number: int, model: SharedModel) -> None:
@@ -89,6 +91,7 @@ class GroupNoise:
         if noise is None or operation == "sum" or not all(noise.trains(leaf) for _, leaf in named):
             await self._guarded(lambda: self._guard.check_values(f"the values of group.{operation}", named))
         elif operation == "average":
+            await self._guarded(lambda: self._guard.note_unwatched("a model outside of rounds"))
             return await self.before_mean(weight)
         else:
             await self._guarded(self._guard.charge_or_refuse)

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, Sampler
 from p2pfl.errors import ConfigError, needs_package, require
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.learn.noise.clipping import add_noise
+from p2pfl.learn.seeded import SecretSeed, seed_generators
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.noise import Secret, Source, uniform
@@ -29,7 +30,6 @@ from p2pfl.privacy.spec import DELTA
 
 __all__ = ["RecordNoise"]
 
-_GHOST_PASSES = 2  # the first backward pass finds the norms, and the second one clips
 _OTHER_CHANGE = "a change of the parameters outside of the step of Opacus' optimizer"
 
 
@@ -48,7 +48,7 @@ class RecordNoise:
                 round.average(weight=len(data))
 
     It changes the optimizer and the loader in place. They then draw noise and batches from a secret source, and each
-    batch seeds torch's default generator from it. The steps are charged to the host's ledger before the model leaves.
+    batch seeds the default generators from it. The steps are charged to the host's ledger before the model leaves.
     The number of rows counts as public.
     """
 
@@ -74,7 +74,7 @@ class RecordNoise:
         is_limit = isinstance(epsilon, Real) and 0 < epsilon < math.inf
         require(is_limit, f"epsilon is {epsilon!r:.60}; it must be a number above 0, such as 3")
         require(isinstance(delta, Real) and 0 < delta < 1, f"delta is {delta!r:.60}; it must be between 0 and 1")
-        self._is_ghost = _check_opacus(optimizer, loader)
+        _check_opacus(optimizer, loader)
         ledgers = HostLedgers(usual_folder() if privacy_ledgers is None else Path(privacy_ledgers), privacy_data)
         self._source: Source = Secret()
         if (host := simulated_host()) is not None:
@@ -88,9 +88,8 @@ class RecordNoise:
         self.steps = 0
         self._optimizer = optimizer
         self._batches = _SecretBatches(self._source, self.rows, loader.sample_rate, len(loader))  # type: ignore[attr-defined]  # of DPDataLoader
-        self._clip = optimizer.max_grad_norm
         self._examples = 0  # in the present step, which may come in pieces
-        self._backward_passes = 0  # for the present piece
+        self._bound = 0.0  # the largest by which these were clipped
         self._is_stepping = False
         self._norms: Tensor | None = None  # of the parameters, as the last round or step has left them
         self._batch_norms: list[nn.Module] = []
@@ -99,13 +98,14 @@ class RecordNoise:
 
     def _take_over(self, optimizer: Any, loader: DataLoader[Any]) -> None:
         vars(loader)["batch_sampler"] = self._batches  # a loader refuses the assignment
+        loader.generator = None  # it would seed the workers
         vars(loader)["_iterator"] = None  # persistent workers have the old sampler's batches
         self._opacus_pre_step = optimizer.pre_step
         optimizer.pre_step = self._pre_step
         optimizer.add_noise = self._add_noise
         optimizer.original_optimizer.register_step_post_hook(self._after_step)
-        if self._is_ghost:
-            optimizer.params[0].register_hook(self._count_backward_pass)
+        # A checkpoint brings the momentum of these steps back after a kill.
+        optimizer.original_optimizer.register_state_dict_pre_hook(lambda _: self.budget.charge(0, is_forced=True))
 
     @property
     def spent(self) -> float:
@@ -123,40 +123,32 @@ class RecordNoise:
         if self.budget.refusal or not optimizer.params:
             return False
         self._look_for_other_training()
-        if any(layer.training for layer in self._batch_norms):
-            self._other_training = "a BatchNorm layer in training mode, which mixes the records of a batch"
-        self._examples += self._ghost_examples() if self._is_ghost else len(optimizer.grad_samples[0])
+        if any(map(_mixes_records, self._batch_norms)):
+            self._other_training = "a BatchNorm layer that mixes the records of a batch"
+        self._examples += len(optimizer.grad_samples[0])
+        self._bound = max(self._bound, _clipping_bound(optimizer))
         try:
             self._is_stepping = self._opacus_pre_step(closure)
         except _BudgetSpent:
             return False
         return self._is_stepping
 
-    def _count_backward_pass(self, gradient: Tensor) -> None:
-        self._backward_passes += 1
-
-    def _ghost_examples(self) -> int:
-        """With ghost clipping, the criterion clips, by the module's bound. The optimizer only trusts that."""
-        optimizer = self._optimizer
-        passes, self._backward_passes = self._backward_passes, 0
-        require(passes >= _GHOST_PASSES, "the gradients are not clipped; use the criterion that Opacus has returned")
-        is_fixed = optimizer.max_grad_norm == self._clip and not hasattr(optimizer, "_adjusted_noise_multiplier")
-        require(is_fixed, "max_grad_norm has changed, which ghost clipping does not follow; keep it as it was")
-        return len(optimizer.params[0]._norm_sample)
-
     def _add_noise(self) -> None:
         optimizer = self._optimizer
         examples, self._examples = self._examples, 0
+        bound, self._bound = self._bound, 0.0
         self._batches.use(examples)
+        is_precise = all(weight.element_size() >= 4 for weight in optimizer.params)
+        require(is_precise, "a sum in 16 bits can exceed the clipping bound; keep the trained parameters in float32")
         multiplier = float(optimizer.noise_multiplier)
         require(0 < multiplier < math.inf, f"noise_multiplier is {multiplier:g}; it must be above 0")
         if not self.budget.take_step(self._batches.rate, multiplier):
             raise _BudgetSpent
         self.steps += 1
         for weight in optimizer.params:
-            total = weight.summed_grad.flatten().to(torch.promote_types(weight.dtype, torch.float32), copy=True)
-            add_noise(self._source, total, multiplier * optimizer.max_grad_norm)
-            weight.grad = total.to(weight.dtype).view_as(weight)
+            total = weight.summed_grad.flatten().clone()
+            add_noise(self._source, total, multiplier * bound)
+            weight.grad = total.view_as(weight)
             weight.summed_grad = None  # without zero_grad, the next step would add this batch again
 
     def _after_step(self, *_: object) -> None:
@@ -210,12 +202,19 @@ class _SecretBatches(Sampler[list[int]]):
         return self._count
 
     def __iter__(self) -> Iterator[list[int]]:
+        self._reseed()  # at once, since the loader now draws the seeds of its workers
+        return self._batches()
+
+    def _batches(self) -> Iterator[list[int]]:
         for _ in range(self._count):
             batch: list[int] = (uniform(self._source, self._rows) < self.rate).nonzero()[0].tolist()
             self._unused[len(batch)] += 1
-            # With known masks of dropout, one record would change the gradients of all that follow it in the batch.
-            torch.manual_seed(int.from_bytes(self._source.draw(8)))
+            self._reseed()
             yield batch
+
+    def _reseed(self) -> None:
+        """With known dropout or augmentation, one record would change the gradients of all that follow it."""
+        seed_generators(SecretSeed(int.from_bytes(self._source.draw(8)) >> 1))
 
     def use(self, examples: int) -> None:
         """Raise ConfigError unless a batch of this size is waiting for its step."""
@@ -227,23 +226,35 @@ class _SecretBatches(Sampler[list[int]]):
         self._unused[examples] -= 1
 
 
-def _check_opacus(optimizer: Any, loader: object) -> bool:
-    """Returns whether it uses ghost clipping. Raises ConfigError and MissingPackage."""
+def _check_opacus(optimizer: Any, loader: object) -> None:
+    """Raises ConfigError and MissingPackage.
+
+    With ghost clipping, the criterion clips, and the optimizer cannot tell whether it has. It does not for a loss of
+    the shape (batch, 1), or after a further `backward`.
+    """
     with needs_package("RecordNoise", "opacus>=1.5.4"):
-        from opacus import optimizers  # noqa: PLC0415 - an optional package
-        from opacus.data_loader import DPDataLoader  # noqa: PLC0415
+        from opacus.data_loader import DPDataLoader  # noqa: PLC0415 - an optional package
+        from opacus.optimizers import DPOptimizer, DPPerLayerOptimizer  # noqa: PLC0415
     kind = type(optimizer)
-    if not isinstance(optimizer, optimizers.DPOptimizer):
+    if not isinstance(optimizer, DPOptimizer):
         raise ConfigError(f"optimizer is a {kind.__name__}; pass the one that Opacus' make_private has returned")
     require(not hasattr(optimizer, "world_size"), ONE_PROCESS)
-    is_known = kind in (
-        optimizers.DPOptimizer,
-        optimizers.DPPerLayerOptimizer,
-        optimizers.DPOptimizerFastGradientClipping,
+    require(
+        kind in (DPOptimizer, DPPerLayerOptimizer),
+        f"the clipping of a {kind.__name__} cannot be checked; use flat or per-layer clipping without ghost mode, and "
+        "save memory with Opacus' BatchMemoryManager",
     )
-    require(is_known, f"the steps of a {kind.__name__} cannot be counted; use clipping='flat' or 'per_layer'")
     require("add_noise" not in vars(optimizer), "optimizer has a RecordNoise already; use that one for all rounds")
     require(bool(optimizer.params), "optimizer has no trainable parameter; call requires_grad_() on those to train")
     is_sampled = isinstance(loader, DPDataLoader) and not loader.distributed
     require(is_sampled, "loader draws no Poisson samples; pass the one that Opacus has returned with poisson_sampling")
-    return kind is optimizers.DPOptimizerFastGradientClipping
+
+
+def _clipping_bound(optimizer: Any) -> float:
+    """The most that one record adds. A scheduler changes only `max_grad_norm`, which per-layer clipping ignores."""
+    return math.hypot(*getattr(optimizer, "max_grad_norms", [optimizer.max_grad_norm]))
+
+
+def _mixes_records(layer: nn.Module) -> bool:
+    """Whether a BatchNorm layer uses the statistics of its batch."""
+    return layer.training or layer.running_mean is None

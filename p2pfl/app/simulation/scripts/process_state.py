@@ -14,8 +14,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import numpy as np
-
+from p2pfl.learn.seeded import seed_generators
+from p2pfl.link.memory_secrets import seeded_bytes
 from p2pfl.modules.stateful import access_to, default_generators
 
 __all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "load_torch"]
@@ -81,7 +81,8 @@ class ProcessSwitch:
             sys.modules["torch"].set_default_dtype(state.torch_modes[0])
             sys.modules["torch"].set_grad_enabled(state.torch_modes[1])
         if state.seed:
-            _seed_generators(state.seed)
+            seed_generators(int.from_bytes(seeded_bytes(state.seed, 8)) >> 1)
+            random.seed(state.seed)  # from the same number, it would repeat numpy's draws
             state.seed = ""
         for name, generator in default_generators().items():
             if name in state.generators and (access := access_to(generator)) is not None:
@@ -148,10 +149,3 @@ def _change(variables: MutableMapping[str, str], before: Mapping[str, str], afte
     for name in before.keys() - after.keys():
         del variables[name]
     variables.update(after.items() - before.items())
-
-
-def _seed_generators(seed: str) -> None:
-    random.seed(seed)
-    np.random.seed(random.getrandbits(32))
-    if (torch := sys.modules.get("torch")) is not None:
-        torch.manual_seed(random.getrandbits(63))

@@ -31,6 +31,7 @@ class RecordBudget:
         """A sentence, once a step was beyond a limit. No further step is allowed in this process."""
         self._ledgers = ledgers
         self._uncharged = Spent()
+        self._is_overdrawn = False  # steps beyond a limit are in the model
         self._kind = (0.0, 0.0)  # the sampling rate and the noise multiplier of the last step
         self._allowed = 0  # further steps of that kind that are known to fit
         self._usual = 1  # the steps of the last charge
@@ -119,7 +120,7 @@ class RecordBudget:
         """
         with self._turn:
             if not self.has_uncharged:
-                return True
+                return not self._is_overdrawn
             charge = partial(self._ledger.charge, self._run, round, self._uncharged, delta=self.limit.delta)
             with suppress(PrivacySpent):
                 charge(most=self.limit.epsilon)
@@ -130,6 +131,7 @@ class RecordBudget:
                 cap, self._ledger.limit = self._ledger.limit, None
                 charge(most=0)
                 self._ledger.limit = cap
+                self._is_overdrawn = True
                 self._note_charge()
             return False
 

@@ -296,7 +296,8 @@ async def test_a_member_whose_budget_is_spent_says_so_and_adds_nothing_more(is_p
     assert "spent" in warning and ("example_epsilon_max" in warning) == is_policy
 
 
-async def test_steps_do_not_leave_if_another_process_has_spent_the_budget_meanwhile():
+@pytest.mark.parametrize("saves", [False, True])
+async def test_steps_do_not_leave_if_another_process_has_spent_the_budget_meanwhile(saves):
     limit = outside_epsilon(STEPS + 1)
 
     async def program(group, number):
@@ -307,10 +308,23 @@ async def test_steps_do_not_leave_if_another_process_has_spent_the_budget_meanwh
                 other = Site(0, limit)
                 other.train()
                 assert other.noise.budget.charge(0)
+            if saves:
+                site.optimizer.state_dict()
             await round.average()
         return round.counted
 
-    assert await Hosts(4).run(program) == [False, True, True, True] and charged(0) == STEPS
+    assert await Hosts(4).run(program) == [False, True, True, True] and charged(0) == STEPS * (1 + saves)
+
+
+async def test_the_last_steps_of_a_training_are_charged_before_the_next_one_begins():
+    async def program(group, number):
+        for site in (Site(0), Site(1)):
+            async for round in group.rounds(site.model, 1, noise=site.noise):
+                await round.average()
+            site.train()
+
+    await Hosts(1, masked=False).run(program)
+    assert [charged(0), charged(1)] == [STEPS, 0]
 
 
 async def test_a_loop_of_bare_means_is_charged_too():

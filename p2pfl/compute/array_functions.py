@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from p2pfl.compute.daemons import Daemons
-from p2pfl.errors import ComputeError, ConfigError
+from p2pfl.errors import ComputeError, ConfigError, PrivacySpent
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.import_path import taken
 from p2pfl.learn.seeded import restart_loaders, seeded
@@ -124,6 +124,8 @@ class ArrayFunctions:
         offered = {"weights": self.layout.views(flat), "params": flat, _CORRECTION: job.correction, **job.of_round}
         try:
             found = await self._call(self._fit, job.seed, (), {name: offered[name] for name in self._names})
+        except PrivacySpent:  # of a script with RecordNoise; the server goes on without this client
+            raise
         except Exception as error:  # the user's own function may raise anything
             raise ComputeError(f"local training failed: {error!r}") from error
         result = await self._on_thread(lambda: self._result(flat, found))

@@ -81,7 +81,7 @@ class RecordBudget:
             if not self._allowed:
                 self._allowed = self._most_steps()
             if not self._allowed:
-                self.refusal = self._refusal(self._broken_limit(1))
+                self.refusal = self._refusal(self._broken_limit(1), self._uncharged)
                 return False
             self._allowed -= 1
             self._uncharged += Spent(steps=(Steps(rate, multiplier, 1),))
@@ -102,14 +102,16 @@ class RecordBudget:
                 return limit
         return None
 
-    def _refusal(self, limit: Limit | None) -> str:
+    def _refusal(self, limit: Limit | None, leaving: Spent) -> str:
+        """`leaving`: the steps that will still be charged."""
         limit = limit or self.limit
         spent = self._charged if limit is self.limit else self._ledger.spent
-        epsilon = (spent + self._uncharged).epsilon(limit.delta)
+        epsilon = (spent + leaving).epsilon(limit.delta)
         return (
-            f"the privacy budget is spent: all runs in {self._ledger.path} have an epsilon of {epsilon:.3g}, and "
+            f"the privacy budget is spent: the steps in {self._ledger.path} have an epsilon of {epsilon:.3g}, and "
             f"{limit.option} is {limit.epsilon:g}, so the optimizer makes no more steps, and this site adds nothing "
-            "more; raise that limit, or if these are other people's data, give RecordNoise their own privacy_data"
+            "more; raise that limit or, if other members or runs have charged it for other people's data, give each "
+            "data set its own name in RecordNoise(privacy_data=...)"
         )
 
     def charge(self, round: int, *, is_forced: bool = False) -> bool:
@@ -126,7 +128,7 @@ class RecordBudget:
                 charge(most=self.limit.epsilon)
                 self._note_charge()
                 return True
-            self.refusal = self._refusal(self._broken_limit(0))
+            self.refusal = self._refusal(self._broken_limit(0), Spent())
             if is_forced:
                 cap, self._ledger.limit = self._ledger.limit, None
                 charge(most=0)

@@ -19,6 +19,7 @@ from p2pfl.text import joined
 __all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
 
 ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
+_NO_METRICS = "keep such numbers at this site; it has the global model, and can measure that by itself"
 _PLAIN_OPACUS = (
     "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
     "subtract its noise, and its accountant begins at zero after a restart; pass noise=p2pfl.RecordNoise(...)"
@@ -131,7 +132,7 @@ class RecordGuard:
             self._check_without_noise(what, named)
             self._earlier_values = self._earlier_values or what
             return
-        self._uncovered("values", what, "send no metric of private rows, or measure on public ones")
+        self._uncovered("values", what, _NO_METRICS)
         self.charge_or_refuse()
 
     def tell_of_start(self) -> None:
@@ -139,7 +140,7 @@ class RecordGuard:
         if self.noise is not None and self.noise.budget.is_simulated:
             self._say("simulation", f"{NO_GUARANTEE}; this host's ledger is not charged")
         if self._earlier_values:
-            self._uncovered("values", self._earlier_values, "send no numbers from private rows")
+            self._uncovered("values", self._earlier_values, _NO_METRICS)
 
     def charge(self, round: int, *, is_forced: bool = False) -> bool:
         """See `RecordBudget.charge`."""

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -243,6 +244,10 @@ async def test_the_ledger_counts_what_has_left_through_a_kill_of_all_and_a_furth
     assert outside_epsilon(5 * STEPS) * 0.999 <= spent <= outside_epsilon(5 * STEPS) * 1.02 and not warnings_of(hosts)
     assert await asyncio.to_thread(main, ["status", str(tmp_path / "0")]) == 0
     assert f"{spent:.2f} of 50" in capsys.readouterr().out
+    assert await asyncio.to_thread(main, ["status", str(tmp_path / "0/runs/no.name")]) == 0
+    assert f"{outside_epsilon(4 * STEPS):.2f} of 50" in capsys.readouterr().out
+    assert await asyncio.to_thread(main, ["export", str(tmp_path / "0/runs/second"), "--to", "exported"]) == 0
+    nn.Linear(200, 1, bias=False).load_state_dict(load_file("exported/model.safetensors"))
 
 
 async def test_the_charge_is_on_disk_before_any_packet_of_the_mean():
@@ -463,7 +468,7 @@ def test_a_simulation_follows_its_seed_says_so_and_spends_nothing(tmp_path, capl
 
 
 @pytest.mark.sockets
-def test_a_course_takes_it_under_a_policy_and_a_spent_site_adds_nothing(tmp_path, caplog):
+def test_a_course_takes_it_under_a_policy_and_a_spent_site_adds_nothing(tmp_path, caplog, capsys):
     (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\nrounds = 3\n[topology]\nn = 2\n')
     hub = f"127.0.0.1:{free_port()}"
     limit = (outside_epsilon(STEPS) + outside_epsilon(STEPS + 1)) / 2
@@ -483,7 +488,9 @@ def test_a_course_takes_it_under_a_policy_and_a_spent_site_adds_nothing(tmp_path
     with caplog.at_level(logging.WARNING), ThreadPoolExecutor(2) as threads:
         folders = list(threads.map(script, range(2)))
     assert [charged(0), charged(1)] == [3 * STEPS, STEPS] and torch.equal(sites[0].weights, sites[1].weights)
-    assert caplog.text.count("metrics of round.done") == caplog.text.count("budget is spent") == 1
+    assert caplog.text.count("metrics of round.done") == caplog.text.count("so the optimizer makes no more steps") == 1
+    said = capsys.readouterr().out + caplog.text
+    assert "must be finite" not in said and "can infer training data" not in said
     budget = json.loads((folders[1] / "status.json").read_text())["privacy"]["budget"]
     assert (budget["spent"], budget["limit"]) == (pytest.approx(outside_epsilon(STEPS), rel=0.02), limit)
 

@@ -292,6 +292,8 @@ class ArrayClient:
     def _show_notes(self, terms: Terms) -> None:
         """Print what this site exposes, as the ordinary node does."""
         of_updates = plain_notes(terms.settings) if terms.noise.plain else terms.noise.notes
+        if terms.noise.plain and self._policy.has_own_noise:
+            of_updates = []
         of_rows = filterfalse(self._policy.has_warned, exposure_notes(terms))
         self._display.lines((*of_updates, *of_rows), "note: ")
 

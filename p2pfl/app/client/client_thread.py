@@ -24,7 +24,7 @@ from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import CourseError, RunReplaced, require, require_posix
+from p2pfl.errors import CourseError, PrivacySpent, RunReplaced, require, require_posix
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
@@ -54,7 +54,7 @@ class ModelToTrain:
 class TrainingRequest(ModelToTrain):
     """The server asks for a training."""
 
-    answer: asyncio.Future[tuple[int, Metrics, int | None]]
+    answer: asyncio.Future[tuple[int, Metrics, int | None] | PrivacySpent]
     """The number of examples, the metrics, and the steps of the optimizer if they were counted."""
 
 
@@ -259,10 +259,12 @@ class ClientThread:
     async def _fit(
         self, weights: dict[str, Floats], spec: TrainSpec, round: int, seed: int, correction: Correction | None = None
     ) -> tuple[dict[str, Floats], int, Metrics, int | None]:
-        answer: asyncio.Future[tuple[int, Metrics, int | None]] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._items.put_nowait(TrainingRequest(round, seed, spec, correction, weights, answer))
         self._arrivals.note_arrival(round)
-        return weights, *await answer  # the user's thread has written the trained weights into these arrays
+        if isinstance(trained := await answer, PrivacySpent):
+            raise trained
+        return weights, *trained  # the user's thread has written the trained weights into these arrays
 
     async def _score(self, weights: dict[str, Floats], round: int, seed: int) -> tuple[int, Metrics]:
         answer: asyncio.Future[tuple[int, Metrics] | Exception] = asyncio.get_running_loop().create_future()

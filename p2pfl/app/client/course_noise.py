@@ -57,8 +57,10 @@ class CourseNoise:
         if self._model.module is not None:
             self._guard.begin_training(self._model.module.module)
 
-    def before_update(self, round: int, examples: int, metrics: Mapping[str, float]) -> int:
-        """Returns the number of examples with which the update may leave."""
+    def may_send(self, round: int, examples: int, metrics: Mapping[str, float]) -> bool:
+        """Charge the training. Returns False if the budget does not allow its update."""
+        if not self._guard.weight_of_update(round, examples or 1):  # even without a weight, the model would leave
+            return False
         if metrics and self._noise is not None:
             self._guard.check_values("the metrics of round.done")
-        return int(self._guard.weight_of_update(round, examples))
+        return True

@@ -26,7 +26,7 @@ from p2pfl.app.client.keyword_options import as_keywords
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.client.weight_checks import WeightChecks
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.errors import ConfigError, P2pflError
+from p2pfl.errors import ConfigError, P2pflError, PrivacySpent
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.seeded import reseed
 from p2pfl.learn.specs import TrainSpec
@@ -160,6 +160,11 @@ class OwnSite:
             self._warn_of_zero(training)
         self._answer((num_examples, dict(metrics), steps))
         return begun
+
+    def sit_out(self) -> None:
+        """Answer a training with no update, because the privacy budget is spent."""
+        self._model.unhook()
+        self._answer(PrivacySpent("the privacy budget is spent"))
 
     def _check_training(self, num_examples: int) -> None:
         self._model.check_training(num_examples)

@@ -423,7 +423,9 @@ class Rounds:
         def done(num_examples: int, metrics: Metrics) -> None:
             if self._model.module is not None and (warning := self._model.module.watch.warning()):
                 self._warn(warning)
-            num_examples = self._noise.before_update(training.round, num_examples, metrics)
+            if not self._noise.may_send(training.round, num_examples, metrics):
+                self._site.sit_out()
+                return
             begun = self._site.send(training, num_examples, metrics)
             if self._newest is not None and self._newest.arrays is training.weights:  # they now hold the update
                 self._newest = replace(self._newest, arrays=begun)

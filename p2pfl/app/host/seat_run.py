@@ -95,7 +95,9 @@ class SeatRun:
         if self.setup.data_of(self.seat) is not None:
             strangers = stranger_notes(config.course, self.options.policies) if self.seat else []
             rows = exposure_notes(terms_of(config))
-            exposed = [*privacy_notes(config), *strangers, *filterfalse(self.policy.has_warned, rows)]
+            is_covered = self.policy.has_own_noise and config.privacy.plain
+            of_updates = [] if is_covered else privacy_notes(config)
+            exposed = [*of_updates, *strangers, *filterfalse(self.policy.has_warned, rows)]
         self.display.lines(self.setup.noise_warnings, "WARNING: ")
         self.display.lines((*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data), "note: ")
 

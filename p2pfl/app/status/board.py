@@ -248,11 +248,13 @@ class StatusBoard:
         if self._simulated:
             left = PrivacyAnswer("Nothing: this is a simulation", f"From seat 0: {left.answer.lower()}. {left.detail}")
         spent, budget = budget_answer(facts, self._budget[1]), self._budget[1]
+        readers = who_can_read(facts.tables, facts.view)
         if self.record_budget is not None and budget is None:
             spent, budget = self.record_budget.status()
+            readers = PrivacyAnswer(readers.answer, "The script's noise limits what they learn about each record.")
         return PrivacyStatus(
             left=left,
-            readers=who_can_read(facts.tables, facts.view),
+            readers=readers,
             spent=spent,
             budget=budget,
             sent=[*sent.latest],

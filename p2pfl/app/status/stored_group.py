@@ -6,6 +6,7 @@ import time
 from functools import lru_cache
 from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from p2pfl.app.runs.group_runs import group_runs, rows_of_history, the_group_run
@@ -16,8 +17,8 @@ from p2pfl.group.member.stored_runs import StoredGroupRun
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
-from p2pfl.group.status.watching import GROUP_STATUS
-from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, TroubleRow
+from p2pfl.group.status.watching import GROUP_EPSILON, GROUP_STATUS
+from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
 from p2pfl.host.status.status_file import aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -118,8 +119,7 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     status.seat = int(seat["seat"])
     status.run = run.name
     status.about = group_about(status.name, is_masked=bool(seat["masked"]))
-    unknown = PrivacyAnswer(detail="If the script had RecordNoise, the ledger of this host has its steps.")
-    status.privacy = replace(group_privacy(is_masked=bool(seat["masked"]), has_folder=True), spent=unknown)
+    status.privacy = _with_epsilon(group_privacy(is_masked=bool(seat["masked"]), has_folder=True), run.home)
     status.round, last = latest_sum(state)
     status.group = group = GroupSummary(step=state.step, unit="round" if state.has_loops else "step")
     status.ends = written
@@ -132,3 +132,14 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
         status.sentence = [Phrase(f"Not finished, after {group.unit} {status.round:,}")]
         status.detail = "This run has no status. If its member no longer runs, the same program continues the run."
     return status
+
+
+def _with_epsilon(privacy: PrivacyStatus, home: Path) -> PrivacyStatus:
+    """With the epsilon after the run's last charge, if it has had RecordNoise. Raises JournalError."""
+    if (content := Folder(home).read(GROUP_EPSILON)) is None:
+        return privacy
+    try:
+        kept = msgspec.json.decode(content, type=PrivacyStatus)
+    except ValueError:
+        kept = PrivacyStatus(spent=PrivacyAnswer(detail=f"{GROUP_EPSILON} is damaged; the ledger has the steps."))
+    return replace(privacy, spent=kept.spent, budget=kept.budget)

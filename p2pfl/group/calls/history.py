@@ -32,7 +32,10 @@ SHORTAGE_WORDS: dict[Shortage, _ShortageWords] = {
     "left": _ShortageWords(
         "the others have left the group or this part of the program", "start all again with their folders"
     ),
-    "weights": _ShortageWords("too many pass weight=0", "start all again, with more members that have a weight"),
+    "weights": _ShortageWords(
+        "too many pass weight=0, or have spent their privacy budget",
+        "start all again, with more members that have a weight and a budget",
+    ),
     "policies": _ShortageWords(
         "the policies of the rest ask for a larger sum", "start all again with their folders, or add a member"
     ),

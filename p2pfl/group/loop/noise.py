@@ -9,10 +9,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from p2pfl.errors import ConfigError
+import msgspec
+
+from p2pfl.errors import ConfigError, JournalError
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.member.member import GroupMember
+from p2pfl.group.status.watching import GROUP_EPSILON
+from p2pfl.host.status.status import PrivacyStatus
+from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Trouble
 from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
@@ -110,7 +115,16 @@ class GroupNoise:
         finally:
             self._tell()
             if is_charging:
-                self._member.script.on_charge()
+                self._keep_epsilon()
+
+    def _keep_epsilon(self) -> None:
+        """A folder has only the status of its latest run, and a user must state the epsilon of each model."""
+        self._member.script.on_charge()
+        if (home := self._member.site.run.home) is not None and (noise := self._guard.noise) is not None:
+            spent, budget = noise.budget.status()
+            content = msgspec.json.encode(PrivacyStatus(spent=spent, budget=budget))
+            with suppress(JournalError):  # the ledger has the steps
+                Folder(home).store(GROUP_EPSILON, content, durable=False)
 
     def _tell(self) -> None:
         while self._warnings:

@@ -19,9 +19,10 @@ from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
 from p2pfl.node.polling import next_poll
 
-__all__ = ["GROUP_STATUS", "watched"]
+__all__ = ["GROUP_EPSILON", "GROUP_STATUS", "watched"]
 
 GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
+GROUP_EPSILON = "group.epsilon"  # in the home of a run with RecordNoise
 _RESTING_SECONDS = 600.0  # of virtual time, which an idle simulation passes well within SAVE_SECONDS of real time
 
 

@@ -7,7 +7,6 @@ import logging
 import socket
 import time
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
@@ -19,7 +18,7 @@ from p2pfl.group.member import quiet_log
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.node.access import contacts
 from p2pfl.node.invitation import RELAY_KEY, Invitation, Personal, relay_key
-from p2pfl.node.settings import NodeSettings
+from p2pfl.node.settings import OF_HOSTS
 from p2pfl.node.statements import Voucher
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
@@ -36,7 +35,7 @@ def key(tmp_path):
 @pytest.fixture
 def hurried(monkeypatch):
     """Waits are reported, and count as long, after a fraction of a second."""
-    monkeypatch.setattr("p2pfl.host.host.NodeSettings", partial(NodeSettings, report_seconds=0.1))
+    monkeypatch.setattr("p2pfl.host.host.OF_HOSTS", replace(OF_HOSTS, report_seconds=0.1))
     monkeypatch.setattr(quiet_log, "_JOINING_SECONDS", 0.3)
     monkeypatch.setattr(founding, "SETTLE_SECONDS", 0.1)
     monkeypatch.setattr("p2pfl.group.member.admission.SETTLE_SECONDS", 0.1)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
@@ -23,17 +24,27 @@ _PERIOD = 2053  # entries from one run to the next, between those limits; a prim
 _TRIMMED = 8  # runs; another member's sample does not miss so many by chance
 
 
-class _LeafSample(NamedTuple):
+@dataclass(frozen=True)
+class _LeafSample:
     runs: Vector
     """Doubles, with a row for each run."""
     scale: float
     """The entries for which each one stands."""
 
-    def squares(self, *, is_trimmed: bool = False) -> float:
-        rows = np.einsum("ij,ij->i", self.runs, self.runs)
-        if is_trimmed and self.scale > 1:
-            rows = np.partition(rows, -_TRIMMED)[:-_TRIMMED]
-        return self.scale * float(rows.sum())
+    @cached_property
+    def _of_runs(self) -> Vector:
+        return np.asarray(np.einsum("ij,ij->i", self.runs, self.runs))
+
+    @cached_property
+    def squares(self) -> float:
+        return self.scale * float(self._of_runs.sum())
+
+    @cached_property
+    def trimmed_squares(self) -> float:
+        """Without the longest runs, unless the sample is the whole leaf."""
+        if self.scale <= 1:
+            return self.squares
+        return self.scale * float(np.partition(self._of_runs, -_TRIMMED)[:-_TRIMMED].sum())
 
 
 class ChangeSample:
@@ -45,11 +56,11 @@ class ChangeSample:
 
     def norms(self) -> Norms:
         """Estimates, which may be far off if the change is sparse."""
-        return _norms({at: leaf.squares() for at, leaf in self.leaves.items()}, self._buffers)
+        return _norms({at: leaf.squares for at, leaf in self.leaves.items()}, self._buffers)
 
     def least_norms(self) -> Norms:
         """Estimates without the longest runs, so that a few hits of a sparse change do not stand for a whole leaf."""
-        return _norms({at: leaf.squares(is_trimmed=True) for at, leaf in self.leaves.items()}, self._buffers)
+        return _norms({at: leaf.trimmed_squares for at, leaf in self.leaves.items()}, self._buffers)
 
     def minus(self, factor: float, other: ChangeSample) -> ChangeSample:
         """This change without a multiple of another, which may lack leaves."""
@@ -90,8 +101,8 @@ class ChangeMeter:
         squares = {}
         for at, pair in self._pairs(new, old):
             leaf = sample.leaves[at]
-            squares[at] = leaf.squares()
-            if leaf.scale > 1 and 2 * leaf.squares(is_trimmed=True) <= squares[at]:
+            squares[at] = leaf.squares
+            if leaf.scale > 1 and 2 * leaf.trimmed_squares <= squares[at]:
                 squares[at] = _squares(*pair)
         return _norms(squares, self._buffers)
 
@@ -114,8 +125,10 @@ def _runs_of(entries: Vector) -> Vector:
 def _difference(entries: Vector, before: Vector, dtype: DType) -> Vector:
     """As doubles. An entry that has stayed counts as 0, also the -inf of a mask."""
     with np.errstate(invalid="ignore", over="ignore"):
-        changes: Vector = np.subtract(values_of(entries, dtype), values_of(before, dtype), dtype=np.float64)
-    changes[entries == before] = 0
+        changes: Vector = values_of(entries, dtype).astype(np.float64)
+        changes -= values_of(before, dtype).astype(np.float64)
+    if math.isnan(changes.max()):
+        changes[entries == before] = 0
     return changes
 
 

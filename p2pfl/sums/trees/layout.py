@@ -7,7 +7,8 @@ import math
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
+from itertools import accumulate
 
 import msgspec
 import numpy as np
@@ -35,6 +36,7 @@ ALIGNED = 8
 """Each leaf begins at a multiple of so many bytes."""
 # As Flax, torch and Keras name them.
 _STATISTIC = re.compile(r"(^|[./])(batch_stats\.|(running_mean|running_var|moving_mean|moving_variance)$)")
+_KEPT_LAYOUTS = 12  # a program has a few different trees
 _MAX_QUOTED = 200  # characters of a name
 
 
@@ -43,6 +45,12 @@ class TreeLayout:
     """The leaves of a tree, in an order that does not depend on the order of its dicts."""
 
     leaves: Schema
+
+    @staticmethod
+    @lru_cache(maxsize=_KEPT_LAYOUTS)
+    def of(leaves: Schema) -> TreeLayout:
+        """The layout of these leaves. Each round asks for the same, which then has its digest and its places."""
+        return TreeLayout(leaves)
 
     @cached_property
     def encoded(self) -> Vector:
@@ -68,6 +76,12 @@ class TreeLayout:
         return schema_bytes(self.leaves) + sum(-leaf.nbytes % ALIGNED for leaf in self.leaves)
 
     @cached_property
+    def _places(self) -> list[slice]:
+        """The bytes of each leaf in the flat array."""
+        starts = accumulate((leaf.nbytes + -leaf.nbytes % ALIGNED for leaf in self.leaves), initial=0)
+        return [slice(start, start + leaf.nbytes) for start, leaf in zip(starts, self.leaves, strict=False)]
+
+    @cached_property
     def numel(self) -> int:
         """The entries of all leaves."""
         return sum(math.prod(leaf.shape) for leaf in self.leaves)
@@ -75,11 +89,9 @@ class TreeLayout:
     def blank(self) -> Vector:
         """A flat array whose leaves have yet to be written. The gaps between them are zero, since they are hashed."""
         content = np.frombuffer(allocate(self.nbytes), np.uint8)
-        start = 0
-        for leaf in self.leaves:
-            end = start + leaf.nbytes
-            start = end + -leaf.nbytes % ALIGNED
-            content[end:start] = 0
+        for place in self._places:
+            if gap := -place.stop % ALIGNED:
+                content[place.stop : place.stop + gap] = 0
         return content
 
     def joined(self, content: TreeBytes) -> Vector:
@@ -99,13 +111,9 @@ class TreeLayout:
 
     def views(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         """Each leaf with its entries, as they are stored; see `values_of`."""
-        if isinstance(content, tuple):
-            yield from ((leaf, raw.view(_STORAGE[leaf.dtype])) for leaf, raw in zip(self.leaves, content, strict=True))
-            return
-        start = 0
-        for leaf in self.leaves:
-            yield leaf, content[start : start + leaf.nbytes].view(_STORAGE[leaf.dtype])
-            start += leaf.nbytes + -leaf.nbytes % ALIGNED
+        raws = content if isinstance(content, tuple) else (content[place] for place in self._places)
+        for leaf, raw in zip(self.leaves, raws, strict=True):
+            yield leaf, raw.view(_STORAGE[leaf.dtype])
 
     def difference(self, theirs: TreeLayout, where: str = "at the others") -> str:
         """Name the first leaf in which another layout differs; empty if there is none.

@@ -34,12 +34,13 @@ each_size = pytest.mark.parametrize("members", mostly_slow([3, 5], [3]))
 
 @pytest.fixture(autouse=True)
 def matrices_are_large(monkeypatch):
-    """They get one word for each entry, as tensors do that would make these tests slow."""
+    """They get one word for each entry, as trained weights do, and tensors that would make these tests slow."""
     digits = TreeEncoding._digits
 
-    def fewer(encoding, leaf):
+    def fewer(encoding, number):
+        leaf = encoding.layout.leaves[number]
         is_large = len(leaf.shape) == 2 and leaf.dtype != "f64" and (encoding.has_base or not encoding.is_mean)
-        return 1 if is_large and leaf.dtype in FLOATS else digits(encoding, leaf)
+        return 1 if is_large and leaf.dtype in FLOATS else digits(encoding, number)
 
     monkeypatch.setattr(TreeEncoding, "_digits", fewer)
     TreeEncoding.planned.cache_clear()

@@ -170,10 +170,17 @@ class Commits:
     def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
         latest = self.state.results.get(call.key) if call.is_mean and call.is_step else None
-        statistics = named_statistics(layout) if latest is None or latest.loop is None else latest.loop.terms.statistics
-        fragment = self.state.fragment_in(call)
+        loop = None if latest is None else latest.loop
+        statistics = named_statistics(layout) if loop is None else loop.terms.statistics
         encoding = TreeEncoding(
-            layout, call.is_mean, latest is not None, call.bits, statistics, fragment, call.skips_outliers
+            layout,
+            call.is_mean,
+            has_base=latest is not None,
+            bits=call.bits,
+            statistics=statistics,
+            fragment=self.state.fragment_in(call),
+            finds_outliers=call.skips_outliers,
+            is_model=loop is not None,
         ).planned()
         terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)

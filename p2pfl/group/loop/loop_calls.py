@@ -151,7 +151,8 @@ class LoopCalls:
         buffers = sum(math.prod(leaf.shape) for at, leaf in enumerate(layout.leaves) if at in statistics)
         size = layout.nbytes
         if self._member.commits.is_masked:
-            size = _WORD_BYTES * TreeEncoding(layout, True, True, self._settings.bits, statistics).planned().words
+            encoding = TreeEncoding(layout, True, True, self._settings.bits, statistics, is_model=True)
+            size = _WORD_BYTES * encoding.planned().words
         if self._settings.overlap and has_fragments(layout):
             size //= FRAGMENTS
         self._member.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))

@@ -1,8 +1,8 @@
 """Encodes a flat tree as integers that can be added under masks, and decodes their sum as a flat tree.
 
-A mean is sent as its difference to the last result, the *base*. A large tensor of floats then takes one word for each
-entry, as it does in a sum. Short tensors, and all those of a first mean, take three or four; see leaves.py.
-With fewer than 32 bits, several entries of a change share a word; see narrow_leaf.py.
+A mean is sent as its difference to the last result, the *base*. Trained weights then take one word for each entry, and
+so does any large tensor of floats, also in a sum. All others, and those of a first mean, take three or four; see
+leaves.py. With fewer than 32 bits, several entries of a change share a word; see narrow_leaf.py.
 
     the number of members | the weight | the leaves, each digit by digit
 
@@ -53,6 +53,7 @@ from p2pfl.wire.tensor import TensorSpec
 __all__ = ["TreeEncoding"]
 
 _LONGEST_SHORT = 1 << 16  # entries
+_FEWEST_TRAINED = 64  # entries; the range of a shorter leaf with one word would show too much of each
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
 _WEIGHT = slice(1, 1 + _DOUBLE_DIGITS)  # its words
@@ -149,11 +150,13 @@ class TreeEncoding:
     bits: int = WIDE_BITS
     """Of an entry of a narrow leaf."""
     statistics: tuple[int, ...] = ()
-    """The numbers of the leaves that are never narrow."""
+    """The numbers of the leaves that are not trained, and never narrow."""
     fragment: int | None = None
     """The number of the only fragment that is added. The others stay as in the base."""
     finds_outliers: bool = False
     """Whether the ranges have the norms of the members' changes."""
+    is_model: bool = False
+    """Whether it is the model of a loop, whose floats are trained weights apart from `statistics`."""
 
     @lru_cache(maxsize=_KEPT_ENCODINGS)  # noqa: B019 - keeping them is its purpose
     def planned(self) -> TreeEncoding:
@@ -174,47 +177,51 @@ class TreeEncoding:
         may_be = self.has_base and self.bits < WIDE_BITS and number not in self.statistics
         return may_be and leaf.dtype in FLOATS and is_narrow(leaf.shape)
 
-    def _digits(self, leaf: TensorSpec) -> int:
-        if leaf.dtype in FLOATS - {"f64"}:
-            is_short = math.prod(leaf.shape) <= _LONGEST_SHORT
-            return _FLOAT_DIGITS if is_short or (self.is_mean and not self.has_base) else 1
-        return _DOUBLE_DIGITS if self.is_mean or leaf.dtype == "f64" else INTEGER_DIGITS
+    def _digits(self, number: int) -> int:
+        leaf = self.layout.leaves[number]
+        if leaf.dtype not in FLOATS - {"f64"}:
+            return _DOUBLE_DIGITS if self.is_mean or leaf.dtype == "f64" else INTEGER_DIGITS
+        if self.is_mean and not self.has_base:
+            return _FLOAT_DIGITS
+        size = math.prod(leaf.shape)
+        is_trained = self.is_model and number not in self.statistics and size >= _FEWEST_TRAINED
+        return 1 if is_trained or size > _LONGEST_SHORT else _FLOAT_DIGITS
 
-    def _is_wide(self, leaf: TensorSpec) -> bool:
-        has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
-        return has_range and self._digits(leaf) > 1
+    def _is_wide(self, number: int) -> bool:
+        dtype = self.layout.leaves[number].dtype
+        has_range = dtype in FLOATS or (self.is_mean and dtype != "bool")
+        return has_range and self._digits(number) > 1
 
-    def _may_use_base(self, leaf: TensorSpec) -> bool:
+    def _may_use_base(self, number: int) -> bool:
         """A single number does not, since it would have to tell whether it is near."""
-        return self.has_base and self._is_wide(leaf) and math.prod(leaf.shape) > 1
+        return self.has_base and self._is_wide(number) and math.prod(self.layout.leaves[number].shape) > 1
 
     @cached_property
     def _places(self) -> dict[int, _Place]:
         """By the numbers of the leaves that are added."""
-        leaves = {number: self.layout.leaves[number] for number in self._fragment.spans}
-        narrow = set(filter(self._is_narrow, leaves))
-        others = [leaf for number, leaf in leaves.items() if number not in narrow]
-        large_count = len(narrow) + sum(self._digits(leaf) == 1 for leaf in others)
+        spans = self._fragment.spans
+        narrow = set(filter(self._is_narrow, spans))
+        others = [number for number in spans if number not in narrow]
+        large_count = len(narrow) + sum(self._digits(number) == 1 for number in others)
         large = _Slots(self._leading_ranges, large_count, _MAX_LARGE_RANGES)
         wide = _Slots(large.stop, sum(map(self._is_wide, others)), _MAX_WIDE_RANGES)
         near = _Slots(wide.stop, sum(map(self._may_use_base, others)), _MAX_WIDE_RANGES)
-        comparisons = _Slots(1, len(leaves), _MAX_COMPARISONS)
+        comparisons = _Slots(1, len(spans), _MAX_COMPARISONS)
         places = {}
         word = _WEIGHT.stop
-        for number, span in self._fragment.spans.items():
-            leaf = leaves[number]
+        for number, span in spans.items():
             size = span.stop - span.start
             if number in narrow:
                 place = _Place(word, word + narrow_words(size, self.bits), 1, is_narrow=True)
             else:
-                place = _Place(word, word + self._digits(leaf) * size, self._digits(leaf), is_narrow=False)
+                place = _Place(word, word + self._digits(number) * size, self._digits(number), is_narrow=False)
             if place.digits == 1:
                 place = place._replace(range=large.take())
-            elif self._is_wide(leaf):
+            elif self._is_wide(number):
                 place = place._replace(range=wide.take())
             if place.digits > 1 and self.is_mean:
                 place = place._replace(comparison=comparisons.take())
-            if place.digits > 1 and self._may_use_base(leaf):
+            if place.digits > 1 and self._may_use_base(number):
                 place = place._replace(near=near.take())
             places[number] = place
             word = place.stop

@@ -79,7 +79,7 @@ def simulation_section(title: str, lines: Sequence[str]) -> str:
     """The summary of a simulated script, as the terminal has it; empty without lines."""
     kinds = {True: ' class="row"', False: ""}
     items = "".join(f"<li{kinds[line[:1].isspace()]}>{escape(line)}</li>" for line in lines)
-    return f'<section class="verdict simulation"><h2>{escape(title)}</h2><ul>{items}</ul></section>' if items else ""
+    return f'<section class="verdict rehearsal"><h2>{escape(title)}</h2><ul>{items}</ul></section>' if items else ""
 
 
 def _verdict(result: Result) -> str:

@@ -43,7 +43,7 @@ function verdictSection(lines = []) {
 /** The summary of a simulated script, as the terminal has it. */
 function simulationSection({ title, lines }) {
   const row = (text) => el("li", { class: text.startsWith(" ") && "row" }, text);
-  return lines.length > 0 && el("section.verdict.simulation", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
+  return lines.length > 0 && el("section.verdict.rehearsal", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
 }
 
 function troubleRow({ key, kind, title, note, meaning, advice, command }) {

@@ -14,7 +14,8 @@ from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.variables import HostSettings
-from tests.group.members import Hosts
+from tests.end_to_end.process import free_port
+from tests.group.members import Hosts, all_of
 from tests.manual.ways_in import free_addresses
 
 
@@ -40,6 +41,24 @@ async def test_another_order_of_the_list_is_refused_also_after_a_restart(tmp_pat
             hosts.start(number, place, peers=hosts.addresses[number:] + hosts.addresses[:number])
         refused = [each for each in await hosts.outcomes() if each != (0, 3)]
         assert len(refused) == 2 and all(isinstance(each, ConfigError) and "order" in str(each) for each in refused)
+
+
+@pytest.mark.sockets
+async def test_members_of_one_host_keep_their_index_after_the_shortest_stay(tmp_path, monkeypatch):
+    """Each takes the first free port of the list, so only its folder tells which one it had."""
+    monkeypatch.setattr("p2pfl.host.known_addresses._PAUSE_SECONDS", 60)
+    peers = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+
+    async def index(number, delay):
+        await asyncio.sleep(delay)
+        async with p2pfl.Group(peers=peers, folder=tmp_path / str(number)) as group:
+            await group.sum(1)
+            return group.index
+
+    first = await all_of(*(index(number, 0.1 * number) for number in range(3)))
+    assert sorted(first) == [0, 1, 2]
+    for _ in range(2):
+        assert await all_of(*(index(number, 0.1 * (2 - first[number])) for number in range(3))) == first
 
 
 async def test_a_member_outside_the_list_has_no_index():

@@ -106,8 +106,18 @@ class MemberDialling:
         members = [member for member in node.members if member.id in present]
         dropped = {*self._given_up, node.id}
         kept = {address: owner for address, owner in former.items() if dropped.isdisjoint((address, owner))}
-        own = {address: node.id for address in self._listed if address in node.dialler.own}
-        return dict(sorted((addresses_to_keep(node, members, kept, replaces=True) | own).items()))
+        own = [address for address in self._listed if address in node.dialler.own]
+        own = own or [address for address in self._listed if former.get(address) == node.id]  # until it is found again
+        others = addresses_to_keep(node, members, kept, replaces=True)
+        return dict(sorted((others | dict.fromkeys(own, node.id)).items()))
+
+    async def remember_own(self) -> None:
+        """Store a new own address at once. On a host with several members, a restart finds its index only by that."""
+        current = self._to_remember(self._stored)
+        new = current.items() - self._stored.items()
+        if any(owner == self._node.id for _, owner in new):
+            with suppress(JournalError):  # `keep_addresses` tries again, and warns
+                await self._store(current)
 
     async def _store(self, addresses: dict[str, str]) -> None:
         if self._disk is not None:

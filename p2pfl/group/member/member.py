@@ -243,6 +243,7 @@ class GroupMember:
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
                 await self._hear_group()
+            await self.site.dialling.remember_own()
             caller.enter()
             self.script.entered = self.state.newest_version
             node.notify_change()

@@ -75,11 +75,13 @@ async def in_folder(folder: Path, *arguments: str) -> AsyncIterator[Running]:
         await running.stop()
 
 
-async def run_script(folder: Path, *arguments: str) -> None:
-    """Run a user's program, which has to succeed."""
-    process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=folder)
+async def run_script(folder: Path, *arguments: str) -> str:
+    """Run a user's program, which has to succeed. Returns what it has printed."""
+    process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=folder, stdout=PIPE)
     try:
-        assert await process.wait() == 0, arguments
+        printed, _ = await process.communicate()
+        assert process.returncode == 0, (arguments, printed)
+        return printed.decode()
     finally:
         if process.returncode is None:
             process.kill()

@@ -95,15 +95,12 @@ async def test_a_notebook_runs_unchanged(
 @pytest.mark.parametrize(
     "release", [FIFTH, pytest.param(SIXTH, marks=pytest.mark.full)], ids=lambda release: release.name
 )
-async def test_the_program_of_a_group_runs_unchanged(
-    release: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Path) -> None:
     unpacked("examples", tmp_path, release)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     async with asyncio.TaskGroup() as group:
-        for number in range(3):
-            group.create_task(run_script(tmp_path, "examples/group.py", str(number), *hosts))
-    first, *others = map(ast.literal_eval, capfd.readouterr().out.splitlines())
+        runs = [group.create_task(run_script(tmp_path, "examples/group.py", str(n), *hosts)) for n in range(3)]
+    first, *others = (ast.literal_eval(run.result()) for run in runs)
     assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
 
 

@@ -53,6 +53,8 @@ def _kind_by_type(tensor: Tensor) -> StateKind:
 def _of_quantized_layers(state: dict[str, Tensor]) -> dict[str, StateKind]:
     """The packed weights that are frozen, with the scales and offsets beside and below them."""
     weights = {name for name, tensor in state.items() if _is_packed(name, tensor) or f"{name}.absmax" in state}
+    if not weights:
+        return {}
     owners = weights | {_parent(name) for name in weights}
     found: dict[str, StateKind] = {}
     for name, tensor in state.items():

@@ -71,22 +71,46 @@ def plain_state(module: nn.Module, *, is_former: bool = False) -> dict[str, Tens
     _settle(module)
     state = module.state_dict(keep_vars=True)
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
-    return {plain_name(module, name, is_former=is_former): tensor for name, tensor in tensors.items()}
+    names = _PlainNames(module, is_former)
+    return {names.of(name): tensor for name, tensor in tensors.items()}
 
 
 def plain_name(module: nn.Module, name: str, *, is_former: bool = False) -> str:
     """A name from `named_parameters` or `state_dict`, without the levels of wrappers."""
-    *path, key = name.split(".")
-    kept = []
-    layer: nn.Module | None = module
-    for step in path:
-        while layer is not None and (child := _wrapped_child(layer, is_former)) not in (None, step):
-            layer = layer._modules[child]  # some wrappers leave their level out of the state dict
-        if layer is None or _wrapped_child(layer, is_former) is None:
-            kept.append(step)
-        if layer is not None:
-            layer = layer._modules[step] if step in layer._modules else None  # noqa: SIM401 - a script has no `get`
-    return ".".join([*kept, key])
+    return _PlainNames(module, is_former).of(name)
+
+
+class _PlainNames:
+    """The names of one reading of a module. It looks for wrappers once on each path, however many tensors lie below."""
+
+    def __init__(self, module: nn.Module, is_former: bool) -> None:
+        self._is_former = is_former
+        self._children: dict[int, str | None] = {}  # by the layer's id, since a module need not be hashable
+        self._paths: dict[str, tuple[nn.Module | None, str]] = {"": (module, "")}
+
+    def of(self, name: str) -> str:
+        cut = name.rfind(".") + 1
+        return self._followed(name[:cut])[1] + name[cut:]
+
+    def _followed(self, path: str) -> tuple[nn.Module | None, str]:
+        """The layer at a path that ends with a dot, if there is one, and the plain path."""
+        if path not in self._paths:
+            cut = path.rfind(".", 0, -1) + 1
+            step = path[cut:-1]
+            layer, kept = self._followed(path[:cut])
+            while layer is not None and (child := self._child_of(layer)) not in (None, step):
+                layer = layer._modules[child]  # some wrappers leave their level out of the state dict
+            if layer is None or self._child_of(layer) is None:
+                kept += f"{step}."
+            if layer is not None:
+                layer = layer._modules[step] if step in layer._modules else None  # noqa: SIM401 - a script has no `get`
+            self._paths[path] = layer, kept
+        return self._paths[path]
+
+    def _child_of(self, layer: nn.Module) -> str | None:
+        if id(layer) not in self._children:
+            self._children[id(layer)] = _wrapped_child(layer, self._is_former)
+        return self._children[id(layer)]
 
 
 def bare(module: nn.Module, *, is_former: bool = False) -> nn.Module:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from p2pfl.errors import ConfigError
@@ -14,8 +13,8 @@ from p2pfl.modules.regions import Region, incomplete, region_of, slices_of
 from p2pfl.wire.arrays import is_sharded
 
 __all__ = [
-    "Region", "TensorPart", "is_sharded", "local_part", "region_of", "sharding_of", "slices_of", "whole_of",
-    "write_part",
+    "Region", "TensorPart", "is_sharded", "local_part", "local_shape", "region_of", "sharding_of", "slices_of",
+    "whole_of", "write_part",
 ]  # fmt: skip
 
 
@@ -52,6 +51,11 @@ def local_part(tensor: Tensor) -> Tensor:
     return part
 
 
+def local_shape(tensor: Tensor) -> tuple[int, ...]:
+    """That of `local_part`."""
+    return (local_part(tensor) if is_sharded(tensor) else tensor).shape
+
+
 def whole_of(name: str, tensor: Tensor) -> Tensor:
     """A tensor for a process that works alone, without a copy. Raises ConfigError if other ranks have parts of it."""
     shard = TensorPart.of(name, tensor)
@@ -74,5 +78,4 @@ def write_part(tensor: Tensor, values: Tensor) -> None:
     """Copy values from any device into `local_part`. The tensor stays the same object, so optimizers keep it."""
     part = local_part(tensor)
     if part.numel() or values.numel():  # torch gives empty shards various shapes
-        with torch.no_grad():
-            part.copy_(values)
+        part.copy_(values.detach() if values.requires_grad else values)

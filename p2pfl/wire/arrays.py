@@ -10,6 +10,7 @@ import types
 import typing
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard, cast
 
 from p2pfl.errors import ImpossibleValue, MessageError
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 __all__ = [
-    "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "is_array",
+    "UNNAMED", "Array", "ArrayType", "UnfitArrayError", "array_type", "as_tensors", "bytes_of", "can_hold", "is_array",
     "is_numpy_number", "is_sharded", "is_torch", "named_arrays", "schema_of", "spec_of", "tensor_over", "to_torch",
 ]  # fmt: skip
 
@@ -72,6 +73,13 @@ def is_numpy_number(value: object) -> bool:
     return is_scalar and cast("Any", value).dtype.kind in "biuf" and cast("Any", value).itemsize <= 8
 
 
+def can_hold(target: Any, source: Any) -> bool:
+    """Whether `target` is a writable `np.ndarray` with the class, shape and dtype of `source`."""
+    if type(target) is not type(source) or not isinstance(target, _loaded("numpy", "ndarray") or ()):
+        return False
+    return bool(target.flags.writeable) and (target.shape, target.dtype) == (source.shape, source.dtype)
+
+
 def _loaded(module: str, name: str) -> Any:
     """A member of a module; None if nobody has imported that."""
     return getattr(sys.modules.get(module), name, None)
@@ -96,16 +104,21 @@ def spec_of(name: str, array: Any) -> TensorSpec:
     if is_torch(array):
         if array.layout != _loaded("torch", "strided") or array.is_nested or array.is_meta:
             raise UnfitArrayError(name, "is sparse or nested, or has no numbers; pass a dense tensor")
-        dtype = str(array.dtype).removeprefix("torch.")
+        dtype = _name_of(array.dtype)
     elif isinstance(array, _loaded("numpy.ma", "MaskedArray") or ()):
         raise UnfitArrayError(name, "is a MaskedArray, whose mask would be lost; pass its data and its mask apart")
     else:
-        dtype = array.dtype.name
+        dtype = _name_of(array.dtype)
     if dtype not in _DTYPES:
         raise UnfitArrayError(name, f"has the type {dtype}; convert it to floats or integers of at most 64 bits")
     if array.ndim > _MOST_DIMENSIONS:
         raise UnfitArrayError(name, f"has {array.ndim} dimensions; reshape it to at most {_MOST_DIMENSIONS}")
     return TensorSpec(name, _DTYPES[dtype], tuple(array.shape))
+
+
+@lru_cache(maxsize=64)  # numpy computes the name in Python, and a model asks for each of its tensors
+def _name_of(dtype: Any) -> str:
+    return getattr(dtype, "name", None) or str(dtype).removeprefix("torch.")
 
 
 def schema_of(value: Schema | Array | Mapping[str, Array]) -> Schema:
@@ -203,10 +216,13 @@ def _scalars(annotation: Any) -> tuple[type, ...]:
 
 def _numpy_scalar(dtype: DType) -> Any:
     """numpy's class of such entries. None for bfloat16, unless this program has imported ml_dtypes."""
+    return _loaded("ml_dtypes", "bfloat16") if dtype == "bf16" else _builtin_scalar(dtype)
+
+
+@cache
+def _builtin_scalar(dtype: DType) -> Any:
     import numpy as np  # noqa: PLC0415 - as in bytes_of
 
-    if dtype == "bf16":
-        return _loaded("ml_dtypes", "bfloat16")
     return next(np.dtype(name).type for name, short in _DTYPES.items() if short == dtype)
 
 

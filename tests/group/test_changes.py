@@ -201,6 +201,47 @@ async def test_a_break_before_the_mean_names_what_it_drops(is_changed):
     assert hosts.troubles == [ChangeDropped("0.weight", 0, is_after_mean=False)] * is_changed
 
 
+@pytest.mark.parametrize("kind", ["module", "tree"])
+async def test_a_model_that_still_has_the_mean_is_not_written_again(kind):
+    async def program(group, number):
+        model = layers()
+        weight = model[0].weight
+        versions = []  # torch counts the writes
+        async for each in group.rounds(model if kind == "module" else model.state_dict(), 3):
+            versions.append(weight._version)
+            train(model, number)
+            await each.average()
+            versions.append(weight._version)
+        return versions[1::2] == [*versions[2::2], weight._version], values(model)
+
+    assert await Hosts(1, masked=False).run(program) == [(True, [3, 3])]
+
+
+async def test_a_break_with_overlap_loads_the_model_that_the_last_round_has_left():
+    async def program(group, number):
+        model = {"w": np.zeros(8)}
+        async for each in group.rounds(model, 9, overlap=True):
+            model["w"] += 1
+            if each.number == 1:
+                break
+            model["w"] -= 1
+            await each.average()
+        return model["w"].tolist()
+
+    assert await Hosts(3).run(program) == [[0] * 8] * 3
+
+
+async def test_an_edit_beside_a_tied_part_of_an_array_does_not_outlast_the_mean():
+    async def program(group, number):
+        whole = np.zeros(8)
+        async for each in group.rounds({"a": whole, "b": whole[:2]}, 2):
+            await each.average()
+            whole[5] = 9
+        return whole.tolist()
+
+    assert await Hosts(1, masked=False).run(program) == [[0] * 8]
+
+
 async def test_a_tied_tensor_whose_two_means_are_rounded_apart_is_no_edit():
     async def program(group, number):
         tied = torch.zeros(40, dtype=torch.bfloat16)

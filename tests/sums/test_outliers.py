@@ -123,3 +123,20 @@ def test_a_sparse_change_never_looks_longer_and_its_member_knows_its_norm(place)
     meter, new, old = meter_and_trees(change)
     sample = meter.sample(new, old)
     assert (sample.least_norms()[0], meter.estimated_norms(sample, new, old)[0]) == (0, 5)
+
+
+def test_leaves_of_one_shape_are_judged_apart_though_they_are_sampled_together():
+    changes = list(np.random.default_rng(0).standard_normal((11, 9000), np.float32))
+    changes[9] = np.zeros(9000, np.float32)
+    changes[9][[0, 20]] = 500  # the sample has only the first of them
+
+    def measures(leaves, buffers):
+        new, old = FlatTree.of(leaves), FlatTree.of([np.zeros_like(leaf) for leaf in leaves])
+        meter = ChangeMeter(new.layout, buffers)
+        sample = meter.sample(new.content, old.content)
+        estimated = meter.estimated_norms(sample, new.content, old.content)
+        return np.square([sample.norms(), sample.least_norms(), estimated, sample.minus(0.75, sample).norms()])
+
+    together = measures(changes, [3])
+    assert together == pytest.approx(sum(measures([leaf], [0] * (at == 3)) for at, leaf in enumerate(changes)))
+    assert together[3] == pytest.approx(together[0] / 16)

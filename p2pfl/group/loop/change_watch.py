@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ["ChangeDropped", "ChangeWatch", "FrozenChanged"]
 
-_COMPARED = 16 * CHUNK  # bytes at once, which stay in the cache
+_COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
+_UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ class ChangeWatch:
         self._watches_loads = is_active
         self._has_overlap = has_overlap
         self._loaded: tuple[FlatTree[Any], Vector] | None = None
+        self._found: Vector | None = None  # see `has_found`
         self._checksums: FrozenChecksums | None = None
         self._frozen_numel = 0
 
@@ -81,6 +83,7 @@ class ChangeWatch:
         return self._frozen_numel + (0 if self._loaded is None else self._loaded[0].layout.numel)
 
     def note_load(self, form: FlatTree[Any], content: Vector) -> None:
+        self._found = None
         if self._watches_loads:
             self._loaded = form, content
 
@@ -88,16 +91,25 @@ class ChangeWatch:
         """Record that the model is meant to differ from what was loaded last."""
         self._loaded = None
 
+    def has_found(self, content: Vector) -> bool:
+        """Whether `dropped` has just found these very numbers in the model, so that they need not be written again."""
+        return content is self._found
+
+    def forget_finding(self) -> None:
+        """Call it before the script runs again."""
+        self._found = None
+
     def dropped(self, round: int, *, is_after_mean: bool) -> ChangeDropped | None:
         """The warning for a model that has changed since the last load."""
         loaded = self._loaded
         self._loaded = None
-        if loaded is None or not (name := self._first_change(*loaded)):
+        if loaded is None or not (name := self._compare(*loaded)):
             return None
         self._watches_loads = False
         return ChangeDropped(name, round, is_after_mean, self._has_overlap)
 
-    def _first_change(self, form: FlatTree[Any], content: Vector) -> str:
+    def _compare(self, form: FlatTree[Any], content: Vector) -> str:
+        """Returns the name of the first change, if there is one."""
         try:
             tree = self._model.tree()
             leaves, present = FlatTree.form_of(tree)
@@ -105,10 +117,12 @@ class ChangeWatch:
             return ""
         if present.layout.leaves != form.layout.leaves:
             return "the model"
-        places = [memory_of(leaf) for _, leaf in walk(tree)[0]]
-        loaded = (entries.view(np.uint8) for _, entries in form.layout.views(content))
-        pairs = dict(zip(places, zip(leaves, loaded, strict=True), strict=True))  # a tied tensor has its last load
-        return next((leaf.spec.name for leaf, raw in pairs.values() if not _has_bytes(leaf, raw)), "")
+        changed = {at for at, leaf in enumerate(leaves) if not _has_bytes(leaf, form.layout.entries(content, at))}
+        if not changed:
+            self._found = content
+            return ""
+        lasts = {memory_of(leaf): at for at, (_, leaf) in enumerate(walk(tree)[0])}  # a tied tensor has its last load
+        return next((leaves[at].spec.name for at in lasts.values() if at in changed), "")
 
     def begin(self) -> None:
         """Take the frozen parameters as they are now."""
@@ -131,7 +145,11 @@ class ChangeWatch:
         return FrozenChanged(joined(names, most=3))
 
 
-def _has_bytes(leaf: TreeLeaf, expected: Vector) -> bool:
-    raw = leaf.raw()
-    parts = (slice(start, start + _COMPARED) for start in range(0, len(raw), _COMPARED))
-    return all(np.array_equal(raw[part], expected[part]) for part in parts)
+def _has_bytes(leaf: TreeLeaf, entries: Vector) -> bool:
+    bits = _UNSIGNED[entries.itemsize]  # NaN is then equal to itself
+    present = leaf.raw().view(bits)
+    expected = entries.view(bits)
+    for start in range(0, len(present), _COMPARED):
+        if np.count_nonzero(present[start : start + _COMPARED] != expected[start : start + _COMPARED]):
+            return False
+    return True

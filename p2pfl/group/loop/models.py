@@ -19,7 +19,7 @@ from p2pfl.sums.trees.flat import FlatTree, write_leaf
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector, vector_hash
-from p2pfl.wire.arrays import bytes_of, is_torch
+from p2pfl.wire.arrays import bytes_of, can_hold, is_torch
 
 if TYPE_CHECKING:
     from p2pfl.modules.kinds import StateKind, StateTensor
@@ -53,8 +53,8 @@ class SharedModel(Protocol):
     def meanings(self) -> dict[str, str]:
         """See `meanings_of`."""
 
-    def load(self, form: FlatTree[Any], content: Vector) -> None:
-        """Give the model these numbers. `form`: that of `tree`."""
+    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
+        """Give the model these numbers. `form`: that of `tree`. `is_held`: whether that has them already."""
 
 
 def shared_model(model: object, personal: Sequence[Any] = ()) -> SharedModel:
@@ -163,14 +163,16 @@ class _Module:
 
         return meanings_of(self.module, personal_tensors(self._personal))
 
-    def load(self, form: FlatTree[Any], content: Vector) -> None:
+    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
         """It passes over a tensor that the script has removed or resized. The next mean names that."""
-        from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
+        from p2pfl.modules.shards import local_shape  # noqa: PLC0415 - needs torch
 
         found = {name: tensor for name, (tensor, _) in self._read().items()}
         present = (leaf for leaf in form.layout.leaves if leaf.name in found)
-        tensors = {leaf.name: found[leaf.name] for leaf in present if local_part(found[leaf.name]).shape == leaf.shape}
+        tensors = {leaf.name: found[leaf.name] for leaf in present if local_shape(found[leaf.name]) == leaf.shape}
         with self.watch.loading(tensors):
+            if is_held:
+                return
             for leaf, entries in form.layout.views(content):
                 if leaf.name in tensors:
                     write_leaf(tensors[leaf.name], leaf, entries)
@@ -204,9 +206,10 @@ class _Tree:
     def meanings(self) -> dict[str, str]:
         return {}
 
-    def load(self, form: FlatTree[Any], content: Vector) -> None:
+    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
-            self.state = _filled(self._given, form.rebuilt_in(self._given, content))
+            loaded = form.rebuilt_in(self._given, content, is_held=is_held and self.state is self._given)
+            self.state = _filled(self._given, loaded)
 
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
@@ -243,8 +246,7 @@ def _filled(target: Any, source: Any) -> Any:
             return getattr(type(target), "_make", type(target))(children)  # a named tuple has its own
         target[:] = children
         return target
-    is_writable = type(target) is type(source) and isinstance(target, np.ndarray) and target.flags.writeable
-    if not is_writable or (target.shape, target.dtype) != (source.shape, source.dtype):
+    if target is source or not can_hold(target, source):
         return source
     target[...] = source
     return target

@@ -49,7 +49,7 @@ class ScriptState:
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         """Give the model these numbers."""
-        self.model.load(form, content)
+        self.model.load(form, content, is_held=self._changes.has_found(content))
         self._changes.note_load(form, content)
 
     def note_frozen(self) -> None:
@@ -65,6 +65,7 @@ class ScriptState:
 
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
+        self._changes.forget_finding()
         if self._local is not None:
             self._local.begin_round(number)
             self._tell()

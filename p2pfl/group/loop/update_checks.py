@@ -65,7 +65,7 @@ class UpdateChecks:
 
     def _is_unchanged(self, own: TreeBytes, common: TreeBytes) -> bool:
         """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
-        leaves = zip(self._layout.views(own), self._layout.views(common), strict=True)
-        trained = [(new, old) for at, ((_, new), (_, old)) in enumerate(leaves) if at not in self._statistics]
-        chunks = ((new[chunk], old[chunk]) for new, old in trained for chunk in chunks_of(len(new)))
+        trained = [at for at in range(len(self._layout.leaves)) if at not in self._statistics]
+        pairs = ((self._layout.entries(own, at), self._layout.entries(common, at)) for at in trained)
+        chunks = ((new[chunk], old[chunk]) for new, old in pairs for chunk in chunks_of(len(new)))
         return bool(trained) and all(np.array_equal(*pair) for pair in chunks)

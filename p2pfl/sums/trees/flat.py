@@ -17,7 +17,7 @@ from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
-from p2pfl.wire.arrays import UnfitArrayError, bytes_of, is_sharded, is_torch, spec_of, to_torch
+from p2pfl.wire.arrays import UnfitArrayError, bytes_of, can_hold, is_sharded, is_torch, spec_of, to_torch
 from p2pfl.wire.memory import LARGE_BYTES, allocate
 from p2pfl.wire.tensor import TensorSpec
 
@@ -134,8 +134,11 @@ class FlatTree(Generic[TreeT]):
         tree: TreeT = self._rebuild([like(raw) for like, raw in zip(self._likes, leaves, strict=True)])
         return tree
 
-    def rebuilt_in(self, target: Any, content: Vector) -> TreeT:
-        """As `rebuilt`, but with the torch tensors of `target`, which get the numbers. So a device needs no room."""
+    def rebuilt_in(self, target: Any, content: Vector, *, is_held: bool = False) -> TreeT:
+        """As `rebuilt`, but with the tensors and arrays of `target`, which get the numbers. So no more room is needed.
+
+        `is_held`: whether they are known to have them already.
+        """
         olds: defaultdict[str, deque[Any]] = defaultdict(deque)  # keys with dots can give two leaves one name
         for name, leaf in walk(target)[0]:
             olds[name].append(leaf)
@@ -143,10 +146,13 @@ class FlatTree(Generic[TreeT]):
         for like, (spec, entries) in zip(self._likes, self.layout.views(content), strict=True):
             old = olds[spec.name].popleft() if olds[spec.name] else None
             if is_torch(old) and _leaf(old, spec.name).spec == spec:
-                write_leaf(old, spec, entries)
-                values.append(old)
-            else:
-                values.append(like(entries.view(np.uint8).copy()))
+                if not is_held:
+                    write_leaf(old, spec, entries)
+            elif type(old) is not np.ndarray or not can_hold(old, new := like(entries.view(np.uint8))):
+                old = like(entries.view(np.uint8).copy())
+            elif not is_held:
+                old[...] = new
+            values.append(old)
         tree: TreeT = self._rebuild(values)
         return tree
 

@@ -82,6 +82,10 @@ class TreeLayout:
         return [slice(start, start + leaf.nbytes) for start, leaf in zip(starts, self.leaves, strict=False)]
 
     @cached_property
+    def _types(self) -> list[np.dtype[np.generic]]:
+        return [np.dtype(_STORAGE[leaf.dtype]) for leaf in self.leaves]
+
+    @cached_property
     def numel(self) -> int:
         """The entries of all leaves."""
         return sum(math.prod(leaf.shape) for leaf in self.leaves)
@@ -111,9 +115,12 @@ class TreeLayout:
 
     def views(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         """Each leaf with its entries, as they are stored; see `values_of`."""
-        raws = content if isinstance(content, tuple) else (content[place] for place in self._places)
-        for leaf, raw in zip(self.leaves, raws, strict=True):
-            yield leaf, raw.view(_STORAGE[leaf.dtype])
+        return ((leaf, self.entries(content, number)) for number, leaf in enumerate(self.leaves))
+
+    def entries(self, content: TreeBytes, number: int) -> Vector:
+        """Those of one leaf in `views`."""
+        raw = content[number] if isinstance(content, tuple) else content[self._places[number]]
+        return raw.view(self._types[number])
 
     def difference(self, theirs: TreeLayout, where: str = "at the others") -> str:
         """Name the first leaf in which another layout differs; empty if there is none.

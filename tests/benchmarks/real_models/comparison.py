@@ -12,6 +12,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from itertools import accumulate, count, islice, pairwise
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -82,6 +83,15 @@ class Comparison:
         if self.metric == "loss":
             return score <= (1 + MOST_LOSS_BEHIND) * self.pooled
         return score >= self.pooled - MOST_ACCURACY_BEHIND
+
+
+def over_seeds(found: Sequence[Comparison]) -> Comparison:
+    """The mean metrics of several seeds, with the largest errors."""
+    means = {
+        name: fmean(getattr(each, name) for each in found) for name in ("untrained", "pooled", "unmasked", "masked")
+    }
+    errors = {name: _largest([getattr(each, name) for each in found]) for name in ("unmasked_error", "masked_error")}
+    return replace(found[0], **means, **errors)
 
 
 class MeanCheck:

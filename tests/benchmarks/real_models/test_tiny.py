@@ -105,8 +105,29 @@ def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Worklo
 def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest.MonkeyPatch) -> None:
     results = iter([SOUND, SOUND_LOSS, found])
     monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
-    assert command.main(["lstm", "gpt"]) == 0
+    assert command.main(["lstm", "gpt", "--seeds", "0"]) == 0
     assert command.main(["lstm"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "code"),
+    [
+        ("gpt", {"masked": 2.2}, 0),
+        ("gpt", {"masked": 2.6}, 1),
+        ("gpt", {"masked": math.nan}, 1),
+        ("gpt", {"masked_error": 2e-4}, 1),
+        ("lstm", {"masked": 2.2}, 1),
+    ],
+)
+def test_only_the_loss_of_the_gpt_is_judged_by_the_mean_of_its_seeds(
+    name: str, changes: dict[str, float], code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    level = replace(SOUND_LOSS, masked=2.0, masked_error=0)
+    results = iter([level, level, replace(level, **changes), level, level])
+    monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
+    seeds = [] if name == "gpt" else ["--seeds", *"01234"]
+    assert command.main([name, *seeds]) == code
+    assert next(results, None) is None
 
 
 @pytest.mark.slow

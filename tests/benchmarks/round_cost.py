@@ -1,6 +1,6 @@
 """Measures what a round costs each peer, on real processes: with p2pfl's masks, and in open all-reduces. Linux only.
 
-Training only adds a number to the weights. A round lasts from one training to the next, and the first two do not
+Training only adds noise to the weights, or a number in a course, and its CPU time is left out. The first rounds do not
 count. The programs take turns, and each figure is the median of the repeats. A *model* is four bytes for each weight.
 Memory is the peak of the largest peer with its own model, without Python and the libraries. *Hold* is the most CPU time
 that an event loop spends between two timers 10 ms apart. The other figures are means over the peers.
@@ -28,7 +28,6 @@ from pathlib import Path
 from statistics import fmean, median
 
 ROOT = Path(__file__).parents[2]
-WARM_ROUNDS = 2
 PROGRAMS = ("average", "course", "fixed", "gloo")
 _TINY = 50_000  # weights of a run that shows a program's memory without a model
 _MOST_SECONDS = 1800
@@ -61,10 +60,12 @@ class Load:
     """0: the model is one tensor."""
     mbps: float = 0.0
     """Of each peer's link, in each direction; 0: all peers are on 127.0.0.1."""
+    warm_rounds: int = 2
+    """That are left out after the first mark."""
 
     @property
     def trainings(self) -> int:
-        return WARM_ROUNDS + self.rounds + 1
+        return self.warm_rounds + self.rounds + 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +83,10 @@ class Seat:
 Program = Callable[[Load, Seat], Sequence[object]]
 """Gives the command of a peer, which runs in its folder.
 
-The peer trains `Load.trainings` times, and each time appends a line of JSON to marks.jsonl. It has running totals: the
-seconds `wall`, `cpu` and `kernel`, the bytes `disk` and `sent`, and `fsyncs`. It also has the `peak` of memory, the
-`baseline` of memory before the first model, and the longest `hold` since the line before. A figure may be left out. For
-a missing baseline, the program runs once more with a tiny model.
+The peer trains `Load.trainings` times, and in each round appends a line of JSON to marks.jsonl. It has running totals:
+the seconds `wall`, `cpu` and `kernel`, the bytes `disk` and `sent`, and `fsyncs`. It also has the `peak` of memory,
+the `baseline` of memory before the first model, and the longest `hold` since the line before. A figure may be left out.
+For a missing baseline, the program runs once more with a tiny model.
 """
 
 
@@ -211,7 +212,7 @@ def wait_for_peers(processes: Sequence[subprocess.Popen[bytes]], folders: Sequen
         time.sleep(0.1)
 
 
-def _marks(program: Program, load: Load) -> list[list[dict[str, float]]]:
+def _marks(program: Program, load: Load, models: int = 1) -> list[list[dict[str, float]]]:
     """Run a program. Returns the marks of each peer."""
     with tempfile.TemporaryDirectory() as shared, _hosts(load) as hosts, ExitStack() as stack:
         key = Path(shared, "network.key") if load.mbps else None
@@ -225,8 +226,9 @@ def _marks(program: Program, load: Load) -> list[list[dict[str, float]]]:
             processes.append(start_peer(stack, program(load, Seat(number, addresses, folder, key)), host, folder))
         wait_for_peers(processes, folders)
         lines = [(folder / "marks.jsonl").read_text("utf-8").splitlines() for folder in folders]
-    if (counts := [len(each) for each in lines]) != [load.trainings] * load.peers:
-        raise RuntimeError(f"the peers have trained {counts} times, and not {load.trainings}; is the host busy?")
+    expected = models * load.trainings
+    if (counts := [len(each) for each in lines]) != [expected] * load.peers:
+        raise RuntimeError(f"the peers have trained {counts} times, and not {expected}; is the host busy?")
     return [[json.loads(line) for line in each] for each in lines]
 
 
@@ -237,10 +239,22 @@ def measure(program: Program, load: Load) -> list[Cost]:
         baselines = [marks[0]["baseline"] for marks in peers]
     else:
         baselines = [marks[-1]["peak"] for marks in _marks(program, replace(load, weights=_TINY, rounds=0))]
-    return [_cost(marks[WARM_ROUNDS:], baseline, load) for marks, baseline in zip(peers, baselines, strict=True)]
+    return [_cost(marks, baseline, load) for marks, baseline in zip(peers, baselines, strict=True)]
+
+
+def measure_series(program: Program, load: Load, weights: Sequence[int]) -> list[Cost]:
+    """The cost of a round for each of the models that a program averages in turn. It does not tell the memory."""
+    peers = _marks(program, load, len(weights))
+    costs = []
+    for number, each in enumerate(weights):
+        part = slice(number * load.trainings, (number + 1) * load.trainings)
+        costs.append(overall([_cost(marks[part], math.nan, replace(load, weights=each)) for marks in peers]))
+    return costs
 
 
 def _cost(marks: Sequence[Mapping[str, float]], baseline: float, load: Load) -> Cost:
+    marks = marks[load.warm_rounds :]
+
     def each_round(name: str) -> float:
         return (marks[-1].get(name, math.nan) - marks[0].get(name, math.nan)) / load.rounds
 

@@ -1,4 +1,4 @@
-"""The programs that round_cost.py measures. Each reads its own counters whenever it trains. Linux only.
+"""The programs that round_cost.py measures. Each reads its own counters once in a round. Linux only.
 
 This module loads p2pfl only where it is measured, so that hivemind's Python can run it too.
 """
@@ -12,16 +12,23 @@ import json
 import math
 import os
 import re
+import shutil
 import socket
 import struct
+import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterable, Sized
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import torch
 
-_CHANGE = 1e-3  # of each weight in a round, times one more than the seat
+from tests.benchmarks.shapes import RandomSteps, module_of
+
+_CHANGE = 1e-3  # of each weight in a round of a course, times 1 to 4
 _BYTES_ACKED = struct.Struct("=120xQ")  # in the kernel's tcp_info
 _TICK_SECONDS = 0.01
 _CLOCK_RATE = os.sysconf("SC_CLK_TCK")
@@ -46,6 +53,7 @@ class Meter:
     def __init__(self) -> None:
         self._baseline: int | None = None
         self._fsyncs = 0
+        self._training = 0.0  # CPU seconds
         self._is_watching = False
         self._hold = 0.0
         self._acknowledged: dict[str, int] = {}  # bytes, by socket; closed ones stay
@@ -57,6 +65,17 @@ class Meter:
         self._baseline = _bytes_in("self", "VmRSS")
         os.fsync = self._counted(os.fsync)
         os.fdatasync = self._counted(os.fdatasync)
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Leave the CPU time of the block out of the counters."""
+        began = time.thread_time()
+        yield
+        self._training += time.thread_time() - began
+
+    def ignore_holds(self) -> None:
+        """Set no timers, since they cost CPU time only in programs with an event loop."""
+        self._is_watching = True
 
     def _counted(self, sync: Callable[[int], None]) -> Callable[[int], None]:
         def counted(file: int) -> None:
@@ -86,6 +105,15 @@ class Meter:
                     (self._acknowledged[name],) = _BYTES_ACKED.unpack(info)
         return sum(self._acknowledged.values())
 
+    def _sent_by(self, processes: Iterable[int]) -> int:
+        """Only `ss`, of iproute2, tells the bytes of another process's connections."""
+        listing = subprocess.run(["ss", "-HOtinp"], capture_output=True, text=True, check=True).stdout
+        owners = [f"pid={process}," for process in processes]
+        for line in listing.splitlines():
+            if any(owner in line for owner in owners) and (found := re.search(r"bytes_acked:(\d+)", line)):
+                self._acknowledged[" ".join(line.split()[3:5])] = int(found[1])
+        return sum(self._acknowledged.values())
+
     def mark(self) -> None:
         """Note the counters of a program that is one process."""
         if not self._is_watching:
@@ -100,19 +128,22 @@ class Meter:
     def mark_family(self) -> None:
         """Note the counters of a program with further processes. Memory that they share with it counts once."""
         row = self._counters()
-        for process in _descendants(os.getpid()):
+        descendants = _descendants(os.getpid())
+        for process in descendants:
             fields = Path(f"/proc/{process}/stat").read_text("utf-8", "replace").rpartition(")")[2].split()
             user, kernel = (int(ticks) / _CLOCK_RATE for ticks in fields[11:13])
             row["cpu"] += user + kernel
             row["kernel"] += kernel
             row["peak"] += _bytes_in(process, "VmHWM") - _bytes_in(process, "RssShmem")
+        if shutil.which("ss"):
+            row["sent"] = self._sent_by(descendants)
         self._append(row)
 
     def _counters(self) -> dict[str, float]:
         written = re.search(r"^write_bytes: (\d+)", Path("/proc/self/io").read_text("ascii"), re.MULTILINE)[1]
         return {
             "wall": time.time(),
-            "cpu": time.process_time(),
+            "cpu": time.process_time() - self._training,
             "kernel": os.times().system,
             "disk": int(written),
             "peak": _bytes_in("self", "VmHWM"),
@@ -146,65 +177,86 @@ class Layers(torch.nn.Module):
 def fit(params: torch.Tensor, shard: Sized, seed: int) -> tuple[torch.Tensor, int, float]:
     """The training of a course."""
     METER.mark()
-    return params.add_(_CHANGE * (1 + seed % 4)), len(shard), 1.0
+    with METER.training():
+        params.add_(_CHANGE * (1 + seed % 4))
+    return params, len(shard), 1.0
 
 
-def _train(tensors: Iterable[torch.Tensor], seat: int) -> None:
-    for tensor in tensors:
-        tensor.add_(_CHANGE * (1 + seat))
+@dataclass(frozen=True, slots=True)
+class Case:
+    """One of the models that a program averages in turn."""
+
+    number: int
+    model: Callable[[], torch.nn.Module]
+    bits: int
 
 
-def _first(tensors: Iterable[torch.Tensor]) -> float:
-    return float(next(iter(tensors)).mean())
+def _pretrained(folder: str) -> torch.nn.Module:
+    from transformers import AutoModel
+
+    METER.begin()
+    return AutoModel.from_pretrained(folder)
 
 
-def _check(moved: float, options: argparse.Namespace) -> None:
-    expected = options.rounds * _CHANGE * (len(options.addresses) + 1) / 2
-    tolerance = 1e-3 if options.bits == 32 else 0.1
-    assert math.isclose(moved, expected, rel_tol=tolerance), f"the weights have moved by {moved}, not by {expected}"
+def _cases(options: argparse.Namespace) -> list[Case]:
+    if options.shapes:
+        shapes = enumerate(word.split(":") for word in options.shapes)
+        return [Case(number, partial(module_of, shape, options.scale), int(bits)) for number, (shape, bits) in shapes]
+    if options.pretrained:
+        return [Case(0, partial(_pretrained, options.pretrained), options.bits)]
+    return [Case(0, partial(Layers, options.weights, options.layers), options.bits)]
+
+
+def _steps(tensors: Iterable[torch.Tensor], options: argparse.Namespace) -> RandomSteps:
+    return RandomSteps(tensors, options.seat, len(options.addresses))
+
+
+def _train(steps: RandomSteps) -> None:
+    with METER.training():
+        steps.take()
+
+
+def _floats(case: Case) -> list[torch.Tensor]:
+    """The tensors for an all-reduce, which has no mean of integers. All peers get the same."""
+    torch.manual_seed(0)
+    return [tensor for tensor in case.model().state_dict().values() if tensor.is_floating_point()]
 
 
 async def _average(options: argparse.Namespace) -> None:
     from p2pfl import Group
 
+    (case,) = _cases(options)
     listen = options.addresses[options.seat]
     async with Group(peers=options.addresses, listen=listen, network_key=options.key, folder="state") as group:
-        model = await asyncio.to_thread(Layers, options.weights, options.layers)  # now the libraries are loaded
-        tensors = model.state_dict().values()
+        model = await asyncio.to_thread(case.model)  # now the libraries are loaded
+        steps = _steps(model.state_dict().values(), options)
         await asyncio.to_thread(model.load_state_dict, await group.start_from(model.state_dict()))
-        before = _first(tensors)
         while group.step < options.rounds:
-            await asyncio.to_thread(METER.mark)
-            await asyncio.to_thread(_train, tensors, options.seat)
+            await asyncio.to_thread(_train, steps)
             await asyncio.to_thread(model.load_state_dict, await group.average(model.state_dict()))
-    _check(_first(tensors) - before, options)
-
-
-def _model(options: argparse.Namespace) -> torch.nn.Module:
-    if not options.pretrained:
-        return Layers(options.weights, options.layers)
-    from transformers import AutoModel
-
-    METER.begin()
-    return AutoModel.from_pretrained(options.pretrained)
+            await asyncio.to_thread(METER.mark)
+    steps.check(32)
 
 
 def _rounds(options: argparse.Namespace) -> None:
     from p2pfl import Group
 
     listen = options.addresses[options.seat]
-    model = _model(options)
-    tensors = [each.detach() for each in model.parameters()]
-    with Group(peers=options.addresses, listen=listen, network_key=options.key, folder="state") as group:
-        for round in group.rounds(model, options.rounds, bits=options.bits, overlap=options.overlap):
-            if round.number == 0:
-                before = _first(tensors)
-            METER.mark()
-            time.sleep(options.training)  # as on an accelerator
-            _train(tensors, options.seat)
-            round.average()
-    if not options.overlap:
-        _check(_first(tensors) - before, options)
+    count = options.rounds + options.overlap  # with overlap, the last round waits for the whole model, and has no mark
+    for case in _cases(options):
+        model = case.model()
+        steps = _steps(model.state_dict().values(), options)
+        folder = f"state{case.number}"
+        with Group(peers=options.addresses, listen=listen, network_key=options.key, folder=folder) as group:
+            for round in group.rounds(model, count, bits=case.bits, overlap=options.overlap):
+                time.sleep(options.training)  # as on an accelerator
+                _train(steps)
+                round.average()
+                if round.number < options.rounds:
+                    METER.mark()
+        if not options.overlap:
+            steps.check(case.bits)
+        _meet(f"left{case.number}", options)  # the next group has the same addresses
 
 
 def _gloo(options: argparse.Namespace) -> None:
@@ -214,13 +266,16 @@ def _gloo(options: argparse.Namespace) -> None:
     store = (Path.cwd().parent / "store").as_uri()
     distributed.init_process_group("gloo", init_method=store, rank=options.seat, world_size=peers)
     METER.begin()
-    flat = torch.zeros(options.weights)
-    for _ in range(options.rounds):
-        METER.mark()
-        _train([flat], options.seat)
-        distributed.all_reduce(flat)
-        flat /= peers
-    _check(_first([flat]), options)
+    for case in _cases(options):
+        with torch.device("meta"):
+            flat = torch.zeros(sum(map(torch.numel, _floats(case))), device="cpu")  # one bucket, which is gloo's best
+        steps = _steps([flat], options)
+        for _ in range(options.rounds):
+            _train(steps)
+            distributed.all_reduce(flat)
+            flat /= peers
+            METER.mark()
+        steps.check(32)
     distributed.barrier()
     distributed.destroy_process_group()
 
@@ -238,6 +293,7 @@ def _hivemind(options: argparse.Namespace) -> None:
     from hivemind.compression import NoCompression, Uniform8BitQuantization
 
     peers = len(options.addresses)
+    sizes = {"target_group_size": peers, "min_group_size": peers}
     first = Path.cwd().parent / "first-address"
     private = {"host_maddrs": ["/ip4/127.0.0.1/tcp/0"], "nat_port_map": False, "auto_nat": False, "use_relay": False}
     if options.seat == 0:
@@ -246,23 +302,34 @@ def _hivemind(options: argparse.Namespace) -> None:
     _meet("listening", options)
     if options.seat != 0:
         dht = hivemind.DHT([first.read_text("ascii")], start=True, **private)
-    torch.manual_seed(0)
-    tensors = list(Layers(options.weights, options.layers).state_dict().values())
-    before = _first(tensors)
-    compression = {8: Uniform8BitQuantization, 32: NoCompression}[options.bits]()
-    averager = hivemind.DecentralizedAverager(
-        tensors, dht, start=True, prefix="round", target_group_size=peers, min_group_size=peers, compression=compression
-    )
-    _meet("averaging", options)
-    for _ in range(options.rounds):
-        METER.mark_family()
-        with averager.get_tensors() as shared:
-            _train(shared, options.seat)
-        averager.step()
-    _meet("finished", options)
-    _check(_first(tensors) - before, options)
-    averager.shutdown()
+    averagers = []  # all stay until the end, since the DHT breaks if one ends while it is still asking
+    for case in _cases(options):
+        tensors = _floats(case)
+        steps = _steps(tensors, options)
+        compression = {8: Uniform8BitQuantization, 32: NoCompression}[case.bits]()
+        averager = hivemind.DecentralizedAverager(
+            tensors, dht, start=True, prefix=f"round{case.number}", compression=compression, **sizes
+        )
+        averagers.append(averager)
+        _meet(f"averaging{case.number}", options)
+        for _ in range(options.rounds):
+            with averager.get_tensors():  # locks `tensors`, which it has moved to shared memory
+                _train(steps)
+            averager.step()
+            METER.mark_family()
+        _meet(f"finished{case.number}", options)
+        steps.check(case.bits)
+    for averager in averagers:
+        averager.shutdown()
     dht.shutdown()
+
+
+def load_p2pfl(tree: str) -> None:
+    """Import the p2pfl in a folder, and not the installed one."""
+    sys.path.insert(0, tree)
+    import p2pfl
+
+    assert Path(p2pfl.__file__).is_relative_to(tree), f"{p2pfl.__file__} is not in {tree}"
 
 
 def main() -> None:
@@ -282,7 +349,14 @@ def main() -> None:
     parser.add_argument("--overlap", action="store_true")
     parser.add_argument("--training", type=float, default=0.0, help="the seconds of each")
     parser.add_argument("--pretrained", help="the folder of a model of transformers, in place of --weights")
+    parser.add_argument("--shapes", nargs="+", metavar="SHAPE:BITS", help="of shapes.py, in place of --weights")
+    parser.add_argument("--scale", type=float, default=1.0, help="of the shapes' widths")
+    parser.add_argument("--tree", help="the folder with the p2pfl to measure")
     options = parser.parse_args()
+    if options.tree:
+        load_p2pfl(options.tree)
+    if options.shapes:
+        METER.ignore_holds()
     programs[options.program](options)
 
 

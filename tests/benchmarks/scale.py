@@ -34,8 +34,7 @@ def words(options: argparse.Namespace) -> Rows:
         )
     costs = _costs(programs, Load(options.weights, layers=10), options.repeats)
     for name, cost in costs.items():
-        if not name.startswith("hivemind"):  # its bytes leave through another process
-            yield f"bits sent for a weight, with {name}", f"{32 * cost.sent:.1f}"
+        yield f"bits sent for a weight, with {name}", f"{32 * cost.sent:.1f}"
     for name, cost in costs.items():
         yield f"CPU seconds of a round, with {name}", f"{cost.cpu:.2f}, or {cost.cpu / costs['32 bits'].cpu:.2f} times"
 

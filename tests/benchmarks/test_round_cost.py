@@ -7,8 +7,10 @@ import sys
 from dataclasses import astuple
 
 import pytest
+import torch
 
-from tests.benchmarks import round_cost
+from tests.benchmarks import masked_means, round_cost
+from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
 from tests.examples.forks import GROUP, forking_group_leaders
 
 
@@ -26,3 +28,41 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
     assert all(map(math.isfinite, astuple(cost)))
     assert min(cost.sent, cost.fsyncs) >= 1
     assert "| group.average | " in round_cost.table(costs, load)
+
+
+def test_the_shapes_have_the_sizes_of_the_real_models() -> None:
+    assert entries_of("matrix") == 10_000_000
+    assert entries_of("lora") == entries_of("lora_as_matrix") == 96 * 8 * 2048
+    assert entries_of("resnet") == 11_689_512 + 2 * 4800 + 20  # parameters, running statistics and counters
+    assert entries_of("minilm") == 22_713_216
+
+
+def test_steps_change_every_tensor_and_a_missing_mean_is_noticed() -> None:
+    tensors = list(module_of("resnet", 0.05).state_dict().values())
+    before = [tensor.clone() for tensor in tensors]
+    steps = RandomSteps(tensors, seat=0, members=4)
+    steps.take()
+    assert not any(map(torch.equal, tensors, before))
+    with pytest.raises(AssertionError, match="off by"):
+        steps.check(bits=4)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
+def test_masked_means_count_the_bytes_of_each_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    parts = ["--parts", "members", "matrix", "matrix8"]
+    options = masked_means.parser().parse_args([*parts, "--scale=0.2", "--members=3", "--repeats=1", "--rounds=1"])
+    with forking_group_leaders():  # without p2pfl, which the peers load from the folder that they measure
+        found = masked_means.measure({"today": round_cost.ROOT}, options)
+    today = found["today"]
+    # Each of four peers sends three quarters of the words twice.
+    assert found["gloo"]["matrix_bits"] == pytest.approx(48, rel=0.2)
+    assert today["matrix_bits"] == pytest.approx(48, rel=0.2)
+    assert today["matrix8_bits"] == pytest.approx(12, rel=0.3)
+    assert today["delays"] >= 2
+    found["release"] = {name: 2 * figure for name, figure in today.items()}
+    assert "| CPU time for 400,000 weights, to the release | 1.00 | 0.50 |" in masked_means.targets_table(
+        found, options
+    )
+    assert "| one matrix | 400,000 | " in masked_means.models_table(found, options)

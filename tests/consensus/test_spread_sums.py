@@ -1,5 +1,6 @@
 """A group that is large enough for its members to pass the leader's requests on."""
 
+import asyncio
 from collections import Counter
 
 from p2pfl.consensus.spread_sums import SpreadMask, SpreadReveal, SpreadShare
@@ -16,9 +17,11 @@ async def test_a_group_spreads_its_requests_and_gets_its_sums(monkeypatch):
     monkeypatch.setattr(Dispatch, "release", lambda dispatch, peer, body: tags.update([body.tag]))
 
     async def program(group, number):
-        return [await group.sum(number + step) for step in range(2)]
+        sums = [await group.sum(number + step) for step in range(2)]
+        await asyncio.sleep(1)
+        return sums, tags[FetchPieces.tag]  # later, pieces of members that have left may have to be fetched
 
     hosts = Hosts(6, latency=0.01)
-    assert await hosts.run(program) == [[15, 21]] * 6
+    assert await hosts.run(program) == [([15, 21], 0)] * 6
     assert all(tags[kind.tag] for kind in (SpreadShare, SpreadMask, SpreadReveal, SpreadFollow))
-    assert not tags[FetchPieces.tag] and not hosts.troubles
+    assert not hosts.troubles

@@ -56,6 +56,7 @@ __all__ = ["GroupCaller"]
 
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _RETRY_SECONDS = 0.5
+_SHORT_WORK_SECONDS = 0.02  # less than a usual round trip, and enough for a script's thread to make its next call
 
 
 class GroupCaller(CallAdder):
@@ -233,11 +234,13 @@ class GroupCaller(CallAdder):
         history = self.history
         has_newest = self._call is not None and self._call.outcome is state.newest  # its program is about to get it
         follows = history.follows(state) or (has_newest and state.newest_version > history.entered)
-        status = CallStatus(self._phase, state.version, self.position, follows)
         if (call := self._open_call) is None:
-            return status
-        return replace(
-            status,
+            return CallStatus(self._phase, state.version, self.position, follows)
+        return CallStatus(
+            self._phase,
+            state.version,
+            self.position,
+            follows,
             call=call.id,
             ticket=call.ticket,
             is_unseen=history.is_unseen(call.id, state),
@@ -258,10 +261,17 @@ class GroupCaller(CallAdder):
                 await self._commits.catch_up(self._node)
                 self.departures.look()
                 self.settle()
+                await self._let_short_work_end()
                 await self._report_news()
                 await self._node.change(looked)
         finally:
             self._leave()
+
+    async def _let_short_work_end(self) -> None:
+        """Only one report is under way at a time, so that of short work would hold up the report of the next call."""
+        seconds = _SHORT_WORK_SECONDS - self.timer.seconds(is_calling=False)
+        if self._has_called and seconds > 0:
+            await wait_while(self._node, lambda: self._phase == "working", seconds)
 
     async def _report_news(self) -> None:
         lead = self._consensus.leadership

@@ -44,8 +44,10 @@ __all__ = ["SPREAD_FROM_BYTES", "SPREAD_FROM_RECEIVERS", "Spreader", "SpreadingG
 log = logging.getLogger(__name__)
 
 MessageT = TypeVar("MessageT", bound=Message)
-SPREAD_FROM_RECEIVERS = 16
-"""Fewer members get each request directly. Two further hops would cost them more than the leader's bytes do."""
+SPREAD_FROM_RECEIVERS = 24
+"""Fewer members get each request directly. Spreading adds ten hops to a masked round, or 0.5 s at a latency of 50 ms.
+The leader's copies for 23 members take about as long at 10 Mbit/s, and less on any faster link.
+"""
 SPREAD_FROM_BYTES = 1024
 """A shorter request costs the leader little more than its notice."""
 _WAIT_SECONDS = 0.5  # for a hop between two members, besides latency and bytes

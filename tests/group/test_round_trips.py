@@ -1,0 +1,39 @@
+"""A masked step waits for seven round trips, and the leader hears only of work that takes a while."""
+
+import asyncio
+
+import pytest
+
+from p2pfl.group.calls.steps import StepLeader
+from tests.group.members import Hosts
+
+LATENCY = 0.05
+
+
+async def test_a_masked_step_takes_seven_round_trips():
+    async def program(group, number):
+        clock = asyncio.get_running_loop().time
+        await group.sum(1)
+        began = clock()
+        await asyncio.sleep(0.001)
+        await group.sum(1)
+        return clock() - began
+
+    seconds = await Hosts(4, latency=LATENCY).run(program)
+    assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
+
+
+async def test_the_leader_hears_of_work_that_takes_a_while(monkeypatch):
+    leaders = []
+    lead = StepLeader.lead
+    monkeypatch.setattr(StepLeader, "lead", lambda steps: leaders.append(steps) or lead(steps))
+
+    async def program(group, number):
+        await group.sum(1)
+        await asyncio.sleep(4 * LATENCY)
+        (leader,) = (each for each in leaders if each.is_followed)
+        phases = [report.status.phase for report in leader.maker.reports.values()]
+        await asyncio.sleep(4 * LATENCY)
+        return phases
+
+    assert await Hosts(4, latency=LATENCY).run(program) == [["working"] * 4] * 4

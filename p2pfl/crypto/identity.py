@@ -11,6 +11,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from struct import Struct
 
+from nacl import bindings
 from nacl.bindings import (
     crypto_aead_xchacha20poly1305_ietf_decrypt,
     crypto_aead_xchacha20poly1305_ietf_encrypt,
@@ -19,7 +20,6 @@ from nacl.bindings import (
     crypto_pwhash_argon2id_MEMLIMIT_MODERATE,
     crypto_pwhash_argon2id_OPSLIMIT_MODERATE,
     crypto_sign,
-    crypto_sign_open,
     crypto_sign_seed_keypair,
 )
 from nacl.exceptions import CryptoError
@@ -47,6 +47,10 @@ _SEALED_MAGIC = b"p2pfl sealed id\n"
 _SEALED = Struct("<16sQQ16s24s")
 _MAX_OPERATIONS = 16
 _MAX_MEMORY = 1 << 30  # limits for the values in a file, so that a damaged one cannot use all memory
+
+# Simulated nodes share a process, and all check the same signatures: one of each member in a stage of a sum. A wrong
+# signature raises an error, and so is never remembered.
+crypto_sign_open = lru_cache(maxsize=256)(bindings.crypto_sign_open)
 
 
 @lru_cache(maxsize=1024)  # signatures of the same few peers are checked all the time

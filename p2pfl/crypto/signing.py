@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import binascii
 import os
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from p2pfl.crypto.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, peer_id_of, verify
@@ -13,6 +14,7 @@ from p2pfl.crypto.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, p
 __all__ = ["IdentitySigner", "Signer", "verify_signed"]
 
 _TEXT_CHARACTERS = (PUBLIC_KEY_BYTES + SIGNATURE_BYTES) * 4 // 3  # base64 without padding
+_REMEMBERED = 4  # own signatures; each comes back in the next stage of a sum or a vote
 
 
 class Signer(Protocol):
@@ -40,6 +42,9 @@ class IdentitySigner:
     """Signs with a node's Ed25519 key. A signature contains the public key, so the peer id is enough to check it."""
 
     identity: Identity
+    _signed: deque[tuple[str, bytes]] = field(
+        default_factory=lambda: deque(maxlen=_REMEMBERED), init=False, repr=False, compare=False
+    )
 
     @property
     def peer_id(self) -> str:
@@ -47,10 +52,14 @@ class IdentitySigner:
 
     def sign(self, statement: bytes) -> str:
         """Sign a statement. Gives 128 characters of URL-safe base64: the public key, then the signature."""
-        return base64.urlsafe_b64encode(self.identity.public_key + self.identity.sign(statement)).decode()
+        signature = base64.urlsafe_b64encode(self.identity.public_key + self.identity.sign(statement)).decode()
+        self._signed.append((signature, statement))
+        return signature
 
     def verifies(self, peer_id: str, statement: bytes, signature: str) -> bool:
-        """See `verify_signed`."""
+        """See `verify_signed`. This node's latest signatures come back in lists, and a comparison is quicker."""
+        if peer_id == self.peer_id and (signature, statement) in tuple(self._signed):  # a thread may sign meanwhile
+            return True
         return verify_signed(peer_id, statement, signature)
 
     def draw(self, size: int) -> bytes:

@@ -29,6 +29,15 @@ def test_another_statement_or_another_peer_is_not_signed():
     assert not verify_signed(BOB.peer_id, b"round 7", signature)
 
 
+def test_a_remembered_signature_holds_only_for_its_statement_and_its_peer():
+    signature = ALICE.sign(b"round 7")
+    for signer in (ALICE, BOB, ALICE, BOB):
+        assert signer.verifies(ALICE.peer_id, b"round 7", signature)
+        assert not signer.verifies(ALICE.peer_id, b"round 8", signature)
+        assert not signer.verifies(BOB.peer_id, b"round 7", signature)
+        assert not signer.verifies(ALICE.peer_id, b"round 7", ALICE.sign(b"round 9"))
+
+
 def test_the_key_of_one_with_the_signature_of_another_is_refused():
     mixed = ALICE.identity.public_key + BOB.identity.sign(b"x")
     assert not verify_signed(ALICE.peer_id, b"x", base64.urlsafe_b64encode(mixed).decode())

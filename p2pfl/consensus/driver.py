@@ -459,6 +459,7 @@ class ConsensusDriver:
     def _drive(self, happen: Callable[[], None] | None = None) -> None:
         """Give the machine the time, the links and an input, and do what it asks for."""
         machine = self._machine
+        voter, leadership = machine.voter, machine.leadership
         machine.tick(asyncio.get_running_loop().time())
         self._look()
         if happen is not None:
@@ -475,6 +476,9 @@ class ConsensusDriver:
                 del self._asks[task]
                 task.cancel()
         self._set_alarm(machine.timer)
+        only_writes = bool(actions) and all(isinstance(action, HoldState | SaveVote) for action in actions)
+        if only_writes and machine.voter is voter and machine.leadership is leadership:
+            return  # nothing has changed for those that wait, and the end of the write comes here again
         if happen is not None or actions:
             self._node.notify_change()
 

@@ -73,7 +73,7 @@ class Change:
     def __init__(self) -> None:
         self.count = 0
         """The number of changes so far."""
-        self._next: asyncio.Future[None] | None = None  # made by the first task that waits
+        self._waiters: dict[asyncio.Future[None], None] = {}  # one for each task, in the order of their waits
         self._over = False
 
     async def wait(self, since: int | None = None) -> None:
@@ -84,16 +84,20 @@ class Change:
         if since is not None and since != self.count:
             return
         self._check()
-        if self._next is None or self._next.done():
-            self._next = asyncio.get_running_loop().create_future()
-        await asyncio.shield(self._next)
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters[waiter] = None
+        try:
+            await waiter
+        finally:
+            self._waiters.pop(waiter, None)
         self._check()
 
     def notify(self) -> None:
         """Count a change, and wake all waiting tasks."""
         self.count += 1
-        if self._next is not None and not self._next.done():
-            self._next.set_result(None)
+        if waiters := list(self._waiters):
+            self._waiters.clear()
+            waiters[0].get_loop().call_soon(_wake, waiters)  # changes in the next turn then need no second wake-up
 
     def end(self) -> None:
         """Wake all waiting tasks for the last time."""
@@ -105,6 +109,12 @@ class Change:
             raise LinkClosed(
                 "the node has stopped; wait for its peers within `async with node`, or create another node"
             )
+
+
+def _wake(waiters: Iterable[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        if not waiter.cancelled():
+            waiter.set_result(None)
 
 
 class Waits:

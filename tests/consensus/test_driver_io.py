@@ -116,6 +116,24 @@ async def test_an_answer_leaves_after_the_state_and_the_vote_are_written():
         assert LeaderElected(1, 0) in [event for _, event in stage.log.events]
 
 
+async def test_the_writes_of_a_vote_wake_the_node_once():
+    async with staged(1, [0, 2]) as stage:
+        await stage.ask(0, Follow(1, None))
+        looked = stage.node.changes
+        await stage.ask(0, Endorse(certificate()))
+        assert stage.node.changes == looked + 1
+
+
+async def test_a_new_leader_is_news_before_its_state_has_come():
+    async with staged(1, [0, 2]) as stage:
+        stage.seconds = 10
+        following = asyncio.create_task(stage.ask(0, Follow(1, committed())))
+        async with asyncio.timeout(1):
+            await stage.driver.obey(stage.node.at(0))
+        assert not stage.written
+        await following
+
+
 @pytest.mark.parametrize("failing", ["state", "vote"])
 async def test_a_failed_write_fails_its_request_or_call_and_not_the_next(failing):
     async with staged(0, [1, 2]) as stage:

@@ -13,6 +13,17 @@ from p2pfl.node.settings import NodeSettings
 from tests.node.kit import QUIET, Gated, Log, Ping, linked, make, steps
 
 
+async def test_a_wait_that_is_cancelled_as_a_change_comes_does_not_keep_it_from_the_others() -> None:
+    async with make(MemoryNetwork(), "a") as node:
+        first, second = (asyncio.create_task(node.change()) for _ in range(2))
+        await asyncio.sleep(0)
+        node.notify_change()
+        first.cancel()
+        async with asyncio.timeout(1):
+            await second
+        assert first.cancelled()
+
+
 async def test_what_changes_between_looking_and_waiting_is_not_missed() -> None:
     async with make(MemoryNetwork(), "a") as node:
         looked = node.changes

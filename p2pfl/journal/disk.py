@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import stat
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -27,6 +28,15 @@ UNFINISHED = b"\0" * 8
 def is_unfinished(content: bytes | memoryview) -> bool:
     """Whether a process has died while it overwrote this file. That is no damage."""
     return content[: len(UNFINISHED)] == UNFINISHED
+
+
+def _is_file_with_one_name(path: Path) -> bool:
+    """Writing over a link would also change the file under its other name."""
+    try:
+        status = path.lstat()
+    except OSError:
+        return False
+    return stat.S_ISREG(status.st_mode) and status.st_nlink <= 1
 
 
 class Disk(Protocol):
@@ -87,7 +97,7 @@ class Folder:
 
     def _store_over(self, name: str, content: Sequence[bytes | memoryview], durable: bool) -> None:
         path = self.path / name
-        if not path.is_file() or path.is_symlink() or path.stat().st_nlink > 1:  # it may have a second name
+        if not _is_file_with_one_name(path):
             self._store(name, content, durable)
             return
         start = content[0][: len(UNFINISHED)]

@@ -144,7 +144,8 @@ class Membership:
     def seat_of(self, peer_id: str) -> int | None:
         """The seat of a node. A claim to a seat that belongs to another node does not count."""
         member = self._table.get(peer_id)
-        return None if member is None or member.seat is None or self.at(member.seat) is not member else member.seat
+        seat = None if member is None else member.seat
+        return seat if seat is not None and self._by_seat.get(seat) == peer_id else None
 
     def is_near(self, peer_id: str) -> bool:
         """Whether a node runs on this host, according to the nodes on this host."""

@@ -270,8 +270,9 @@ class Pace:
 
     def limit_within(self, lengths: Iterable[float]) -> float:
         """`limit`, for a part of a round that is not timed by itself. `lengths`: those of recent whole rounds."""
-        limits = (self._allowed_by_rounds(_ROUNDS_TO_KNOW, seconds) for seconds in lengths)
-        return max(self.limit(), max(limits, default=FIRST_SECONDS))
+        longest = max(lengths, default=None)
+        by_length = FIRST_SECONDS if longest is None else self._allowed_by_rounds(_ROUNDS_TO_KNOW, longest)
+        return max(self.limit(), by_length)
 
     def time_for(self, peer: Peer, others_seconds: float, call: str = "", *, is_needed: bool) -> float:
         """The seconds that a linked peer has left for a call, once half have answered within `others_seconds`.

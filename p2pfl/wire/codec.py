@@ -255,12 +255,13 @@ class _UnsendableError(Exception):
 
 def _plain(value: Any, buffers: _Buffers) -> Any:
     """Convert any value of a message to JSON values. Tensors are appended to `buffers`."""
-    convert = _PLAIN.get(type(value))
-    if convert is not None:
-        return convert(value, buffers)
+    return _PLAIN.get(type(value), _other)(value, buffers)
+
+
+def _other(value: Any, buffers: _Buffers) -> Any:
     if isinstance(value, enum.Enum):
         return _plain(value.value, buffers)
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+    if hasattr(type(value), "__dataclass_fields__"):
         return _dataclass(value, buffers)
     if is_array(value):
         return _arrays({UNNAMED: value}, buffers)
@@ -317,16 +318,18 @@ def _beside(kind: str, octets: bytes, buffers: _Buffers) -> dict[str, object] | 
 
 
 def _sequence(value: list[Any], buffers: _Buffers) -> list[Any]:
+    if not value:
+        return []
     if set(map(type, value)) == {int} and _INT_BOUNDS[0] <= min(value) <= max(value) <= _INT_BOUNDS[1]:
         return value  # fast path for long lists of numbers
     return list(_named(enumerate(value), buffers).values())
 
 
 def _mapping(value: Mapping[Any, Any], buffers: _Buffers) -> dict[Any, Any]:
-    odd = next((key for key in value if type(key) is not str), None)
-    if odd is not None:
-        raise _UnsendableError(f"the dict key {odd!r} is not a str")
-    arrays = named_arrays(value)
+    odd = [key for key in value if type(key) is not str]
+    if odd:
+        raise _UnsendableError(f"the dict key {odd[0]!r} is not a str")
+    arrays = None if type(next(iter(value.values()), None)) in _PLAIN else named_arrays(value)
     return _named(value.items(), buffers) if arrays is None else _arrays(arrays, buffers)
 
 
@@ -334,7 +337,7 @@ def _named(items: Iterable[tuple[Any, Any]], buffers: _Buffers) -> dict[Any, Any
     plain = {}
     for name, item in items:
         try:
-            plain[name] = _plain(item, buffers)
+            plain[name] = _PLAIN.get(type(item), _other)(item, buffers)
         except _UnsendableError as error:
             raise error.under(str(name)) from None
     if plain.keys() == _TENSOR_KEYS:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache
 
 import msgspec
 import numpy as np
@@ -99,6 +100,9 @@ class _Facts:
     loop: Loop | None = None
     origin: str = ""
     """The line that makes this call in a round, unless it makes others too; see `SourceLine.origin`."""
+
+
+_FACT_NAMES = tuple(each.name for each in fields(_Facts))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -280,7 +284,7 @@ class GroupState:
             state["losses"] = self.losses
             state["lost"] = msgspec.json.encode(self.lost).decode()
         for key, result in self.results.items():
-            facts = msgspec.to_builtins({each.name: getattr(result, each.name) for each in fields(_Facts)})
+            facts = msgspec.to_builtins({name: getattr(result, name) for name in _FACT_NAMES})
             if not result.origin:
                 del facts["origin"]
             if result.loop is not None and result.loop.terms.is_former:
@@ -314,10 +318,15 @@ def velocity_name(key: str) -> str:
     return f"velocity/{key}"
 
 
+@lru_cache(maxsize=2 * (KEPT_RESULTS + KEPT_STARTS))  # each step checks all results of two states, several times
+def _decoded_facts(text: str) -> _Facts:
+    return msgspec.json.decode(text, type=_Facts)
+
+
 def _result(state: HeldState, key: str) -> StepResult:
-    facts = msgspec.json.decode(state[f"facts/{key}"], type=_Facts) if "format" in state else _format_5(state, key)
+    facts = _decoded_facts(state[f"facts/{key}"]) if "format" in state else _format_5(state, key)
     result = StepResult(
-        **{each.name: getattr(facts, each.name) for each in fields(_Facts)},
+        **{name: getattr(facts, name) for name in _FACT_NAMES},
         layout=state[f"layout/{key}"],
         content=state.get(f"content/{key}", state["params"]),
         velocity=state.get(velocity_name(key)),

@@ -189,10 +189,12 @@ class StepMaker:
 
     async def dismiss(self, requests: Mapping[Peer, Request[StateVersion]]) -> bool:
         """End some calls. Their members then report again. Returns whether there were any."""
+        if not requests:
+            return False
         for peer in requests:
             self.reports.pop(peer.id, None)
         await self._ask(requests, _ignore)
-        return bool(requests)
+        return True
 
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
         state = self._commits.state

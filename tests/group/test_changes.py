@@ -217,6 +217,19 @@ async def test_a_model_that_still_has_the_mean_is_not_written_again(kind):
     assert await Hosts(1, masked=False).run(program) == [(True, [3, 3])]
 
 
+async def test_a_copy_of_the_mean_that_is_assigned_gives_way_to_the_given_tree():
+    async def program(group, number):
+        model = {"w": np.zeros(8)}
+        rounds = group.rounds(model, 2)
+        async for each in rounds:
+            await each.average()
+            each.state = {"w": model["w"].copy()}
+            model["w"] += 5
+        return rounds.state is model, model["w"].tolist()
+
+    assert await Hosts(1, masked=False).run(program) == [(True, [0] * 8)]
+
+
 async def test_a_break_with_overlap_loads_the_model_that_the_last_round_has_left():
     async def program(group, number):
         model = {"w": np.zeros(8)}

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 import pytest
 
 from p2pfl.sums.outliers import NO_NORMS, Peaks, WeightedChange, coarse, excess_of, excess_of_mean
 from p2pfl.sums.protocols.ranges import EXACT_BYTES, EXACT_RANGES, exact_totals, masked_extents, own_and_others
-from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend
@@ -95,48 +92,3 @@ def test_a_part_shows_no_digits_of_a_norm_and_has_a_new_blur_for_each_secret():
     first, second, third = (measured(1.0, (norm, 1.0), key) for norm, key in ((6.8, b"a"), (7.9, b"a"), (7.9, b"b")))
     assert np.array_equal(first.extents, second.extents)
     assert len({*(first.factors[:EXACT_RANGES] / first.factors[0]), third.factors[1] / third.factors[0]}) == 4
-
-
-def meter_and_trees(change, dtype=np.float32):
-    mask = np.array([0, -math.inf], dtype)
-    old = FlatTree.of([np.zeros(len(change), dtype), mask, np.zeros(2, np.int64)])
-    new = FlatTree.of([change.astype(dtype), mask + np.array([3, 0], dtype), np.ones(2, np.int64)])
-    return ChangeMeter(old.layout, [1, 2]), new.content, old.content
-
-
-@pytest.mark.parametrize(("dtype", "scale"), [(np.float16, 100), (np.float32, 1e25), (np.float64, 1e-9)])
-def test_exact_and_sampled_norms_leave_out_masks_and_integers(dtype, scale):
-    change = scale * np.random.default_rng(0).standard_normal(300_000)
-    meter, new, old = meter_and_trees(change, dtype)
-    wanted = (np.linalg.norm(change), 3)
-    assert meter.norms(new, old) == pytest.approx(wanted, rel=1e-3)
-    sample = meter.sample(new, old)
-    assert sample.leaves[0].runs.size < len(change) / 50
-    assert sample.least_norms() == pytest.approx(wanted, rel=0.1)
-    assert meter.estimated_norms(sample, new, old) == pytest.approx(wanted, rel=0.05)
-
-
-@pytest.mark.parametrize("place", [0, 100], ids=["in the sample", "outside"])
-def test_a_sparse_change_never_looks_longer_and_its_member_knows_its_norm(place):
-    change = np.zeros(300_000)
-    change[place] = 5
-    meter, new, old = meter_and_trees(change)
-    sample = meter.sample(new, old)
-    assert (sample.least_norms()[0], meter.estimated_norms(sample, new, old)[0]) == (0, 5)
-
-
-def test_leaves_of_one_shape_are_judged_apart_though_they_are_sampled_together():
-    changes = list(np.random.default_rng(0).standard_normal((11, 9000), np.float32))
-    changes[9] = np.zeros(9000, np.float32)
-    changes[9][[0, 20]] = 500  # the sample has only the first of them
-
-    def measures(leaves, buffers):
-        new, old = FlatTree.of(leaves), FlatTree.of([np.zeros_like(leaf) for leaf in leaves])
-        meter = ChangeMeter(new.layout, buffers)
-        sample = meter.sample(new.content, old.content)
-        estimated = meter.estimated_norms(sample, new.content, old.content)
-        return np.square([sample.norms(), sample.least_norms(), estimated, sample.minus(0.75, sample).norms()])
-
-    together = measures(changes, [3])
-    assert together == pytest.approx(sum(measures([leaf], [0] * (at == 3)) for at, leaf in enumerate(changes)))
-    assert together[3] == pytest.approx(together[0] / 16)

@@ -9,8 +9,8 @@ import numpy as np
 
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.samples import ChangeSampler
 from p2pfl.sums.outliers import Excess, Peaks, WeightedChange, excess_of
-from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.values import TreeAddend
 
@@ -23,7 +23,7 @@ def changes_of(
     """The changes of the members that have sent this fragment of their models without masks, by id."""
     assert common.loop is not None, "a common state has a loop"
     statistics = set(common.loop.terms.statistics)
-    meter = ChangeMeter(fragment.layout, [at for at, number in enumerate(fragment.spans) if number in statistics])
+    meter = ChangeSampler(fragment.layout, [at for at, number in enumerate(fragment.spans) if number in statistics])
     old = common.content[fragment.places]
     changes = {}
     for member, (new, weight) in addends.items():

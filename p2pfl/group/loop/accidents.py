@@ -1,7 +1,7 @@
 """Notices one site's accident in a masked mean, from the mean and the member's own change. Nothing is sent.
 
 The member knows its share of the weight, and so the mean change of the others. It works on samples, and takes care that
-a sparse change never looks longer than it is; see sums/trees/changes.py.
+a sparse change never looks longer than it is; see calls/samples.py.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
 from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.samples import ChangeSample, ChangeSampler
 from p2pfl.sums.outliers import Norms, Peaks, WeightedChange, excess_of, excess_of_mean, jump_of
-from p2pfl.sums.trees.changes import ChangeMeter, ChangeSample
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
@@ -35,7 +35,7 @@ class AccidentCheck:
     """The check of one loop. There is no I/O here. A fragment of None is the whole model."""
 
     def __init__(self, layout: TreeLayout, buffers: Collection[int]) -> None:
-        self._meters = {fragment: ChangeMeter(layout, buffers, fragment) for fragment in (None, *range(FRAGMENTS))}
+        self._meters = {fragment: ChangeSampler(layout, buffers, fragment) for fragment in (None, *range(FRAGMENTS))}
         self._peaks_of_others = Peaks()
         self._peaks_of_means = Peaks()
         self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
@@ -71,7 +71,7 @@ class AccidentCheck:
     def _change_of_mean(self, before: StepResult, after: StepResult, fragment: int | None) -> ChangeSample:
         """Without the step that a momentum has added; see OuterMomentum."""
         meter = self._meters[fragment]
-        change = meter.sample(after.content, before.content)
+        change = meter.sample_of_mean(after.content, before.content)
         if after.velocity is None or after.loop is None or (momentum := after.momentum) is None:
             return change
         velocity = meter.sample_of_velocity(momentum.velocity_layout, after.velocity)

@@ -208,8 +208,8 @@ class _Tree:
 
     def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
-            loaded = form.rebuilt_in(self._given, content, is_held=is_held and self.state is self._given)
-            self.state = _filled(self._given, loaded)
+            if not is_held or self.state is not self._given:
+                self.state = _filled(self._given, form.rebuilt_in(self._given, content))
 
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:

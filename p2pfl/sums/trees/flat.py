@@ -134,11 +134,8 @@ class FlatTree(Generic[TreeT]):
         tree: TreeT = self._rebuild([like(raw) for like, raw in zip(self._likes, leaves, strict=True)])
         return tree
 
-    def rebuilt_in(self, target: Any, content: Vector, *, is_held: bool = False) -> TreeT:
-        """As `rebuilt`, but with the tensors and arrays of `target`, which get the numbers. So no more room is needed.
-
-        `is_held`: whether they are known to have them already.
-        """
+    def rebuilt_in(self, target: Any, content: Vector) -> TreeT:
+        """As `rebuilt`, but with the tensors and arrays of `target`, which get the numbers and so save room."""
         olds: defaultdict[str, deque[Any]] = defaultdict(deque)  # keys with dots can give two leaves one name
         for name, leaf in walk(target)[0]:
             olds[name].append(leaf)
@@ -146,12 +143,11 @@ class FlatTree(Generic[TreeT]):
         for like, (spec, entries) in zip(self._likes, self.layout.views(content), strict=True):
             old = olds[spec.name].popleft() if olds[spec.name] else None
             if is_torch(old) and _leaf(old, spec.name).spec == spec:
-                if not is_held:
-                    write_leaf(old, spec, entries)
-            elif type(old) is not np.ndarray or not can_hold(old, new := like(entries.view(np.uint8))):
-                old = like(entries.view(np.uint8).copy())
-            elif not is_held:
+                write_leaf(old, spec, entries)
+            elif isinstance(old, np.ndarray) and can_hold(old, new := like(entries.view(np.uint8))):
                 old[...] = new
+            else:
+                old = like(entries.view(np.uint8).copy())
             values.append(old)
         tree: TreeT = self._rebuild(values)
         return tree

@@ -23,8 +23,8 @@ from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
 
 MEMBERS = 4
 LATENCY_MS = 50
-_ROUNDS = 5
-_MEANS = 60  # of one number, which takes only milliseconds
+_ROUNDS = 4
+_MEANS = 30  # of one number, which takes only milliseconds
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,14 @@ from torch import nn
 from torch.nn.utils import prune
 
 from p2pfl import InvalidTree
+from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
+from p2pfl.group.loop.script_state import ScriptState
+from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.status.notices import LaterLoopBegun, RunFinished
 from p2pfl.modules.checksums import FrozenChecksums
 from p2pfl.modules.meanings import meanings_of
+from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
 
@@ -230,18 +234,18 @@ async def test_a_copy_of_the_mean_that_is_assigned_gives_way_to_the_given_tree()
     assert await Hosts(1, masked=False).run(program) == [(True, [0] * 8)]
 
 
-async def test_a_break_with_overlap_loads_the_model_that_the_last_round_has_left():
-    async def program(group, number):
-        model = {"w": np.zeros(8)}
-        async for each in group.rounds(model, 9, overlap=True):
-            model["w"] += 1
-            if each.number == 1:
-                break
-            model["w"] -= 1
-            await each.average()
-        return model["w"].tolist()
-
-    assert await Hosts(3).run(program) == [[0] * 8] * 3
+async def test_a_model_is_written_again_if_a_round_has_begun_since_it_had_the_mean():
+    model = {"w": np.zeros(8)}
+    mean = FlatTree.of(model)
+    script = ScriptState(model, LoopSettings(2, 0, 32, overlap=True), SiteRanks(), print)
+    script.begin_round(0)
+    script.begin_average(0)
+    script.load(mean, mean.content)
+    await script.end_round()
+    script.begin_round(1)  # without a load, as with overlap
+    model["w"] += 1
+    script.load(mean, mean.content)
+    assert not model["w"].any()
 
 
 async def test_an_edit_beside_a_tied_part_of_an_array_does_not_outlast_the_mean():

@@ -142,6 +142,7 @@ class FinishableSum(MaskedSum):
 
     def _adopt(self, closed: ClosedSum | DecodedSum) -> None:
         aggregator, closing = self.aggregator, closed.closing
+        aggregator.shorten(closed.ranges)
         total = None
         if isinstance(closed, ClosedSum):
             total = words_of(closed.total, aggregator.session.terms.ring, aggregator.size)
@@ -226,14 +227,15 @@ class HoldingMember(MaskingMember, ABC):
     def _holds(self, session: str) -> bool:
         return self._closed is not None and self._pledge is not None and self._pledge.client.session.nonce == session
 
-    def held_total(self, recipe: Recipe, size: int) -> HeldTotal | None:
+    def held_total(self, recipe: Recipe, numel: int) -> HeldTotal | None:
         """The masked sum that a recipe names, if this member has helped to reveal it. Raises RemoteProtocolError."""
         if self._closed is None or self._pledge is None or self._pledge.client.session.nonce != recipe.nonce:
             return None
         client = self._pledge.client
         closing = self._closed.closing
         members = client.roster.chosen(closing.survivors)
-        words = words_of(self._closed.total, client.session.terms.ring, size)
+        terms = client.session.terms
+        words = words_of(self._closed.total, terms.ring, terms.encoding.size(numel, client.roster.ranges))
         wrong = wrong_in_recipe(recipe, client.roster, members, closing.commitments)
         return HeldTotal(client.session.round, words, members, wrong)
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import Floats
-from p2pfl.sums.last_places import last_places
+from p2pfl.sums.trees.rounding import last_places
 
 __all__ = ["OwnArrays", "OwnWeights", "Shapes", "add_change", "check_shapes"]
 
@@ -81,13 +81,13 @@ def add_change(common: Floats, loaded: Floats, now: Floats, bits: int | None, *,
 
     `bits`: the significant bits of that copy, for a masked sum. Its changes are whole multiples of its last place, so
     a weighted total would show each site's. The sum cannot see that in the result, so the noise is added here; see
-    sums/last_places.py. `is_trained`: False takes a changed entry as it is, since the finer digits of the common one
+    sums/trees/rounding.py. `is_trained`: False takes a changed entry as it is, since the finer digits of the common one
     could make a variance negative.
     """
     change = np.asarray(now - loaded)
     changed = common + change if is_trained else now
     if bits is not None:
-        widths = np.minimum(last_places(now, bits, np.empty_like(now)), np.abs(change))
+        widths = np.minimum(last_places(now, bits), np.abs(change))
         changed = changed + widths * (np.random.default_rng().random(now.shape, np.float32) - np.float32(0.5))
     return np.where(change == 0, common, changed)
 

@@ -1,4 +1,4 @@
-"""The fixed grid of the masked sums of releases up to 0.4.0, for programs that use it. Courses use encoding.py.
+"""The fixed grid of the masked sums of releases up to 0.4.0, for programs that use it. Courses no longer do.
 
 An entry x of an update with weight w in [0, 1] becomes floor((clip(x w) + c) (2^b - 1) / 2c + u), with u uniform in [0,
 1). On average this is exact. Three numbers come before the entries, on a scale from 0 to 1: the weight, the loss times
@@ -62,7 +62,7 @@ class Encoding:
         """The name, start, end and bound of each part of a vector. This grid has one part, without a name."""
         yield "", 0, numel, self.clip
 
-    def size(self, numel: int) -> int:
+    def size(self, numel: int, ranges: bytes = b"") -> int:
         """Number of entries of an encoded vector of `numel` numbers."""
         return numel + SCALARS
 

@@ -20,7 +20,7 @@ from p2pfl.learn.memory import duplicate, empty
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import as_buffer, from_buffer, is_finite
 from p2pfl.rounds.messages import MODEL
-from p2pfl.sums.encoding import TensorSpan
+from p2pfl.sums.trees.updates import TensorSpan
 from p2pfl.wire.arrays import tensor_over
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, schema_bytes
 

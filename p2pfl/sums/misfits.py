@@ -40,5 +40,5 @@ def fit_ranges(node: Node, ranges: bytes, extents: Doubles, secret: bytes) -> tu
     if (extents <= bounds).all():
         return ranges, b""
     node.emit(RangesTooSmall())
-    np.maximum(bounds, extents, out=bounds)
+    np.maximum(bounds, extents, out=bounds, where=bounds > 0)  # a zero drops its tensor; the length must not tell
     return packed_ranges(widened), hashlib.sha256(b"noise" + secret).digest()

@@ -22,7 +22,7 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.sums.last_places import Singles
+from p2pfl.sums.encoding import Singles
 
 __all__ = [
     "NARROW_BITS", "WIDE_BITS", "NarrowGrid", "TensorPiece", "fewest_bits", "is_narrow", "pieces_of", "too_few_bits",

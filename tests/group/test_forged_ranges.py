@@ -60,7 +60,7 @@ def mean(group, number):
 
 
 @pytest.mark.parametrize(
-    ("place", "number", "misfits"), [(0, 3.5, 1), (1, 0.0, 4), (-1, 0.0, 0)], ids=["weight", "range", "equal"]
+    ("place", "number", "misfits"), [(0, 3.5, 1), (1, 1e-9, 4), (-1, 0.0, 0)], ids=["weight", "range", "equal"]
 )
 async def test_a_forged_range_or_flag_gets_all_answers_and_a_total_of_noise(place, number, misfits, way, monkeypatch):
     totals, result = [], TreeEncoding.result

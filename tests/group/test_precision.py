@@ -88,7 +88,7 @@ async def test_only_tensors_of_a_few_entries_keep_the_wide_blur(monkeypatch):
     seen = []
 
     def keep(encoding, total, base, ranges, *more):
-        seen.append(np.array([ranges[place.range] for place in encoding._places.values()]))
+        seen.append(np.array([ranges[leaf.range] for leaf in encoding.leaves]))
         return result(encoding, total, base, ranges, *more)
 
     async def program(group, number):

@@ -17,7 +17,7 @@ from p2pfl.group.calls.step_maker import StepRetried
 from p2pfl.sums.encoding import unpacked_ranges
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.trees import leaves
-from p2pfl.sums.trees.digits import real_total
+from p2pfl.sums.trees.digits import WordFormat
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.rounding import ChunkMemory, UnitGrid
 from tests.group.members import Hosts
@@ -59,7 +59,7 @@ class Curious:
         def keep(encoding, total, base, ranges, *more):
             if MEMBER.get() == members - 1:
                 self.encoding, self.base, self.ranges = encoding, base, ranges
-                self.words = np.array(total[0 : encoding.words])
+                self.words = np.array(total[0 : len(total)])
             return result(encoding, total, base, ranges, *more)
 
         monkeypatch.setattr(TreeEncoding, "result", keep)
@@ -81,20 +81,21 @@ class Curious:
     @property
     def rows(self):
         """The words of the only leaf, a row for each digit."""
-        (place,) = self.encoding._places.values()
-        return place.rows(self.words.view("<i4"), self.encoding.layout.numel)
+        (bundle,) = self.encoding._bundles(frozenset())
+        return self.words.view("<i4")[bundle.words].reshape(-1, bundle.size)
 
     def weighted_total(self):
         """The sum of weight times change, as the words have it."""
-        (leaf,) = self.encoding._leaves(self.encoding.layout.blank(), self.base)
-        code = self.encoding._code(leaf, self.ranges)
+        (bundle,) = self.encoding._bundles(frozenset())
+        before = self.encoding._entries(self.base)
+        code = self.encoding._code(bundle, self.ranges, self.encoding._entries(self.encoding.layout.blank()), before)
         if isinstance(code, leaves.LargeLeaf):
             return (
                 self.rows[0]
-                * np.float64(code._grid(leaf.before, ChunkMemory(SIZE).rows(SIZE, np.float32)).units)
+                * np.float64(code._grid(before.get(0), ChunkMemory(SIZE).rows(SIZE, np.float32)).units)
                 * code.scale
             )
-        return real_total(self.rows, code._bound, np.longdouble) * code.scale
+        return WordFormat().total(self.rows, code._bound, np.longdouble) * code.scale
 
     def share_read(self, total, moves, choices):
         """The share of entries in which the closest fit to a total of weighted moves is what all others have."""
@@ -191,7 +192,7 @@ async def test_truth_values_are_not_counted(monkeypatch, members, weights):
     votes = np.random.default_rng(0).random((members, SIZE)) < 0.5
     votes[-1] = False
     result = await curious.mean(list(votes), weights=weights)
-    sizes = real_total(curious.rows, 1.0, np.float64)[result]
+    sizes = WordFormat().total(curious.rows, 1.0, np.float64)[result]
     counts = votes.sum(axis=0)[result]
     best = max(((sizes > cut) == (counts > 1)).mean() for cut in np.quantile(sizes, np.linspace(0, 1, 50)))
     assert best < max((counts > 1).mean(), (counts == 1).mean()) + 0.07
@@ -200,7 +201,7 @@ async def test_truth_values_are_not_counted(monkeypatch, members, weights):
 async def test_truth_values_do_not_show_the_weights(monkeypatch):
     curious = Curious(monkeypatch, 3)
     await curious.mean([np.arange(20_000) > member for member in range(3)])
-    sizes = np.sort(real_total(curious.rows, 1.0, np.float64))
+    sizes = np.sort(WordFormat().total(curious.rows, 1.0, np.float64))
     values, counts = np.unique(np.float32(sizes / sizes[-10]).round(4), return_counts=True)
     assert values[(counts > 8) & (values > 0.002)].tolist() == [1], "only the common limit recurs"
 

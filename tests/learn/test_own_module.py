@@ -19,7 +19,7 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.own_module import OwnModule
 from p2pfl.learn.own_weights import OwnArrays
 from p2pfl.learn.params import Layout, flatten, frozen_hash, hash_of_named
-from tests.sums.test_last_places import ROWS, share_read
+from tests.sums.trees.test_update_covers import ROWS, share_read
 
 
 def network() -> nn.Sequential:

@@ -200,13 +200,15 @@ class CallVector:
         self._note_share(_most_share(own, float(unpacked[0])))
         self._rounding = self._rounding or self._secret()
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
-        again = partial(self._pass, unpacked_ranges(fitting) if noise else unpacked, self._rounding)
+        again = partial(
+            self._pass, encoding.size(ranges=ranges), unpacked_ranges(fitting) if noise else unpacked, self._rounding
+        )
         words, steps, *_ = again()
         return EncodingPass(words, self._checked(steps), again, noise)
 
-    def _pass(self, ranges: Doubles, secret: bytes) -> EncodingPass:
+    def _pass(self, size: int, ranges: Doubles, secret: bytes) -> EncodingPass:
         encoding = self.sum.encoding
-        words = self.sum.session.terms.ring.empty(encoding.words)
+        words = self.sum.session.terms.ring.empty(size)
         return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, ranges, secret))
 
     def _checked(self, steps: Iterable[int | None]) -> Iterator[int | None]:

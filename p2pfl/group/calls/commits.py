@@ -85,7 +85,7 @@ class SumHolder(Protocol):
     @property
     def revealed_call(self) -> CallId | None: ...
 
-    def held_total(self, recipe: Recipe, size: int) -> HeldTotal | None: ...
+    def held_total(self, recipe: Recipe, numel: int) -> HeldTotal | None: ...
 
     def decoding(self, session: str) -> asyncio.Task[SumResult] | None: ...
 
@@ -273,7 +273,7 @@ class Commits:
         last = self._sum
         if recipe is None or last is None or self.holder is None or last.session.nonce != recipe.nonce:
             return Replay({})
-        if (held := self.holder.held_total(recipe, last.encoding.words)) is None:
+        if (held := self.holder.held_total(recipe, last.encoding.layout.numel)) is None:
             return Replay({})
         wrong = held.wrong if step.base == last.session.model else ["the state before it"]
         if wrong:

@@ -110,7 +110,7 @@ class Distributed:
 
     # -- as an encoding of a secure aggregation ----------------------------------------------------------------------
 
-    def size(self, numel: int) -> int:
+    def size(self, numel: int, ranges: bytes = b"") -> int:
         """Entries of an encoded update.
 
         Weight and loss are left out, because they would reveal facts about one client.
@@ -203,7 +203,7 @@ class DistributedGradients(Distributed):
     def _bounded(self, update: Tensor) -> tuple[Tensor, float]:
         return update, sys.float_info.max
 
-    def size(self, numel: int) -> int:
+    def size(self, numel: int, ranges: bytes = b"") -> int:
         """Entries of an encoded sum, with the number of examples."""
         return self.dim + 1
 

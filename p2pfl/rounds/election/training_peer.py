@@ -287,7 +287,7 @@ class TrainingPeer:
             return Collected(mean, step.count, step.num_examples, step.loss), Derivation(is_from_sum=True)
         held = None
         if isinstance(self._client, HoldingMember) and self._parts.secrecy is not None:
-            held = self._client.held_total(recipe, self._parts.secrecy.size)
+            held = self._client.held_total(recipe, self._parts.strategy.up.numel)
         if held is not None:
             if (step.round, step.count) != (held.round, len(held.members)):
                 return None, Derivation(wrong=("the round or the members",))

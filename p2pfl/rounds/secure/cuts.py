@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
-from p2pfl.sums.encoding import Doubles, ScaledEncoding, SumGrid
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.protocols.cover import most_share_beside
 
@@ -65,30 +64,24 @@ class CutWatch:
         self._has_dominated = False
 
     def weight(
-        self, node: Node, round: int, grid: SumGrid, weight: float, minimums: SiteMinimums, cover: float | None
+        self, node: Node, round: int, total: float, weight: float, minimums: SiteMinimums, cover: float | None
     ) -> None:
         """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
         if not weight:
             return
-        if minimums.forbids_unequal_sums and _is_exposed(weight, grid.total_weight, cover):
+        if minimums.forbids_unequal_sums and _is_exposed(weight, total, cover):
             raise AggregationAborted(  # the leader reads this, so it has no number
                 "the other sites have too little weight to hide this site's update from a reader of the sum, and its "
                 f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
             )
-        share = weight / max(grid.total_weight, weight)
+        share = weight / max(total, weight)
         if share >= NEARLY_ALL and not self._has_dominated:
             self._has_dominated = True
             node.emit(SumDominated(round + 1, share))
 
-    def entries(self, node: Node, round: int, grid: SumGrid, extents: Doubles) -> None:
-        """Check the extents of a node's vector. Raises AggregationAborted if they do not fit the grid."""
-        grid.check(extents)
-        self.clipping(node, round, grid, extents)
-
-    def clipping(self, node: Node, round: int, grid: SumGrid, extents: Doubles) -> None:
-        """Check whether the largest entries of a node's vector are cut."""
-        if (excess := grid.excess(extents)) > 1:
-            clip = grid.encoding.clip
+    def clipping(self, node: Node, round: int, clip: float, excess: float) -> None:
+        """Check whether the largest entries of a node's vector are cut; see `UpdateEncoding.clipping`."""
+        if excess > 1:
             cause = f"this node's weighted entries reach {excess * clip:.3g}, and are cut to {clip:g}"
             self._tell(node, round, "clip", cause, "leave out course.secagg.clip")
 
@@ -98,13 +91,13 @@ class CutWatch:
             cause = f"this node's {count} examples count as {most}"
             self._tell(node, round, "most_examples", cause, "leave out course.secagg.most_examples")
 
-    def loss(self, node: Node, round: int, encoding: ScaledEncoding, loss: float | None) -> None:
+    def loss(self, node: Node, round: int, most: float, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
         if loss is None or math.isnan(loss):
             cause = "this node has no loss, which counts as 0 in train_loss if others have one"
             self._tell(node, round, "most_loss", cause, "report the loss of each round")
-        elif 0 < encoding.most_loss < loss:
-            cause = f"this node's loss of {loss:.3g} counts as {encoding.most_loss:g} in train_loss"
+        elif 0 < most < loss:
+            cause = f"this node's loss of {loss:.3g} counts as {most:g} in train_loss"
             self._tell(node, round, "most_loss", cause, "leave out course.secagg.most_loss")
 
     def _tell(self, node: Node, round: int, setting: str, cause: str, fix: str) -> None:

@@ -24,22 +24,18 @@ from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.pledged_update import PledgedUpdate
 from p2pfl.rounds.secure.scores import HiddenScores
-from p2pfl.rounds.secure.session import (
-    SecAggContext,
-    SessionInput,
-)
+from p2pfl.rounds.secure.session import SecAggContext, SessionInput
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.sums.encoding import ScaledEncoding, WeightedVector
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.narrow_encoding import NarrowEncoding
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
 from p2pfl.sums.vectors import chunks_hash
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
@@ -52,12 +48,11 @@ ClientT = TypeVar("ClientT", bound=ListedClient)
 
 async def _difference_hash(trained: Tensor, base: Tensor) -> str:
     """The `model_hash` of an update less its base, which names it in the pledges."""
-    chunks = WeightedVector(trained.numpy(), 1.0, base=base.numpy()).chunks()
-    return await on_thread_if(len(trained) >= LARGE, chunks_hash, chunks)
+    return await on_thread_if(len(trained) >= LARGE, chunks_hash, changes_of(trained.numpy(), base.numpy()))
 
 
 def _has_changes(trained: Tensor, base: Tensor) -> bool:
-    return any(chunk.any() for chunk in WeightedVector(trained.numpy(), 1.0, base=base.numpy()).chunks())
+    return any(chunk.any() for chunk in changes_of(trained.numpy(), base.numpy()))
 
 
 class PledgedTrainer(Trainer, SumMember[ClientT]):
@@ -170,7 +165,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                 trained, base = await self.outbox.vector(update), strategy.base(received)
                 name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
                 if await self._must_keep_back(session, name, trained, base):
-                    return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, ScaledEncoding))
+                    return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, UpdateEncoding))
                 if self._has_given_in_other_round(session):
                     return Keys(b"", "")
                 self._begin(peer, session, update, (trained, base), name, floors)
@@ -225,18 +220,15 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
         vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors)
-        encoding = self._secrecy.way
-        if isinstance(encoding, NarrowEncoding):
-            self._lasting = self._lasting or self._secrecy.seed(signer)
-            vector.lasting = self._lasting
-            encoding = encoding.whole
         if self.outbox.release():
             vector.reread = partial(self._reread, base, found)
         self._pledge = SessionPledge(client, vector, found, session.model, server.id)
-        if isinstance(encoding, ScaledEncoding):  # with noise, clipping is intended
+        if isinstance(encoding := self._secrecy.way, UpdateEncoding):  # with noise, clipping is intended
+            if encoding.narrow:
+                vector.lasting = self._lasting = self._lasting or self._secrecy.seed(signer)
             self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
-                self._cuts.loss(server.node, session.round, encoding, update.loss)
+                self._cuts.loss(server.node, session.round, encoding.most_loss, update.loss)
 
     async def _reread(self, base: Tensor, name: str) -> Tensor:
         """The saved update with this name. Any other under the same masks would reveal their difference."""

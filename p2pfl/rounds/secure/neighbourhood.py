@@ -39,20 +39,20 @@ from p2pfl.rounds.gossip.partial import PartialSharing
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Keys
-from p2pfl.rounds.secure.session import blurred, grid_of
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
-from p2pfl.sums.encoding import Doubles, Mean, ScaledEncoding, SumGrid, WeightedVector, Words
+from p2pfl.sums.encoding import Mean, Words
 from p2pfl.sums.masked.member import AggregationLeft, signer_of
 from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
 from p2pfl.sums.masked.pledges import UNSAVED
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exposure import refuse_exposure, without
 from p2pfl.sums.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
-from p2pfl.sums.protocols.ranges import total_ranges
+from p2pfl.sums.protocols.ranges import Measurement, total_ranges
 from p2pfl.sums.protocols.secagg_masks import masking
 from p2pfl.sums.protocols.unanimous import Collector
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sum_record import SumRecord
+from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector
 from p2pfl.sums.vectors import digest, tensors_of, words_of, words_schema
 from p2pfl.topology.mixing import mixing_matrix
 from p2pfl.topology.schedule import Schedule
@@ -66,7 +66,7 @@ __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 _NAME = "sums"  # the name under which the journal keeps which neighbour got our model in a sum, and in which round
 _LEFT_OUT = "left_out"
 _NONCE_BYTES = 16
-_FLOAT_ERROR = 2.0**-22  # relative; from scaling in float32, and from rounding the mean to it
+_FLOAT_ERROR = 2.0**-21  # relative; from scaling in float32, and from rounding the mean to it
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
 
 
@@ -106,8 +106,8 @@ class _Pledge:
     party: Neighbour
     round: int
     addend: WeightedVector
-    encoding: ScaledEncoding
-    extents: Doubles
+    encoding: UpdateEncoding
+    measured: Measurement
     seats: Mapping[str, int]
     """By id, the seats of the receiver's neighbours."""
 
@@ -258,7 +258,7 @@ class SummingMixer(Stepping):
             node.emit(UpdateMissing.because(round + 1, f"seat {seat}", reason))
         return tuple(sorted(missing))
 
-    async def _add_up(self, node: Node, collector: Collector, encoding: ScaledEncoding, own: Tensor) -> HoodSum:
+    async def _add_up(self, node: Node, collector: Collector, encoding: UpdateEncoding, own: Tensor) -> HoodSum:
         """Add up the models of all members.
 
         Raises AggregationAborted if the sum would hide nobody or a member is lost.
@@ -279,10 +279,10 @@ class SummingMixer(Stepping):
                 collector.add(peer.id, words, await digest(words), masked.signature)
         _require_all(replies.failed)
         total = collector.total()[-encoding.size(self._numel) :]
-        grid = grid_of(encoding, ranges)
-        mean = await offload(len(total), grid.decode, sign_extended(total, bits) if self._packed else total, len(peers))
+        total = sign_extended(total, bits) if self._packed else total
+        mean = await offload(len(total), encoding.mean, total, len(peers), ranges)
         seats = frozenset(require_seat(peer, *self._neighbors) for peer in peers)
-        return HoodSum(await offload(len(own), _settled, mean, grid, own), seats, mean.clipped)
+        return HoodSum(await offload(len(own), _settled, mean, encoding, ranges, own), seats, mean.clipped)
 
     def _words(self, tensors: Tensors, collector: Collector, bits: int) -> Words:
         """Read a neighbour's masked integers. Raises RemoteProtocolError for an unexpected shape."""
@@ -324,7 +324,8 @@ class SummingMixer(Stepping):
         )
         addend = self._addend(shared, topology_weights(graph, seat))
         encoding = self._encoding(request.round, seat)
-        self._pledged[seat] = _Pledge(party, request.round, addend, encoding, encoding.extents(addend), members)
+        measured = encoding.measurement(addend, signer_of(node).draw(SEED_BYTES))
+        self._pledged[seat] = _Pledge(party, request.round, addend, encoding, measured, members)
         return Keys(party.advert.keys, party.advert.signature)
 
     @MeasureExtents.handler
@@ -333,8 +334,7 @@ class SummingMixer(Stepping):
             pledge.party.join([AdvertisedKeys(*each) for each in request.adverts])
             if self._regroups:
                 self._attend(seat, pledge)
-            measurement = blurred(pledge.encoding, pledge.extents, signer_of(peer.node).draw(SEED_BYTES))
-            return MaskedExtents(pledge.party.measure(range(len(request.adverts)), *measurement))
+            return MaskedExtents(pledge.party.measure(range(len(request.adverts)), *pledge.measured))
 
     @GiveMasked.handler
     async def give(self, request: GiveMasked, peer: Peer) -> Masked:
@@ -371,14 +371,14 @@ class SummingMixer(Stepping):
             raise
 
     def _addend(self, shared: Tensor, weights: Mapping[int, float]) -> WeightedVector:
-        """Our model in a sum with these weights. Only unequal ones can tell its addends apart; see last_places.py."""
+        """Our model in a sum with these weights. Only unequal ones can tell its addends apart."""
         addend = WeightedVector(shared.numpy(), weights[self._seat])
         if len(set(weights.values())) == 1:
             return addend
         origin = self._learner.model.initial
         if isinstance(self._steps, PartialSharing):
             origin = self._steps.shared_part(origin)
-        return replace(addend, origin=origin.numpy())
+        return addend._replace(origin=origin.numpy())
 
     def _attend(self, seat: int, pledge: _Pledge) -> None:
         """Note the seats that a neighbour's list leaves out. Raises AggregationAborted unless that is safe."""
@@ -408,12 +408,16 @@ class SummingMixer(Stepping):
         return self._shown.get(round)
 
     async def _encoded(self, node: Node, pledge: _Pledge, ranges: bytes) -> Words:
-        grid = grid_of(pledge.encoding, ranges)
-        self._cuts.entries(node, pledge.round, grid, pledge.extents)
-        label = self._label(pledge.encoding, ranges)
-        words: Words = np.empty(len(label) + pledge.encoding.size(self._numel), dtype="<u4")
+        encoding, addend = pledge.encoding, pledge.addend
+        if not (pledge.measured.extents <= encoding.tree.ranges(ranges)).all():
+            raise AggregationAborted("the ranges of the sum are too small for this member's own vector")
+        clipped, excess = await offload(self._numel if encoding.clip else 0, encoding.clipping, addend, ranges)
+        self._cuts.clipping(node, pledge.round, encoding.clip, excess)
+        label = self._label(encoding, ranges)
+        words: Words = np.empty(len(label) + encoding.size(self._numel), dtype="<u4")
         words[: len(label)] = label
-        await unhurried(grid.encoding_steps(words[len(label) :], pledge.addend, signer_of(node).draw(SEED_BYTES)))
+        secret = signer_of(node).draw(SEED_BYTES)
+        await unhurried(encoding.encoding_steps(words[len(label) :], addend, ranges, secret, clipped))
         return words
 
     # -- shared parts ----------------------------------------------------------------------------------------------
@@ -428,26 +432,26 @@ class SummingMixer(Stepping):
         terms = self._encoding(round, seat), self._schema
         return neighbourhood_session(self._run, round, receiver, nonce, weights, terms)
 
-    def _encoding(self, round: int, seat: int) -> ScaledEncoding:
+    def _encoding(self, round: int, seat: int) -> UpdateEncoding:
         """The encoding of the sum that the node in this seat receives."""
         members = len(self._schedule.at(round).senders(seat))
-        return ScaledEncoding(self._spans, members, self._bits, self._spec.clip, clip_weight=1.0)
+        return UpdateEncoding(self._spans, members, self._bits, self._spec.clip, clip_weight=1.0, may_be_packed=True)
 
-    def _label(self, encoding: ScaledEncoding, ranges: bytes) -> Words:
+    def _label(self, encoding: UpdateEncoding, ranges: bytes) -> Words:
         """The words before those of a model. Packed words have no room for a label."""
         return np.empty(0, "<u4") if self._packed else label_of(encoding, ranges)
 
-    def _size(self, encoding: ScaledEncoding) -> int:
+    def _size(self, encoding: UpdateEncoding) -> int:
         return len(self._label(encoding, bytes(2 * encoding.range_count))) + encoding.size(self._numel)
 
 
-def _settled(mean: Mean, grid: SumGrid, own: Tensor) -> Tensor:
+def _settled(mean: Mean, encoding: UpdateEncoding, ranges: bytes, own: Tensor) -> Tensor:
     """The neighbours' mean, with the node's own number wherever the two differ only by rounding.
 
     So an entry that is equal at all nodes keeps its bits. With few bits, this would swallow real differences.
     """
-    if not grid.encoding.bits:
-        for places, error in grid.errors(mean.weight):
+    if not encoding.bits:
+        for places, error in encoding.errors(ranges, mean.weight):
             theirs, ours = mean.vector[places], own.numpy()[places]
             np.copyto(theirs, ours, where=np.abs(theirs - ours) <= error + _FLOAT_ERROR * np.abs(ours))
     return torch.from_numpy(mean.vector)

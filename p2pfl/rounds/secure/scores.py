@@ -3,7 +3,7 @@
 A sum has the clients that are there, at least three. Two sums for one model would show exactly the metrics of those
 that are in only one of them, so a client adds its metrics of a model to the sum of one list of members only. For the
 same reason, a client that lacks a metric adds a huge random number in its place, which hides the total of the others.
-A total has far more bits than a metric, so each client covers the last place of its own; see sums/last_places.py.
+A total has far more bits than a metric, so each client covers the last place of its own.
 
 Sums for different models can still be compared. Those before and after a client leaves or returns show its number of
 examples, and its metrics as closely as the two models are alike.
@@ -12,6 +12,7 @@ examples, and its metrics as closely as the two models are alike.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from fractions import Fraction
@@ -26,7 +27,6 @@ from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.strategy import PersonalModelTraining
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey, bulk, bytes_of
-from p2pfl.sums.last_places import NOISE_BYTES, covered
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import PairMasks, SignedKey, Summand, SumWords
@@ -36,7 +36,21 @@ __all__ = ["HiddenRating", "HiddenScores", "mean_rating"]
 
 _LARGEST = 2.0**64  # of a total that is not hidden; random ones have 112 bits before the point
 _RANDOM_BYTES = 22
+_NOISE_BYTES = 16  # of one number; they reach below the last bit of an exact sum
+_FLOAT32_BITS = 24
 _EXAMPLES = "examples"
+
+
+def _covered(mean: float, weight: float, noise: bytes) -> Fraction:
+    """The weight times a mean that may have been a float32, with secret `noise` in that last place.
+
+    A product that is a whole number but for that place, as a count of right answers is, becomes that number.
+    """
+    total = Fraction(float(mean)) * Fraction(weight)
+    width = Fraction(weight) * Fraction(2) ** (math.frexp(mean)[1] - _FLOAT32_BITS)
+    if abs(total - round(total)) <= width / 2:
+        return Fraction(round(total))
+    return total + width * (Fraction(int.from_bytes(noise), 256 ** len(noise)) - Fraction(1, 2))
 
 
 class HiddenRating:
@@ -47,7 +61,7 @@ class HiddenRating:
         self._masks, self._rows, self._sites = PairMasks(scope, signer), rating.num_examples, sites
         self.advert = self._masks.advert
         known = {
-            name: covered(value, self._rows, signer.draw(NOISE_BYTES))
+            name: _covered(value, self._rows, signer.draw(_NOISE_BYTES))
             for name, value in rating.metrics.items()
             if abs(value * self._rows) < _LARGEST
         }

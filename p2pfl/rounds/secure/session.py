@@ -10,8 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
-from itertools import chain
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,7 +20,7 @@ from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.noise.distributed import Distributed, DistributedGradients
-from p2pfl.offload import HUGE, on_thread_if, unhurried
+from p2pfl.offload import on_thread_if
 from p2pfl.privacy.noise import Keyed, Source, source_of
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.algorithm import SeatContext
@@ -32,36 +31,21 @@ from p2pfl.rounds.server.clients import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy
-from p2pfl.sums.encoding import (
-    MIN_BITS,
-    Doubles,
-    Mean,
-    ScaledEncoding,
-    SumGrid,
-    WeightedVector,
-    Words,
-    WordSource,
-    has_short_words,
-    unpacked_ranges,
-)
+from p2pfl.sums.encoding import MIN_BITS, Mean, Words, WordSource
 from p2pfl.sums.narrow import too_few_bits
-from p2pfl.sums.narrow_encoding import NarrowEncoding, NarrowSumGrid, narrow_spans
 from p2pfl.sums.protocols.additive import MAX_CLIENTS
-from p2pfl.sums.protocols.ranges import Measurement, blur, norm_blur
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms, digest_of
 from p2pfl.sums.thresholds import FEWEST_MASKED, Resilience, plan
-from p2pfl.sums.vectors import words_of, words_schema
-from p2pfl.wire.tensor import Schema, Tensors
+from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector, has_short_words
+from p2pfl.sums.vectors import words_schema
+from p2pfl.wire.tensor import Schema
 
-__all__ = [
-    "SecAggContext", "SessionInput", "blurred", "blurred_with_norms", "distributed", "grid_of", "narrow_grid_of",
-]  # fmt: skip
+__all__ = ["SecAggContext", "SessionInput", "distributed"]
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
-_WIDE_BLUR_BITS = 3  # which words of 30 bits can spare, since a float32 has 24
-_FEW_CLIENTS = 16  # more of them hide each other's extents, and need those bits for their rounding errors
+_LONG = 1 << 18  # entries of a sum that is decoded on a thread
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +61,7 @@ class SessionInput:
     would reveal something.
     """
     base: Tensor | None = None
-    """The received model, if it has yet to be subtracted. It may be shorter; see `WeightedVector`."""
+    """The received model, if it has yet to be subtracted. It may be shorter, and then counts as 0 beyond its end."""
 
     @property
     def difference(self) -> Tensor:
@@ -93,7 +77,7 @@ class SessionInput:
         """The same numbers for an encoding without shared noise."""
         base = None if self.base is None else self.base.numpy()
         loss = math.nan if self.loss is None else self.loss
-        return WeightedVector(self.update.numpy(), self.weight, loss, base, origin=base)
+        return WeightedVector(self.update.numpy(), self.weight, loss, base)
 
 
 class _BlurSeeds:
@@ -127,6 +111,8 @@ class SecAggContext:
     """The numbers of clients, if the course is open."""
     evaluators: tuple[int, ...] = ()
     """The seats of the only sum that this seat adds its metrics to; empty if clients do not evaluate."""
+    additive: bool = False
+    """Whether updates are split into additive shares."""
     blurs: _BlurSeeds = field(default_factory=_BlurSeeds, repr=False, compare=False)
 
     @classmethod
@@ -153,11 +139,12 @@ class SecAggContext:
         clip_weight = spec.most_examples if weighed else 1
         bits = spec.bits and max(spec.bits, MIN_BITS)  # for an update in which nothing is narrow
         is_short = not few and has_short_words(bits, clients, is_open=opening is not None)  # shares need more
-        scaled = ScaledEncoding(strategy.up.spans, clients, bits, spec.clip, clip_weight, spec.most_loss, is_short)
-        encoding: ScaledEncoding | NarrowEncoding | Distributed = scaled
+        bounds = spec.clip, clip_weight, spec.most_loss
+        whole = UpdateEncoding(strategy.up.spans, clients, bits, *bounds, is_short, based=strategy.based)
+        encoding: UpdateEncoding | Distributed = whole
         if spec.asks_for_narrow_words and settings.privacy in NARROWING and not shares_noise:
             asked = clients if opening else settings.rules.asked(trainers)
-            encoding = _narrowed(scaled, strategy, spec.bits, -(-asked // (settings.rules.robust.groups or 1)))
+            encoding = _narrowed(whole, strategy, spec.bits, -(-asked // (settings.rules.robust.groups or 1)))
         noise = None
         if shares_noise:
             assert context.account is not None, "a seat with a privacy mode needs an account"
@@ -167,15 +154,15 @@ class SecAggContext:
             if isinstance(encoding, DistributedGradients) and (own := context.account.plan.sampling) is not None:
                 encoding.check_examples(own.examples, clients)
             noise = source_of(context.privacy.deterministic_noise, learner.seed, "shares of noise", learner.seat)
-        terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive)
+        terms = SessionTerms(encoding, resilience, clients, weighed, schema, wide=additive and shares_noise)
         run = context.journal.run if context.journal is not None else ""
-        return cls(strategy, terms, run, noise, settings.server_trains, opening, _evaluators(context, seats))
+        return cls(strategy, terms, run, noise, settings.server_trains, opening, _evaluators(context, seats), additive)
 
     @property
-    def way(self) -> ScaledEncoding | NarrowEncoding | Distributed:
+    def way(self) -> UpdateEncoding | Distributed:
         """The encoding of an update as integers. `Distributed` also adds noise."""
         way = self.terms.encoding
-        assert isinstance(way, ScaledEncoding | NarrowEncoding | Distributed), "courses have no other encodings"
+        assert isinstance(way, UpdateEncoding | Distributed), "courses have no other encodings"
         return way
 
     @property
@@ -184,13 +171,8 @@ class SecAggContext:
         return max(self.size, self.strategy.up.numel)
 
     @property
-    def additive(self) -> bool:
-        """Whether updates are split into shares instead of masked."""
-        return self.terms.wide
-
-    @property
     def size(self) -> int:
-        """The number of entries of a masked update."""
+        """The number of entries of a masked update in which each tensor has changed."""
         return self.terms.encoding.size(self.strategy.up.numel)
 
     @property
@@ -198,44 +180,34 @@ class SecAggContext:
         """The schema of a masked update."""
         return words_schema(self.terms.ring, self.size)
 
-    def words(self, tensors: Tensors) -> Words:
-        """Read a received masked update without copying it. Raises RemoteProtocolError for an unexpected shape."""
-        return words_of(tensors, self.terms.ring, self.size)
+    def size_for(self, ranges: bytes) -> int:
+        """`size` in a sum with these ranges. Raises RemoteProtocolError."""
+        return self.terms.encoding.size(self.strategy.up.numel, ranges)
 
     def seed(self, signer: Signer) -> bytes:
         """A seed of 32 bytes for the rounding and the noise of one update."""
         return (self.noise or signer).draw(SEED_BYTES)
 
-    def extents(self, given: SessionInput) -> Doubles:
-        """The extents of an update; none if the clients share noise, whose scale is public."""
-        way = self.way
-        return np.empty(0) if isinstance(way, Distributed) else way.extents(given.addend)
-
     def encoding(
-        self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b""
+        self, words: Words, given: SessionInput, session: AggregationSession, ranges: bytes = b"", clipped: float = 0.0
     ) -> Iterator[int | None]:
-        """Encode an update as integers into `words`, step by step; see `EncodingPass`."""
+        """Encode an update as integers into `words`, step by step; see `EncodingPass` and `UpdateEncoding.clipping`."""
         way = self.way
         if isinstance(way, DistributedGradients):
             words[-1] = int(given.weight)
         if isinstance(way, Distributed):
             return way.encoding(words, given.difference, session.rotation, Keyed(given.seed))
-        if isinstance(way, NarrowEncoding):
-            return narrow_grid_of(way, ranges, session).encoding_steps(words, given.addend, given.seed)
-        return grid_of(way, ranges).encoding_steps(words, given.addend, given.seed)
+        return way.encoding_steps(words, given.addend, ranges, given.seed, clipped)
 
     async def mean(
         self, total: WordSource, clients: int, session: AggregationSession, ranges: bytes, base: Tensor
     ) -> Mean:
         """Decode the sum of `clients` differences, and add `base`. Raises RemoteProtocolError if it is invalid."""
         way = self.way
-        is_slow = isinstance(total, UnmaskedSum) and total.is_slow
+        is_slow = (isinstance(total, UnmaskedSum) and total.is_slow) or self.work >= _LONG
         if isinstance(way, Distributed):
-            return await on_thread_if(is_slow or len(total) >= HUGE, _noisy_mean, way, total, clients, session, base)
-        grid = narrow_grid_of(way, ranges, session) if isinstance(way, NarrowEncoding) else grid_of(way, ranges)
-        mean, steps = await on_thread_if(is_slow, grid.decoding, total, clients, base.numpy())
-        await unhurried(chain([None], steps) if is_slow else steps)  # not even the first step runs on the loop
-        return mean
+            return await on_thread_if(is_slow, _noisy_mean, way, total, clients, session, base)
+        return await on_thread_if(is_slow, way.mean, total, clients, ranges, base.numpy())
 
     def weight(self, num_examples: int) -> float:
         """The weight of an update with `num_examples` examples."""
@@ -252,26 +224,7 @@ def _noisy_mean(way: Distributed, total: WordSource, clients: int, session: Aggr
     return replace(mean, vector=vector)
 
 
-def blurred(encoding: ScaledEncoding, extents: Doubles, seed: bytes) -> Measurement:
-    """A member's part in one total of ranges, from a secret seed.
-
-    The weight stays exact. Clipping and the check for a dominating site need its total, which the sum shows anyway.
-    """
-    has_spare_bits = not encoding.bits and encoding.members <= _FEW_CLIENTS
-    factors = blur(b"blur" + seed, len(extents), _WIDE_BLUR_BITS if has_spare_bits else 1)
-    factors[0] = 1.0
-    return Measurement(extents, factors)
-
-
-def blurred_with_norms(encoding: NarrowEncoding, extents: Doubles, seed: bytes, lasting: bytes) -> Measurement:
-    """`blurred` for narrow words. `lasting` is a secret that stays the same, so many totals do not average it out."""
-    norms = encoding.norms
-    rest = blurred(encoding.rest, extents[: norms.start], seed)
-    own = np.array([norm_blur(b"norm" + seed + place.to_bytes(4)) for place in norms])
-    return Measurement(extents, np.append(rest.factors, own * blur(lasting, 1)), norms=norms)
-
-
-def _narrowed(scaled: ScaledEncoding, strategy: Strategy, bits: int, cohort: int) -> ScaledEncoding | NarrowEncoding:
+def _narrowed(whole: UpdateEncoding, strategy: Strategy, bits: int, cohort: int) -> UpdateEncoding:
     """The encoding with narrow words, if an update has a tensor for them. Raises ConfigError for too few bits.
 
     Only changes of the model get them. Further parts may be counts, and in a sum of states, errors would add up.
@@ -282,24 +235,11 @@ def _narrowed(scaled: ScaledEncoding, strategy: Strategy, bits: int, cohort: int
     if adds_up_changes or not is_change:
         cause = "but this algorithm needs a more exact sum than narrow words give"
         require(bits == MIN_BITS, f"course.secagg.bits is {bits}, {cause}; use {MIN_BITS} or more")
-        return scaled
+        return whole
     sentence = too_few_bits("course.secagg.bits", bits, cohort)
     require(not sentence, sentence)
-    narrow = narrow_spans(scaled.spans, size)
-    if not narrow:
-        return scaled
-    return NarrowEncoding(replace(scaled, bits=0, is_short=False), narrow, bits, cohort)
-
-
-def narrow_grid_of(encoding: NarrowEncoding, ranges: bytes, session: AggregationSession) -> NarrowSumGrid:
-    """`grid_of` for narrow words, whose rotation is that of the session."""
-    return NarrowSumGrid(encoding, unpacked_ranges(ranges), session.rotation)
-
-
-@lru_cache(maxsize=4)  # the nodes of a simulation all need the same one
-def grid_of(encoding: ScaledEncoding, ranges: bytes) -> SumGrid:
-    """The grid for packed ranges. Raises RemoteProtocolError if they do not fit the encoding."""
-    return SumGrid(encoding, unpacked_ranges(ranges))
+    narrowed = replace(whole, bits=bits, is_short=False, narrow=size)
+    return narrowed if narrowed.tree.has_narrow_leaves else whole
 
 
 def distributed(settings: Any, spec: PrivacySpec, clients: int, numel: int, multiplier: float) -> Distributed:

@@ -25,7 +25,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
     client_type = Splitter
 
     async def run(self, node: Node) -> None:
-        node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
+        node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))  # raises if the host lacks the memory
         await super().run(node)
 
     async def _joined(self, request: MeasureExtents | Split, peer: Peer) -> SessionPledge[Splitter]:
@@ -51,6 +51,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             sealed: list[memoryview] = []
             pledge.vector.cover = request.cover
             encoding = await pledge.vector.encoding(request.ranges)
+            peer.node.agree(*agreed(len(encoding.words), self._secrecy.terms.ring))
             for share in pledge.client.splitting(await encoding.finished()):
                 if share:
                     sealed.append(memoryview(share))

@@ -22,7 +22,7 @@ from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.additive import MAX_CLIENTS, Adder, sealed_bytes
 from p2pfl.sums.protocols.threshold_shares import Interpolator
-from p2pfl.sums.vectors import digest
+from p2pfl.sums.vectors import digest, words_of, words_schema
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
@@ -65,8 +65,8 @@ def packed(sealed: list[memoryview]) -> Tensors:
 
 
 def agreed(size: int, ring: Ring) -> list[Schema]:
-    """All schemas in which sealed shares of `size` integers may arrive."""
-    return [_schema(count, sealed_bytes(size, ring)) for count in range(1, MAX_CLIENTS)]
+    """All schemas in which sealed shares of `size` integers may arrive, and that of their sum."""
+    return [words_schema(ring, size), *(_schema(count, sealed_bytes(size, ring)) for count in range(1, MAX_CLIENTS))]
 
 
 def _schema(count: int, nbytes: int) -> Schema:
@@ -77,7 +77,7 @@ class ShareAggregation(SecureAggregation[Adder]):
     """The clients add up their updates by shares. All of them, or most, must stay until the end."""
 
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
-        node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))
+        node.agree(*agreed(self._secrecy.size, self._secrecy.terms.ring))  # raises if the host lacks the memory
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
         adder = kind(session, self._secrecy.size, signer_of(node).verifies)
         state = SumSession(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
@@ -98,13 +98,15 @@ class ShareAggregation(SecureAggregation[Adder]):
 
         adverts = [(each.peer, each.keys, each.signature) for each in state.aggregator.close_list()]
         members = await state.find_ranges(state.aggregator.roster.peers, adverts)
+        state.aggregator.shorten(self._secrecy.size_for(state.aggregator.roster.ranges))
+        state.node.agree(*agreed(state.aggregator.size, self._secrecy.terms.ring))
         request = Split(state.nonce, adverts, state.aggregator.roster.ranges, state.aggregator.threshold, state.cover)
         await state.ask(dict.fromkeys(members, request), take)
         state.survivors = state.aggregator.close_shares()
 
     async def _add(self, state: SumSession[Adder]) -> None:
         async def take(peer: Peer, masked: Masked) -> None:
-            words = self._secrecy.words(masked.words)
+            words = words_of(masked.words, self._secrecy.terms.ring, state.aggregator.size)
             state.aggregator.add(peer.id, words, await digest(words), masked.signature)
 
         asks = {

@@ -6,8 +6,8 @@ import numpy as np
 from torch import Tensor
 
 from p2pfl.learn.memory import duplicate
-from p2pfl.sums.last_places import last_places, significant_bits
 from p2pfl.sums.trees.layout import chunks_of
+from p2pfl.sums.trees.rounding import last_places, significant_bits
 from p2pfl.sums.vectors import vector_hash
 
 __all__ = ["change_of"]
@@ -16,8 +16,8 @@ __all__ = ["change_of"]
 def change_of(trained: Tensor, start: Tensor, *, is_covered: bool) -> Tensor:
     """A new vector: the trained model less the one from which it was trained.
 
-    `is_covered`: add noise in the last place of the model, which a masked sum can no longer find; see last_places.py.
-    Its seed is the trained model, which only this client has, so a run stays reproducible.
+    `is_covered`: add noise in the last place of the model, which a masked sum can no longer find; see
+    sums/trees/rounding.py. Its seed is the trained model, which only this client has, so a run stays reproducible.
     """
     change = duplicate(trained).sub_(start)
     if not is_covered:
@@ -26,6 +26,6 @@ def change_of(trained: Tensor, start: Tensor, *, is_covered: bool) -> Tensor:
     random = np.random.default_rng(int(vector_hash(values), 16))
     for chunk in chunks_of(len(values)):
         if bits := significant_bits(values[chunk]):
-            widths = np.minimum(last_places(values[chunk], bits, np.empty_like(values[chunk])), np.abs(changes[chunk]))
+            widths = np.minimum(last_places(values[chunk], bits), np.abs(changes[chunk]))
             changes[chunk] += widths * (random.random(len(widths), np.float32) - 0.5)
     return change

@@ -108,8 +108,13 @@ class Strategy:
 
     def base(self, received: Tensor) -> Tensor:
         """`reference` without its zeros, as a view."""
+        return received[: self.based]
+
+    @property
+    def based(self) -> int:
+        """The length of `base`."""
         size = self.up.sizes[MODEL]
-        return received[: 0 if self.relative or size != self.down.sizes[MODEL] else size]
+        return 0 if self.relative or size != self.down.sizes[MODEL] else size
 
     def _origin(self, received: Tensor) -> Tensor:
         model = self.decoded(received)

@@ -34,10 +34,10 @@ from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import Dealt, Revealed
-from p2pfl.sums.sliced.recipe import Recipe
+from p2pfl.sums.sliced.recipe import Recipe, SlicePlan
 from p2pfl.sums.sliced.slicer import Addend
 from p2pfl.sums.sliced.slicing import Slicing
-from p2pfl.sums.vectors import digest, hash_in, words_of
+from p2pfl.sums.vectors import digest, hash_in, words_of, words_schema
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
@@ -212,14 +212,19 @@ class MaskedSum(SumSession[Aggregator]):
 
         adverts = self.aggregator.close_list()
         members = self.of(advert.peer for advert in adverts)
-        plan = None
-        if self.slicing is not None:
-            seats = [self.seats[peer.id] for peer in members]
-            plan = self.slicing.plan(self.node, self.nonce, seats, is_urgent=self._needs_confirmations)
+        plan = self._plan(members)
         listed = [(each.peer, each.keys, each.signature) for each in adverts]
         request = Share(self.nonce, listed, plan, with_hashes=True, threshold=self.aggregator.threshold)
         await self.ask(dict.fromkeys(members, request), take)
         return summands
+
+    def _plan(self, members: Iterable[Peer]) -> SlicePlan | None:
+        if self.slicing is None:
+            return None
+        seats = [self.seats[peer.id] for peer in members]
+        return self.slicing.plan(
+            self.node, self.nonce, seats, self.aggregator.size, is_urgent=self._needs_confirmations
+        )
 
     async def _mask(self, summands: list[bytes]) -> None:
         aggregator = self.aggregator
@@ -230,9 +235,11 @@ class MaskedSum(SumSession[Aggregator]):
             asked = self.of(roster.peers)
         else:
             asked = await self.find_ranges(roster.chosen(sharers), adverts=[])
+        plan = self._plan(asked) if aggregator.shorten(roster.ranges) else None
+        self.node.expect(*words_schema(roster.session.terms.ring, aggregator.size))
         ranges = roster.ranges + self._exact_totals
         requests = {
-            peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges, self.cover) for peer in asked
+            peer: Mask(self.nonce, sharers, aggregator.sealed_for(peer.id), ranges, self.cover, plan) for peer in asked
         }
         withdrawn: list[Peer] = []
 
@@ -262,7 +269,7 @@ class MaskedSum(SumSession[Aggregator]):
         clock = asyncio.get_running_loop().time
         began = clock()
         async with self._confirming_early() as answers:
-            total, seats = await slicing.total(self.node, self.round, addends)
+            total, seats = await slicing.total(self.node, self.round, addends, self.aggregator.size)
             if total is None:
                 raise AggregationAborted("no masked update has reached the peers that add them")
             self.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])

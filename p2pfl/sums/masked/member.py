@@ -38,7 +38,7 @@ from p2pfl.sums.protocols.secagg_masks import EncodingPass, SeededMask, masking
 from p2pfl.sums.secagg import AdvertisedKeys, SessionStage
 from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.slicer import Slicer
-from p2pfl.sums.vectors import masked_hasher, tensors_of
+from p2pfl.sums.vectors import masked_hasher, tensors_of, words_schema
 from p2pfl.wire.message import Message, Request, handled_by
 from p2pfl.wire.tensor import Tensors
 
@@ -244,7 +244,10 @@ class MaskingMember(SumMember[Client]):
             masks = pledge.client.receive(request.sharers, request.sealed, request.ranges)
             binding = pledge.client.roster.binding
             pledge.vector.cover = request.cover
+            if self.slicer is not None and request.plan is not None:
+                self.slicer.follow(peer.node, request.plan)
             encoding = await pledge.vector.encoding(request.ranges)
+            peer.node.expect(*words_schema(pledge.client.session.terms.ring, len(encoding.words)))  # the total
             if encoding.noise:  # it replaces the member's own mask, so it takes no extra time
                 masks = (SeededMask(encoding.noise, True), *masks[1:])
             found = await _masked_hash(encoding, masks, binding)

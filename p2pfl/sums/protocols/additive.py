@@ -1,6 +1,6 @@
 """Additive secret sharing: a few clients compute the sum of their vectors, and learn nothing else about each other.
 
-Each vector is split into as many shares as there are clients. All but one are uniformly random modulo 2^64, and
+Each vector is split into as many shares as there are clients. All but one are uniformly random words, and
 together they add up to the vector. Each client gets one share of every vector, adds its shares up, and sends the sum to
 the server. Each of these sums looks random, but together they are the sum of the vectors. The method is as old as
 secret sharing: J. C. Benaloh: "Secret Sharing Homomorphisms: Keeping Shares of a Secret Secret", CRYPTO 1986,

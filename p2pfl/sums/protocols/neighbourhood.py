@@ -25,7 +25,7 @@ import msgspec
 from p2pfl.crypto.masks import Binding
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
-from p2pfl.sums.encoding import ScaledEncoding
+from p2pfl.sums.encoding import SumEncoding
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_masks import SeededMask
 from p2pfl.sums.protocols.unanimous import Party
@@ -36,7 +36,7 @@ __all__ = ["LeftOutSeats", "Neighbour", "neighbourhood_session"]
 
 
 def neighbourhood_session(
-    run: str, round: int, receiver: str, nonce: str, weights: Mapping[int, float], terms: tuple[ScaledEncoding, str]
+    run: str, round: int, receiver: str, nonce: str, weights: Mapping[int, float], terms: tuple[SumEncoding, str]
 ) -> AggregationSession:
     """The session in which a node receives the sum of its neighbours. All its parameters are part of every mask.
 

@@ -33,8 +33,8 @@ from p2pfl.sums.encoding import Doubles, packed_ranges
 from p2pfl.sums.protocols.exact import Summand, SumWords
 
 __all__ = [
-    "EXACT_BYTES", "EXACT_RANGES", "Measurement", "blur", "exact_totals", "masked_extents", "norm_blur",
-    "own_and_others", "total_ranges",
+    "DIVERGED", "EXACT_BYTES", "EXACT_RANGES", "Measurement", "blur", "exact_totals", "masked_extents",
+    "norm_blur", "own_and_others", "total_ranges",
 ]  # fmt: skip
 
 _NAME = "extents"
@@ -47,6 +47,7 @@ _WEIGHT_BITS = _BLURRED_BITS - 2  # enough to find the others' weight beside a t
 _LARGEST_EXTENT = 2.0**100
 _LARGEST_RANGE = 2.0**120
 _TAG = np.dtype("<u8")  # of a comparison
+DIVERGED = "the update has numbers that are too large to add, so the training has diverged"
 EXACT_RANGES = 3
 """The weight, and the two weighted norms of sums/outliers.py."""
 EXACT_BYTES = EXACT_RANGES * _REAL_BYTES
@@ -94,7 +95,7 @@ def masked_extents(
     Raises AggregationAborted if an extent is too large.
     """
     if not (extents < _LARGEST_EXTENT).all():
-        raise AggregationAborted("the update has numbers that are too large to add, so the training has diverged")
+        raise AggregationAborted(DIVERGED)
     words = _blurred(extents, factors, norms)
     mask = bytearray(words.nbytes)
     tags = np.zeros(len(digests), _TAG)

@@ -51,8 +51,9 @@ class Aggregator(ListKeeper):
         self._sharers: frozenset[str] = frozenset()
         self.commitments: dict[str, bytes] = {}
         """The hashes of the sharers' own seeds, by id."""
+        self._numel = size
         self.size = session.terms.encoding.size(size)
-        """The words of a masked vector."""
+        """The words of a masked vector; see `shorten`."""
         self._sum: Words | None = None
         self.masked: dict[str, bytes] = {}
         """The hashes of the masked vectors in the sum, by sender."""
@@ -109,6 +110,11 @@ class Aggregator(ListKeeper):
         return {owner: self._dealt[owner].sealed[peer][:size] for owner in self._dealers(peer, self._sharers)}
 
     # -- mask ------------------------------------------------------------------------------------------------------
+
+    def shorten(self, ranges: bytes) -> bool:
+        """Expect no tensor that nobody has changed. Returns whether there is one. Raises RemoteProtocolError."""
+        whole, self.size = self.size, self.session.terms.encoding.size(self._numel, ranges)
+        return self.size < whole
 
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a masked vector to the sum, and keep its hash. Rejected after the sum is closed."""

@@ -82,6 +82,11 @@ class Collector(ListKeeper):
         self.added: dict[str, bytes] = {}
         """The hashes of the contributions in the sum, by sender."""
 
+    def shorten(self, size: int) -> None:
+        """Expect only so many integers, since the ranges show tensors that nobody has changed."""
+        self.size = size
+        self._sum = self._sum[:size]
+
     def add(self, peer: str, words: Words, digest: bytes, signature: str) -> None:
         """Add a client's contribution to the sum, and keep its hash."""
         statement = self.session.statement("sum", self.roster.sid, digest)

@@ -48,7 +48,7 @@ from p2pfl.sums.sliced.messages import (
 )
 from p2pfl.sums.sliced.packing import empty_vector, packed, schemas_of, unpacked
 from p2pfl.sums.sliced.parts import CheckedSum, SlicePart, SumProof, is_intact, signed_part
-from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan
+from p2pfl.sums.sliced.recipe import Addend, Slice, SlicePlace, SlicePlan, cuts_of
 from p2pfl.sums.vectors import Vector, by_hash, hash_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import DType, Tensors
@@ -114,7 +114,7 @@ class Slicer:
         `combine` makes a slice of the sum from the slices of the updates. By default it adds masked integers.
         """
         self.size = size
-        """It may change from one sum to the next."""
+        """It may change from one sum to the next. A masked update is shorter if nobody has changed some tensors."""
         self.peers = peers
         self.deadline_seconds = deadline_seconds
         self._dtype = dtype
@@ -152,8 +152,8 @@ class Slicer:
     # -- the head start ----------------------------------------------------------------------------------------------
 
     def follow(self, node: Node, plan: SlicePlan) -> None:
-        """Begin a session with a head start. Raises RemoteProtocolError for a plan that no leader makes."""
-        if self._is_in(plan.session):
+        """Begin a head start, or begin it again with other cuts. Raises RemoteProtocolError for an invalid plan."""
+        if self._head_start is not None and self._is_in(plan.session) and self._head_start.cuts == cuts_of(plan.sums):
             return
         adders = [place.seat for place in plan.sums if place.is_sum]
         has_distinct_seats = len(set(adders)) == len(plan.sums) and len(set(plan.senders)) == len(plan.senders)
@@ -311,7 +311,9 @@ class Slicer:
     def _fit(self, slices: tuple[Slice, ...] | tuple[SlicePlace, ...]) -> bool:
         if len(slices) > MOST_SLICES or any(each.start >= each.stop for each in slices):
             return False
-        return [0, *(each.stop for each in slices)] == [*(each.start for each in slices), self.size]
+        *starts, size = 0, *(each.stop for each in slices)
+        is_long_enough = size == self.size if self._dtype == "f32" else size > 0
+        return starts == [each.start for each in slices] and is_long_enough and size <= self.size
 
     async def _gather(self, node: Node, slices: tuple[Slice, ...]) -> CheckedSum | list[int]:
         parts: list[SlicePart] = []

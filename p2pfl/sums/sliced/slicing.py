@@ -59,15 +59,17 @@ class Slicing:
         self._shares: dict[int, float] = {}  # by seat, the size of its slice as a share of a usual one
         self._rests_until: dict[int, float] = {}  # by seat, on the event loop's clock
 
-    def plan(self, node: Node, session: str, seats: Sequence[int], *, is_urgent: bool) -> SlicePlan:
+    def plan(self, node: Node, session: str, seats: Sequence[int], size: int, *, is_urgent: bool) -> SlicePlan:
         """The slices that `total` will ask for, if all these seats send their updates. This node begins on them."""
         owners = sorted(self._owners(node, seats) - self._resting() - self._slicer.broken)
-        plan = SlicePlan(session, tuple(seats), self._cut(owners or [seat_of(node)]), is_urgent)
+        plan = SlicePlan(session, tuple(seats), self._cut(owners or [seat_of(node)], size), is_urgent)
         self._slicer.follow(node, plan)
         return plan
 
-    async def total(self, node: Node, round: int, addends: Sequence[Addend]) -> tuple[Vector | None, set[int]]:
-        """The sum of those updates that can be fetched, and their seats.
+    async def total(
+        self, node: Node, round: int, addends: Sequence[Addend], size: int = 0
+    ) -> tuple[Vector | None, set[int]]:
+        """The sum of those updates that can be fetched, and their seats. `size`: theirs, if it is not the slicer's.
 
         After a failure, the same updates are added again without the peer at fault. At last the leader adds alone.
         """
@@ -79,7 +81,7 @@ class Slicing:
         garbled: set[tuple[int, int]] = set()  # owners and senders
         while addends:
             owners = sorted(self._owners(node, [each.seat for each in addends]) - unfit - self._slicer.broken)
-            places = self._cut(owners or [own])
+            places = self._cut(owners or [own], size or self._slicer.size)
             cuts = cuts_of(places)
             asks = {each.seat: AddSlice(list(addends), each.start, each.stop, cuts) for each in places}
             answers = await self._ask(node, asks)
@@ -132,10 +134,10 @@ class Slicing:
         direct = {seat_of(peer) for peer in peers if not peer.connection().link.relay}
         return {seat_of(node), *direct} if direct else set(map(seat_of, peers))
 
-    def _cut(self, owners: Sequence[int]) -> tuple[SlicePlace, ...]:
+    def _cut(self, owners: Sequence[int], size: int) -> tuple[SlicePlace, ...]:
         """The slices of the owners, without the empty ones."""
         owners = owners[:MOST_SLICES]
-        size, (*before, whole) = self._slicer.size, accumulate(self._shares.get(seat, 1.0) for seat in owners)
+        *before, whole = accumulate(self._shares.get(seat, 1.0) for seat in owners)
         cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
         places = (SlicePlace(seat, *cut, is_sum=True) for seat, cut in zip(owners, cuts, strict=True))
         return tuple(place for place in places if place.start < place.stop)

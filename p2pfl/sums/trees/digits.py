@@ -1,20 +1,20 @@
 """Writes numbers as several words each, so that their sum is exact or nearly so.
 
-A digit has 24 bits and a sign. The digits of 128 members add up within a word, so no carry is needed before the end.
+A digit has up to 24 bits and a sign. All members' digits add up within a word, so no carry is needed before the end.
 Scales are powers of two, which makes sums such as 0.5 + 0.25 exact.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 import numpy as np
 
 from p2pfl.sums.vectors import Vector
 
 __all__ = [
-    "INTEGER_DIGITS", "MOST_MEMBERS", "integer_mean", "integer_total", "real_total", "resolution", "write_integers",
-    "write_reals",
+    "INTEGER_DIGITS", "MOST_MEMBERS", "WordFormat", "integer_mean", "integer_total", "write_integers",
 ]  # fmt: skip
 
 MOST_MEMBERS = 128
@@ -23,34 +23,44 @@ _BITS = 24
 _FIRST_BITS = 29  # the range bounds the sum of the first digits, so they need no room for the members
 
 
-def write_reals(digits: Vector, values: Vector, range_: float) -> None:
-    """Write one row of `digits` after the other, the most significant first. `range_` bounds the sum of the values."""
-    rest = values * 2.0 ** _exponent(range_)
-    whole = np.empty_like(rest)
-    for row in digits[:-1]:
-        row[:] = np.rint(rest, out=whole)
-        rest -= whole
-        rest *= 1 << _BITS
-    digits[-1] = np.rint(rest, out=whole)
+@dataclass(frozen=True, slots=True)
+class WordFormat:
+    """The room for a total in each word."""
 
+    bits: int = 32
+    """With the sign."""
+    members: int = MOST_MEMBERS
+    """The most that add to it."""
 
-def real_total(digits: Vector, range_: float, dtype: type[np.floating]) -> Vector:
-    """The sum of the values, from the sum of their digits."""
-    total: Vector = digits[0].astype(dtype)
-    for row in digits[1:]:
-        total *= 1 << _BITS
-        total += row
-    total *= resolution(range_, len(digits))
-    return total
+    def write(self, digits: Vector, values: Vector, range_: float) -> None:
+        """Write one row of `digits` after the other, the most significant first. `range_` bounds the values' sum."""
+        rest = values * 2.0 ** self._exponent(range_)
+        whole = np.empty_like(rest)
+        for row in digits[:-1]:
+            row[:] = np.rint(rest, out=whole)
+            rest -= whole
+            rest *= 1 << self._digit_bits
+        digits[-1] = np.rint(rest, out=whole)
 
+    def total(self, digits: Vector, range_: float, dtype: type[np.floating]) -> Vector:
+        """The sum of the values, from the sum of their digits."""
+        total: Vector = digits[0].astype(dtype)
+        for row in digits[1:]:
+            total *= 1 << self._digit_bits
+            total += row
+        total *= self.resolution(range_, len(digits))
+        return total
 
-def resolution(range_: float, digits: int) -> float:
-    """The value of the last of so many digits."""
-    return math.ldexp(1.0, -_exponent(range_) - _BITS * (digits - 1))
+    def resolution(self, range_: float, digits: int) -> float:
+        """The value of the last of so many digits."""
+        return math.ldexp(1.0, -self._exponent(range_) - self._digit_bits * (digits - 1))
 
+    @property
+    def _digit_bits(self) -> int:
+        return min(_BITS, self.bits - 1 - (self.members - 1).bit_length())
 
-def _exponent(range_: float) -> int:
-    return _FIRST_BITS - math.frexp(range_)[1]
+    def _exponent(self, range_: float) -> int:
+        return min(_FIRST_BITS, self.bits - 2) - math.frexp(range_)[1]
 
 
 def write_integers(digits: Vector, values: Vector) -> None:

@@ -4,23 +4,22 @@ A mean is sent as its difference to the last result, the *base*. Trained weights
 so does any large tensor of floats, also in a sum. All others, and those of a first mean, take three or four; see
 leaves.py. With fewer than 32 bits, several entries of a change share a word; see narrow_leaf.py.
 
-    the number of members | the weight | the leaves, each digit by digit
+    the number of members, in 64 bits | the weight | the leaves that anybody has changed, each digit by digit
 
 The members first find the ranges of the sum, which fix the scale of each leaf; see protocols/ranges.py.
 
     the weight | to find outliers, two norms | large and narrow leaves | other leaves | whether they are near the base |
-    with narrow leaves, the number of members | whether weights and leaves differ
+    with narrow leaves, the number of members | whether weights and leaves differ | whether leaves have changed
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from functools import cached_property, lru_cache
-from itertools import pairwise
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache, cached_property, lru_cache
 
 import numpy as np
 
@@ -29,10 +28,11 @@ from p2pfl.sums.encoding import Doubles, Ring, Words, WordSource, unpacked_range
 from p2pfl.sums.narrow import WIDE_BITS, NarrowGrid, fewest_bits, is_narrow
 from p2pfl.sums.outliers import NO_NORMS, Norms, coarse
 from p2pfl.sums.protocols.ranges import EXACT_RANGES, Measurement, blur, norm_blur
-from p2pfl.sums.trees.digits import INTEGER_DIGITS, MOST_MEMBERS, real_total, write_reals
+from p2pfl.sums.trees.digits import INTEGER_DIGITS, WordFormat
 from p2pfl.sums.trees.fragments import TreeFragment
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of, values_of
 from p2pfl.sums.trees.leaves import (
+    LARGE_STEPS,
     AnyLeaf,
     EqualLeaf,
     IntegerLeaf,
@@ -41,103 +41,34 @@ from p2pfl.sums.trees.leaves import (
     OwnPart,
     SumFacts,
     TruthLeaf,
-    UnchangedLeaf,
     WideLeaf,
 )
-from p2pfl.sums.trees.narrow_leaf import NarrowLeaf, narrow_words, norm_of_change
+from p2pfl.sums.trees.narrow_leaf import NarrowLeaf, norm_of_change
+from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, LeafForm, added_leaves, bundles_of
 from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
-from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, largest_change, unequal_infinity
-from p2pfl.sums.vectors import Vector
-from p2pfl.wire.tensor import TensorSpec
+from p2pfl.sums.trees.values import LARGEST_CHANGE, TreeAddend, has_infinity, largest, largest_change, unequal_infinity
+from p2pfl.sums.vectors import Vector, vector_hash
 
 __all__ = ["TreeEncoding"]
 
 _LONGEST_SHORT = 1 << 16  # entries
-_FEWEST_TRAINED = 64  # entries; the range of a shorter leaf with one word would show too much of each
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
-_WEIGHT = slice(1, 1 + _DOUBLE_DIGITS)  # its words
-# So many fit into the head of a message; further leaves share theirs.
-_MAX_LARGE_RANGES = 2048
-_MAX_WIDE_RANGES = 1024
-_MAX_COMPARISONS = 4096
 _WIDE_BLUR_BITS = 16  # digits have bits to spare, and the range of a single number must not show that number
 _NEAR = 0.25  # of the base's largest entry; its units are too coarse for a leaf that all have made smaller
 _MOST_COARSE = 16.0  # the ranges' weight, in total weights, at which rounding would spoil short types
 _MOST_FINE = 4096.0  # the same for singles and doubles
 _KEPT_ENCODINGS = 12  # a program makes a few different calls in turn, one of them in fragments
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
-_SAMPLE = 1 << 10  # entries that stand for a leaf
+_GLANCE = 16  # entries that nearly always tell two leaves apart
 _LARGEST_NORM = 2.0**99  # with its weight; the ranges cannot add twice as much
-_FEWEST_TIED = 64  # entries; shorter leaves are equal by chance
+# A sum that is shorter than planned takes a little longer to begin. So fewer words than these are sent as zeros.
+_LEAST_SAVED_WORDS = 1 << 10
+_LEAST_SAVED_SHARE = 0.01
+_ROUNDED_UP = 1 + 2**-7  # a range, as bfloat16
 
-
-class _Place(NamedTuple):
-    """The words of a leaf, and the numbers of its ranges."""
-
-    start: int
-    stop: int
-    digits: int
-    is_narrow: bool
-    range: int | None = None
-    """None for truth values, and for integers in a sum."""
-    near: int | None = None
-    """Only for a leaf with digits that can use the base."""
-    comparison: int | None = None
-    """Only for a leaf with digits in a mean. It counts from the first comparison, which is that of the weights."""
-
-    def rows(self, signed: Vector, size: int) -> Vector:
-        return signed[self.start : self.stop].reshape(self.digits, size)
-
-    def chunks(self, size: int) -> Iterator[slice]:
-        """The pieces of a leaf of this size. They end where those of the masks do, which saves a copy of each."""
-        ends = [0, *range(-self.start % CHUNK or CHUNK, size, CHUNK), size]
-        return (slice(start, stop) for start, stop in pairwise(ends) if stop > start)
-
-    def read(self, total: WordSource, size: int, chunk: slice) -> Vector:
-        """The columns of `rows` for some entries of a leaf of this size."""
-        starts = range(self.start, self.start + self.digits * size, size)
-        rows = [total[start + chunk.start : start + chunk.stop] for start in starts]
-        return (rows[0][np.newaxis] if self.digits == 1 else np.array(rows)).view("<i4")
-
-
-class _Leaf(NamedTuple):
-    number: int
-    spec: TensorSpec
-    place: _Place
-    entries: Vector
-    before: Vector | None
-
-    @property
-    def sample(self) -> Vector:
-        """Some entries from all over the leaf. Of a sparse one, these are not zero."""
-        sample = self.entries[:: max(1, len(self.entries) // _SAMPLE)]
-        if len(sample) == len(self.entries) or np.count_nonzero(sample) >= _FEWEST_TIED:
-            return sample
-        chunks = (self.entries[chunk] for chunk in chunks_of(len(self.entries)))
-        return np.concatenate([sample, *(chunk[chunk != 0][:_FEWEST_TIED] for chunk in chunks)])
-
-    def is_near(self, reach: float) -> bool:
-        """Whether the base is a good grid for a leaf with this largest entry, or has entries that it must keep."""
-        if self.before is None:
-            return False
-        return reach >= _NEAR * largest(self.before, self.spec) or bool(self.before[self.entries == self.before].any())
-
-    def seed(self, secret: bytes, use: bytes) -> bytes:
-        """A secret of its own. Tied tensors get the same, so that they stay equal."""
-        name = self.sample.tobytes() if len(self.entries) >= _FEWEST_TIED else self.number.to_bytes(8, "little")
-        return hashlib.blake2b(name, key=secret, person=use, digest_size=32).digest()
-
-
-class _Slots:
-    """Gives out the numbers of ranges of one kind."""
-
-    def __init__(self, first: int, wanted: int, most: int) -> None:
-        self.stop = first + min(wanted, most)
-        self._numbers = iter([first + number % most for number in range(wanted)])
-
-    def take(self) -> int:
-        return next(self._numbers)
+Entries = Mapping[int, Vector]
+"""The entries that are added, by the number of their leaf."""
 
 
 @dataclass(frozen=True)
@@ -157,11 +88,42 @@ class TreeEncoding:
     """Whether the ranges have the norms of the members' changes."""
     is_model: bool = False
     """Whether it is the model of a loop, whose floats are trained weights apart from `statistics`."""
+    forms: tuple[LeafForm, ...] = ()
+    """One for each leaf, in place of those that follow from its type, size and use."""
+    word: WordFormat = field(default_factory=WordFormat)
+    weight_digits: int = _DOUBLE_DIGITS
+    hides_weight: bool = True
+    """Whether the weights are blurred in the ranges."""
 
     @lru_cache(maxsize=_KEPT_ENCODINGS)  # noqa: B019 - keeping them is its purpose
     def planned(self) -> TreeEncoding:
         """An equal encoding that an earlier step has planned, if there is one."""
         return self
+
+    # -- the plan ----------------------------------------------------------------------------------------------------
+
+    def _digits(self, number: int) -> int:
+        leaf = self.layout.leaves[number]
+        if leaf.dtype not in FLOATS - {"f64"}:
+            return _DOUBLE_DIGITS if self.is_mean or leaf.dtype == "f64" else INTEGER_DIGITS
+        if self.is_mean and not self.has_base:
+            return _FLOAT_DIGITS
+        size = math.prod(leaf.shape)
+        is_trained = self.is_model and number not in self.statistics and size >= FEW_ENTRIES
+        return 1 if is_trained or size > _LONGEST_SHORT else _FLOAT_DIGITS
+
+    def _form(self, number: int) -> LeafForm:
+        if self.forms:
+            return self.forms[number]
+        leaf = self.layout.leaves[number]
+        may_be_narrow = self.has_base and self.bits < WIDE_BITS and number not in self.statistics
+        if may_be_narrow and leaf.dtype in FLOATS and is_narrow(leaf.shape):
+            return LeafForm(1, 1, has_base=True, is_change=True, narrow_bits=self.bits)
+        if (digits := self._digits(number)) == 1:
+            return LeafForm(1, 1, self.has_base, is_change=self.has_base)
+        has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
+        has_base = self.has_base and math.prod(leaf.shape) > 1  # a single number would have to tell whether it is near
+        return LeafForm(digits, _WIDE_BLUR_BITS * has_range, has_base, is_change=False, is_compared=self.is_mean)
 
     @cached_property
     def _fragment(self) -> TreeFragment:
@@ -172,85 +134,63 @@ class TreeEncoding:
         """Those that belong to no leaf."""
         return EXACT_RANGES if self.finds_outliers else 1
 
-    def _is_narrow(self, number: int) -> bool:
-        leaf = self.layout.leaves[number]
-        may_be = self.has_base and self.bits < WIDE_BITS and number not in self.statistics
-        return may_be and leaf.dtype in FLOATS and is_narrow(leaf.shape)
-
-    def _digits(self, number: int) -> int:
-        leaf = self.layout.leaves[number]
-        if leaf.dtype not in FLOATS - {"f64"}:
-            return _DOUBLE_DIGITS if self.is_mean or leaf.dtype == "f64" else INTEGER_DIGITS
-        if self.is_mean and not self.has_base:
-            return _FLOAT_DIGITS
-        size = math.prod(leaf.shape)
-        is_trained = self.is_model and number not in self.statistics and size >= _FEWEST_TRAINED
-        return 1 if is_trained or size > _LONGEST_SHORT else _FLOAT_DIGITS
-
-    def _is_wide(self, number: int) -> bool:
-        dtype = self.layout.leaves[number].dtype
-        has_range = dtype in FLOATS or (self.is_mean and dtype != "bool")
-        return has_range and self._digits(number) > 1
-
-    def _may_use_base(self, number: int) -> bool:
-        """A single number does not, since it would have to tell whether it is near."""
-        return self.has_base and self._is_wide(number) and math.prod(self.layout.leaves[number].shape) > 1
+    @cached_property
+    def leaves(self) -> tuple[AddedLeaf, ...]:
+        """The leaves that are added."""
+        spans = self._fragment.spans
+        return added_leaves(self.layout.leaves, spans, {at: self._form(at) for at in spans}, self._leading_ranges)
 
     @cached_property
-    def _places(self) -> dict[int, _Place]:
-        """By the numbers of the leaves that are added."""
-        spans = self._fragment.spans
-        narrow = set(filter(self._is_narrow, spans))
-        others = [number for number in spans if number not in narrow]
-        large_count = len(narrow) + sum(self._digits(number) == 1 for number in others)
-        large = _Slots(self._leading_ranges, large_count, _MAX_LARGE_RANGES)
-        wide = _Slots(large.stop, sum(map(self._is_wide, others)), _MAX_WIDE_RANGES)
-        near = _Slots(wide.stop, sum(map(self._may_use_base, others)), _MAX_WIDE_RANGES)
-        comparisons = _Slots(1, len(spans), _MAX_COMPARISONS)
-        places = {}
-        word = _WEIGHT.stop
-        for number, span in spans.items():
-            size = span.stop - span.start
-            if number in narrow:
-                place = _Place(word, word + narrow_words(size, self.bits), 1, is_narrow=True)
-            else:
-                place = _Place(word, word + self._digits(number) * size, self._digits(number), is_narrow=False)
-            if place.digits == 1:
-                place = place._replace(range=large.take())
-            elif self._is_wide(number):
-                place = place._replace(range=wide.take())
-            if place.digits > 1 and self.is_mean:
-                place = place._replace(comparison=comparisons.take())
-            if place.digits > 1 and self._may_use_base(number):
-                place = place._replace(near=near.take())
-            places[number] = place
-            word = place.stop
-        return places
+    def _weight_words(self) -> slice:
+        """The number of members comes before them, so often that random words pass in one of 2^64 sums."""
+        start = -(-64 // self.word.bits)
+        return slice(start, start + self.weight_digits)
+
+    @cached_property
+    def _bundles(self) -> Callable[[frozenset[int]], tuple[Bundle, ...]]:
+        """Gives the bundles without these leaves. It keeps those of all leaves, and those of the last sums."""
+        leaves, start = self.leaves, self._weight_words.stop
+        return lru_cache(maxsize=3)(lambda unsent: bundles_of(leaves, unsent, start))
 
     @cached_property
     def words(self) -> int:
-        """The words of an encoded tree."""
-        return max(place.stop for place in self._places.values())
+        """The words of an encoded tree in which each leaf has changed."""
+        return int(self._weight_words.stop) + sum(leaf.words for leaf in self.leaves)
 
     @cached_property
     def has_narrow_leaves(self) -> bool:
-        return any(place.is_narrow for place in self._places.values())
+        return any(leaf.form.narrow_bits for leaf in self.leaves)
 
     @cached_property
     def range_count(self) -> int:
-        of_leaves = max(max(place.near or 0, place.range or 0) for place in self._places.values())
+        of_leaves = max(max(leaf.near or 0, leaf.range or 0) for leaf in self.leaves)
         return max(self._leading_ranges, 1 + of_leaves) + self.has_narrow_leaves
 
     @cached_property
     def _comparison_count(self) -> int:
-        return 1 + max(place.comparison or 0 for place in self._places.values())
+        of_leaves = max(max(leaf.comparison or 0, leaf.kept or 0) for leaf in self.leaves)
+        return 1 + of_leaves if of_leaves else 0
 
     @cached_property
     def _has_integers(self) -> bool:
         return any(leaf.dtype not in FLOATS and leaf.dtype != "bool" for leaf in self.layout.leaves)
 
-    def size(self, numel: int) -> int:
-        return self.words
+    @cached_property
+    def _shares_ranges(self) -> bool:
+        ranges = [leaf.range for leaf in self.leaves if leaf.range is not None]
+        return len(set(ranges)) < len(ranges)
+
+    @property
+    def _longest_chunk(self) -> int:
+        return CHUNK if self.has_narrow_leaves else min(CHUNK, self.layout.numel)
+
+    def size(self, numel: int = 0, ranges: bytes = b"") -> int:
+        return self._size(self.ranges(ranges)) if ranges else self.words
+
+    def _size(self, ranges: Doubles) -> int:
+        unchanged = self._unchanged(ranges)
+        saved = sum(leaf.words for leaf in self.leaves if leaf.number in unchanged)
+        return self.words - saved if saved >= max(_LEAST_SAVED_WORDS, _LEAST_SAVED_SHARE * self.words) else self.words
 
     def least(self, listed: int) -> int:
         return 1
@@ -258,17 +198,18 @@ class TreeEncoding:
     def ring(self, most_clients: int) -> Ring:
         return Ring(32)
 
-    def _leaves(self, content: TreeBytes, base: Vector | None) -> Iterator[_Leaf]:
-        befores = None if base is None else self.layout.views(base)
-        for number, (spec, entries) in enumerate(self.layout.views(content)):
-            before = None if befores is None else next(befores)[1]
-            if (span := self._fragment.spans.get(number)) is not None:
-                yield _Leaf(number, spec, self._places[number], entries[span], _part(before, span))
+    def _entries(self, content: TreeBytes | None) -> Entries:
+        if content is None:
+            return {}
+        whole = [entries for _, entries in self.layout.views(content)]
+        if self.fragment is None:
+            return dict(enumerate(whole))
+        return {number: whole[number][span] for number, span in self._fragment.spans.items()}
 
     # -- the ranges --------------------------------------------------------------------------------------------------
 
     def measurement(
-        self, addend: TreeAddend, base: Vector | None, secret: bytes, lasting: bytes, change: Norms = NO_NORMS
+        self, addend: TreeAddend, base: TreeBytes | None, secret: bytes, lasting: bytes, change: Norms = NO_NORMS
     ) -> Measurement:
         """A member's part in the ranges. Raises InvalidTree. `change`: its norms, if the sum finds outliers.
 
@@ -276,51 +217,68 @@ class TreeEncoding:
         since many blurs of one weight would show it. All ranges get the weight's blur too, or those of many tensors
         would show it.
         """
-        extents = np.zeros(self.range_count)
-        extents[0] = addend.weight
-        factors = blur(secret, self.range_count, _WIDE_BLUR_BITS)
-        factors[0] = 1.0
-        norms = {place.range for place in self._places.values() if place.is_narrow and place.range is not None}
+        own, before = self._entries(addend.content), self._entries(base)
+        extents = [addend.weight] + [0.0] * (self.range_count - 1)
         for at in range(1, self._leading_ranges):
             extents[at] = min(addend.weight * coarse(change[at - 1]), _LARGEST_NORM)
-            factors[at] = norm_blur(secret + b"change %d" % at)
-            norms.add(at)
-        hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
+        for leaf, reach in self._reaches(own, before):
+            if leaf.range is not None and reach < math.inf:
+                extents[leaf.range] = max(extents[leaf.range], addend.weight * reach)
+            if leaf.near is not None and _is_near(leaf, own[leaf.number], before[leaf.number], reach):
+                extents[leaf.near] = 1.0
+        norms = {*range(1, self._leading_ranges), *(leaf.range or 0 for leaf in self.leaves if leaf.form.narrow_bits)}
+        factors = self._blurs(secret, own, norms)
         weight = addend.weight.hex().encode()
-        # Only a mean of integers has a use for equal weights. Elsewhere they count as different.
-        hashes[0].update(weight if self._has_integers and self.is_mean else secret)
-        for leaf in self._leaves(addend.content, base):
-            place = leaf.place
-            if place.comparison is not None:
-                hashes[place.comparison].update(leaf.entries.view(np.uint8).data)
-            if place.range is None:
-                continue
-            reach = self._reach(leaf)
-            if reach < math.inf:
-                extents[place.range] = max(extents[place.range], addend.weight * reach)
-            seed = leaf.seed(secret, b"blur")
-            if place.range in norms:
-                factors[place.range] = norm_blur(seed)
-            else:
-                factors[place.range] = blur(seed, 1, 1 if place.digits == 1 else _WIDE_BLUR_BITS)[0]
-            if place.near is not None and leaf.is_near(reach):
-                extents[place.near] = 1.0
-        factors *= blur(lasting + weight, 1)
+        factors[slice(None) if self.hides_weight else list(norms)] *= blur(lasting + weight, 1)
         if self.has_narrow_leaves:  # the last range counts the members
-            extents[-1] = factors[-1] = 1.0
-        return Measurement(extents, factors, [each.digest() for each in hashes], sorted(norms))
+            extents[-1] = 0.75  # it is rounded up to the next power of two
+            factors[-1] = 1.0
+        return Measurement(np.array(extents), factors, self._digests(own, before, weight, secret), sorted(norms))
 
-    def _reach(self, leaf: _Leaf) -> float:
-        """The largest number that a leaf sends, or its norm. It is infinite only if it may be equal everywhere."""
-        if leaf.place.is_narrow and leaf.before is not None:
-            reach = norm_of_change(leaf.entries, leaf.before, leaf.spec)
-        elif leaf.place.digits == 1 and leaf.before is not None:
-            reach = largest_change(leaf.entries, leaf.before, leaf.spec)
-        else:
-            reach = largest(leaf.entries, leaf.spec)
-        if reach == math.inf and leaf.place.comparison is None:
-            raise unequal_infinity(leaf.spec.name)
-        return reach
+    def _reaches(self, own: Entries, before: Entries) -> Iterator[tuple[AddedLeaf, float]]:
+        """Each leaf that has a range, with its `_reach`."""
+        memory = ChunkMemory(self._longest_chunk, rows=3)
+        for bundle in self._bundles(frozenset()):
+            form = bundle.first.form
+            if not form.blur_bits:
+                continue
+            reaches = _largest_changes(bundle, own, before, memory) if len(bundle.leaves) > 1 else [math.nan]
+            for leaf, quick in zip(bundle.leaves, reaches, strict=True):
+                entries = own[leaf.number]
+                reach = quick if quick <= LARGEST_CHANGE else _reach(leaf, entries, before.get(leaf.number))
+                needs_room_for_cover = form.steps < LARGE_STEPS and half_type_of(entries, leaf.spec.dtype)
+                yield leaf, 2 * reach if needs_room_for_cover else reach
+
+    def _blurs(self, secret: bytes, own: Entries, norms: set[int]) -> Doubles:
+        """The new factor of each range. Tied tensors get the same, so that they stay equal."""
+        drawn = cache(lambda bits: blur(secret + b"%d bits" % bits, self.range_count, bits))
+        factors = np.ones(self.range_count)
+        for leaf in self.leaves:
+            if leaf.range is not None:
+                factors[leaf.range] = drawn(leaf.form.blur_bits)[leaf.range]
+            if leaf.near is not None:
+                factors[leaf.near] = drawn(_WIDE_BLUR_BITS)[leaf.near]
+        for at in norms:
+            factors[at] = norm_blur(secret + b"norm %d" % at)
+        if ties := _ties(self.leaves, own):
+            ranges = {leaf.number: leaf.range for leaf in self.leaves if leaf.range is not None}
+            for number in ties.keys() & ranges.keys():
+                factors[ranges[number]] = factors[ranges[ties[number]]]
+        return factors
+
+    def _digests(self, own: Entries, before: Entries, weight: bytes, secret: bytes) -> list[bytes]:
+        """Those of the values that are compared. With `secret` in it, a value differs from all others."""
+        if not self._comparison_count:
+            return []
+        hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
+        hashes[0].update(weight if self._has_integers else secret)  # only integers have a use for equal weights
+        for leaf in self.leaves:
+            if leaf.comparison is not None:
+                raw = own[leaf.number].view(np.uint8)
+                hashes[leaf.comparison].update(raw.data)
+                if leaf.kept is not None and not np.array_equal(raw, before[leaf.number].view(np.uint8)):
+                    hashes[leaf.kept].update(secret)
+        return [each.digest() for each in hashes]
 
     def ranges(self, packed: bytes) -> Doubles:
         """Unpack the ranges of a sum. Raises RemoteProtocolError if no sum can have them."""
@@ -328,85 +286,135 @@ class TreeEncoding:
         fits = ranges.shape == (self.range_count + self._comparison_count,)
         if not fits or not (np.isfinite(ranges) & (ranges >= 0)).all() or not ranges[0]:
             raise RemoteProtocolError("received ranges that do not fit the tensors of the sum")
-        members = self._measured_members(ranges)
-        if self.has_narrow_leaves and not (0 < members <= MOST_MEMBERS and fewest_bits(members) <= self.bits):
+        members = int(ranges[self.range_count - 1])
+        is_possible = 0 < members <= self.word.members * _ROUNDED_UP and fewest_bits(members) <= self.bits
+        if self.has_narrow_leaves and not is_possible:
             raise RemoteProtocolError("received ranges of more members than the bits of the sum allow")
         return ranges
 
-    def _measured_members(self, ranges: Doubles) -> int:
-        return int(ranges[self.range_count - 1])
-
-    def _narrow_grid(self, ranges: Doubles) -> NarrowGrid | None:
-        if not self.has_narrow_leaves:
-            return None
-        return NarrowGrid(self.bits, self._measured_members(ranges), ranges.astype("<f8").tobytes())
-
-    @property
-    def _longest_chunk(self) -> int:
-        return CHUNK if self.has_narrow_leaves else min(CHUNK, self.layout.numel)
-
     def check(self, addend: TreeAddend, ranges: Doubles) -> None:
         """Raise InvalidTree if a member has -inf in a leaf that is not equal everywhere."""
-        for leaf in self._leaves(addend.content, None):
-            differs = leaf.place.comparison is not None and not self._is_equal(leaf.place.comparison, ranges)
-            if differs and has_infinity(leaf.entries, leaf.spec):
-                raise unequal_infinity(leaf.spec.name)
+        compared = (leaf for leaf in self.leaves if leaf.comparison is not None)
+        if unequal := [leaf for leaf in compared if not self._is_equal(leaf.comparison, ranges)]:
+            own = self._entries(addend.content)
+            for leaf in unequal:
+                if has_infinity(own[leaf.number], leaf.spec):
+                    raise unequal_infinity(leaf.spec.name)
 
     def unequal_leaves(self, ranges: Doubles) -> set[int]:
         """The numbers of the leaves of a first mean that differ among the members."""
-        return {number for number, place in self._places.items() if not self._is_equal(place.comparison, ranges)}
+        return {leaf.number for leaf in self.leaves if not self._is_equal(leaf.comparison, ranges)}
 
     def _is_equal(self, comparison: int | None, ranges: Doubles) -> bool:
         return comparison is not None and not ranges[self.range_count + comparison]
 
-    def _code(self, leaf: _Leaf, ranges: Doubles) -> LeafCode:
-        spec, place = leaf.spec, leaf.place
-        total_weight = float(ranges[0])
-        is_equal = self._is_equal(place.comparison, ranges)
+    def _unchanged(self, ranges: Doubles) -> frozenset[int]:
+        """The numbers of the leaves that all members have as in the base, or as zeros."""
+        zeros = set(np.flatnonzero(ranges == 0).tolist())
+        if not zeros:
+            return frozenset()
+        flat = (leaf for leaf in self.leaves if leaf.range in zeros and not self._is_equal(leaf.comparison, ranges))
+        kept = (leaf for leaf in self.leaves if self._is_equal(leaf.kept, ranges))
+        return frozenset(leaf.number for leaves in (flat, kept) for leaf in leaves)
+
+    def _unsent(self, ranges: Doubles, before: Entries) -> frozenset[int]:
+        """`_unchanged`, and the leaves with -inf that share a range. No member can have changed those either."""
+        changes = (leaf for leaf in self.leaves if leaf.form.is_change) if self._shares_ranges else ()
+        return self._unchanged(ranges) | {
+            leaf.number for leaf in changes if has_infinity(before[leaf.number], leaf.spec)
+        }
+
+    def _code(self, bundle: Bundle, ranges: Doubles, own: Entries, before: Entries) -> LeafCode:
+        leaf = bundle.first
+        spec, total_weight = leaf.spec, float(ranges[0])
+        if leaf.form.digits == 1:
+            reaches = [float(ranges[each.range]) for each in bundle.leaves]
+            return LargeLeaf.of(spec, total_weight, leaf.form.steps, reaches, bundle.spans)
+        is_equal = self._is_equal(leaf.comparison, ranges)
         if spec.dtype == "bool" and not is_equal:
             return TruthLeaf(total_weight) if self.is_mean else AnyLeaf()
-        if place.range is None or (spec.dtype not in FLOATS and (is_equal or self._is_equal(0, ranges))):
-            return IntegerLeaf(spec, leaf.entries.dtype)
+        if leaf.range is None or (spec.dtype not in FLOATS and (is_equal or self._is_equal(0, ranges))):
+            return IntegerLeaf(spec, own[leaf.number].dtype)
         if is_equal:
-            return EqualLeaf(spec, leaf.entries.dtype)
-        range_ = float(ranges[place.range])
-        if place.digits == 1:
-            may_share_range = len(self.layout.leaves) > _MAX_LARGE_RANGES
-            is_fixed = may_share_range and leaf.before is not None and has_infinity(leaf.before, spec)
-            return UnchangedLeaf() if is_fixed or not range_ else LargeLeaf(spec, range_, total_weight)
+            return EqualLeaf(spec, own[leaf.number].dtype)
         largest_before = None
-        if leaf.before is not None and place.near is not None and ranges[place.near]:
-            largest_before = largest(leaf.before, spec)
-        return WideLeaf(spec, range_, total_weight, None if largest_before == math.inf else largest_before)
+        if leaf.form.is_change or (leaf.near is not None and ranges[leaf.near]):
+            largest_before = largest(before[leaf.number], spec)
+        usable = None if largest_before == math.inf else largest_before
+        return WideLeaf(spec, total_weight, float(ranges[leaf.range]), usable, self.word)
+
+    def _narrow(self, leaf: AddedLeaf, ranges: Doubles, grid: NarrowGrid | None, before: Entries) -> NarrowLeaf:
+        assert grid is not None and leaf.range is not None, "a narrow leaf has a grid and a range"
+        norms = float(ranges[leaf.range])
+        base = before[leaf.number] if leaf.form.has_base else _zeros(leaf)
+        return NarrowLeaf(LargeLeaf.of(leaf.spec, float(ranges[0]), LARGE_STEPS, [norms]), norms, grid, base)
+
+    def _narrow_grid(self, ranges: Doubles) -> NarrowGrid | None:
+        if not self.has_narrow_leaves:
+            return None
+        return NarrowGrid(self.bits, int(ranges[self.range_count - 1]), ranges.astype("<f8").tobytes())
 
     # -- the sum -----------------------------------------------------------------------------------------------------
 
     def encoding_steps(
-        self, words: Words, addend: TreeAddend, base: Vector | None, ranges: Doubles, secret: bytes
+        self,
+        words: Words,
+        addend: TreeAddend,
+        base: TreeBytes | None,
+        ranges: Doubles,
+        secret: bytes,
+        *,
+        limit: float = math.inf,
+        origin: TreeBytes | None = None,
     ) -> Iterator[int]:
-        """Write a member's integers into `words`, in short steps. Each yields the number of leading final words."""
-        signed = words.view("<i4")
-        signed[0] = 1
-        write_reals(signed[_WEIGHT, np.newaxis], np.array([addend.weight]), ranges[0])
-        since_pause = 0
-        scratch = ChunkMemory(self._longest_chunk)
+        """Write a member's integers into `words`, in short steps. Each yields the number of leading final words.
+
+        `limit` and `origin`: see OwnPart.
+        """
+        signed = words.view(f"<i{words.itemsize}")
+        signed[: self._weight_words.start] = 1
+        self.word.write(signed[self._weight_words, np.newaxis], np.array([addend.weight]), ranges[0])
+        own, before, origins = self._entries(addend.content), self._entries(base), self._entries(origin)
+        bundles = self._bundles(self._unsent(ranges, before))
+        scratch, memory = ChunkMemory(self._longest_chunk), ChunkMemory(self._longest_chunk, rows=3)
         grid = self._narrow_grid(ranges)
-        for leaf in self._leaves(addend.content, base):
-            code = self._code(leaf, ranges)
-            copied = half_type_of(leaf.sample, leaf.spec.dtype) if self.is_mean else None
-            own = OwnPart(addend.weight, Dither(leaf.seed(secret, b"round")), copied, scratch)
-            if leaf.place.is_narrow:
-                own_words = signed[leaf.place.start : leaf.place.stop]
-                for done in _narrow(leaf, code, grid).writing(own_words, leaf.entries, own):
-                    yield leaf.place.start + done
+        since_pause = 0
+        for bundle, part in self._parts(bundles, own, secret, OwnPart(addend.weight, Dither(secret), None, scratch)):
+            leaf = bundle.first
+            part = part._replace(limit=limit) if leaf.form.is_clipped else part
+            entries = bundle.gathered(own, memory, 0)
+            if leaf.form.narrow_bits:
+                writing = self._narrow(leaf, ranges, grid, before).writing(signed[bundle.words], entries, part)
+                yield from (bundle.words.start + done for done in writing)
                 continue
-            rows = leaf.place.rows(signed, len(leaf.entries))
-            for chunk in chunks_of(len(leaf.entries)):
+            code = self._code(bundle, ranges, own, before)
+            olds = bundle.gathered(before, memory, 1) if leaf.form.has_base else None
+            firsts = bundle.gathered(origins, memory, 2) if len(origins.get(leaf.number, ())) else None
+            rows = signed[bundle.words].reshape(leaf.form.digits, bundle.size)
+            for chunk in chunks_of(bundle.size):
                 since_pause += max(chunk.stop - chunk.start, _LEAST_WORK)
                 if since_pause >= CHUNK:
                     since_pause = 0
-                    yield leaf.place.start + chunk.start
-                code.write(rows[:, chunk], leaf.entries[chunk], _part(leaf.before, chunk), own)
+                    yield bundle.words.start + chunk.start
+                of_chunk = part if firsts is None else part._replace(origin=firsts[chunk])
+                code.write(rows[:, chunk], entries[chunk], None if olds is None else olds[chunk], of_chunk)
+        signed[bundles[-1].words.stop if bundles else self._weight_words.stop :] = 0
+
+    def _parts(
+        self, bundles: tuple[Bundle, ...], own: Entries, secret: bytes, usual: OwnPart
+    ) -> Iterator[tuple[Bundle, OwnPart]]:
+        """Each bundle with the facts of its leaves. Tied tensors and copies of half precision are taken apart."""
+        sent = [leaf for bundle in bundles for leaf in bundle.leaves]
+        ties = _ties(sent, own)
+        halves = {leaf.number: half_type_of(own[leaf.number], leaf.spec.dtype) for leaf in sent if self.is_mean}
+        for bundle in bundles:
+            if not any(leaf.number in ties or halves.get(leaf.number) for leaf in bundle.leaves):
+                yield bundle, usual
+                continue
+            for single in bundle.apart():
+                number = single.first.number
+                dither = Dither(secret + b"tied %d" % ties[number]) if number in ties else usual.dither
+                yield single, usual._replace(dither=dither, copied=halves.get(number))
 
     def result(
         self,
@@ -415,45 +423,120 @@ class TreeEncoding:
         ranges: Doubles,
         note_weight: Callable[[float], None] = lambda weight: None,
     ) -> Vector:
-        """The flat tree of the mean or the sum. Every processor makes the same bytes. `note_weight` gets the divisor.
+        """The flat tree of the mean or the sum; see `decode`. `note_weight` gets the divisor."""
+        content = self._fragment.blank(base)
+        note_weight(self.decode(total, base, ranges, content).divisor)
+        return content
+
+    def decode(self, total: WordSource, base: TreeBytes | None, ranges: Doubles, out: TreeBytes) -> SumFacts:
+        """Write the mean or the sum into `out`. Every processor makes the same bytes.
 
         Raises RemoteProtocolError for a total that valid trees cannot have, SumOverflow if a sum does not fit its type,
         and AggregationAborted if too much weight was lost since the ranges were found.
         """
+        if len(total) < self._size(ranges):
+            raise RemoteProtocolError("the sum is shorter than its ranges say")
         facts = self._facts(total, ranges)
-        note_weight(facts.divisor)
         grid = self._narrow_grid(ranges)
-        content = self._fragment.blank(base)
-        for leaf in self._leaves(content, base):
-            code = self._code(leaf, ranges)
-            if leaf.place.is_narrow:
-                _narrow(leaf, code, grid).read(total, leaf.place.start, leaf.entries, facts)
+        results, before = self._entries(out), self._entries(base)
+        unsent = self._unsent(ranges, before)
+        for leaf in self.leaves:
+            if leaf.number in unsent:
+                is_as_before = leaf.form.is_change or self._is_equal(leaf.kept, ranges)
+                results[leaf.number][:] = before[leaf.number] if is_as_before else 0
+        memory = ChunkMemory(self._longest_chunk, rows=3)
+        for bundle in self._bundles(unsent):
+            leaf = bundle.first
+            if leaf.form.narrow_bits:
+                self._narrow(leaf, ranges, grid, before).read(total, bundle.words.start, results[leaf.number], facts)
                 continue
-            for chunk in leaf.place.chunks(len(leaf.entries)):
-                rows = leaf.place.read(total, len(leaf.entries), chunk)
-                leaf.entries[chunk] = code.read(rows, _part(leaf.before, chunk), facts.at(chunk.start % CHUNK))
-        return content
+            code = self._code(bundle, ranges, results, before)
+            olds = bundle.gathered(before, memory, 0) if leaf.form.has_base else None
+            if len(bundle.leaves) > 1:
+                entries = code.read(_rows(total, bundle, slice(0, bundle.size)), olds, facts.over(bundle.spans))
+                for each, span in zip(bundle.leaves, bundle.spans, strict=True):
+                    results[each.number][:] = entries[span]
+                continue
+            for chunk in bundle.chunks():
+                part = None if olds is None else olds[chunk]
+                results[leaf.number][chunk] = code.read(
+                    _rows(total, bundle, chunk), part, facts.at(chunk.start % CHUNK)
+                )
+        return facts
 
     def _facts(self, total: WordSource, ranges: Doubles) -> SumFacts:
-        members = int(total[0:1][0])
-        weight = float(real_total(total[_WEIGHT].view("<i4")[:, np.newaxis], ranges[0], np.float64)[0])
-        if not 0 < members <= MOST_MEMBERS or not 0 < weight <= ranges[0]:
-            raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid tree")
+        head = _signed(total[0 : self._weight_words.stop])
+        members, *repeats = head[: self._weight_words.start].tolist()
+        if not 0 < members <= self.word.members or any(each != members for each in repeats):
+            raise RemoteProtocolError("the masks of the sum do not cancel; a member has sent an invalid update")
+        weight = float(self.word.total(head[self._weight_words, np.newaxis], ranges[0], np.float64)[0])
+        if not 0 < weight <= ranges[0] + members * self.word.resolution(ranges[0], self.weight_digits):
+            raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid update")
         is_coarse = self._has_integers or any(leaf.dtype in HALVES for leaf in self.layout.leaves)
         if ranges[0] > weight * (_MOST_COARSE if is_coarse else _MOST_FINE):
             raise AggregationAborted(
                 "members with nearly all the weight were lost, so the rest is rounded too coarsely"
             )
-        dither = Dither(hashlib.blake2b(ranges.astype("<f8").tobytes(), digest_size=32).digest())  # new by their blur
+        dither = Dither(ranges.astype("<f8").tobytes())  # new by their blur
         count = self._longest_chunk
         doubles, singles = (np.tile(dither.fill(np.empty(count, kind)), 2) for kind in (np.float64, np.float32))
         return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
 
 
-def _narrow(leaf: _Leaf, code: LeafCode, grid: NarrowGrid | None) -> NarrowLeaf:
-    assert grid is not None and leaf.before is not None, "a sum with narrow leaves has a grid and a base"
-    return NarrowLeaf(code if isinstance(code, LargeLeaf) else None, grid, leaf.before)
+def _reach(leaf: AddedLeaf, entries: Vector, before: Vector | None) -> float:
+    """The largest number that a leaf sends, or its norm. It is infinite only if it may be equal everywhere."""
+    if not leaf.form.is_change:
+        before = None
+    if leaf.form.narrow_bits:
+        reach = norm_of_change(entries, _zeros(leaf) if before is None else before, leaf.spec)
+    else:
+        reach = largest(entries, leaf.spec) if before is None else largest_change(entries, before, leaf.spec)
+    if not reach < math.inf and leaf.comparison is None:
+        raise unequal_infinity(leaf.spec.name)
+    return reach
 
 
-def _part(entries: Vector | None, chunk: slice) -> Vector | None:
-    return None if entries is None else entries[chunk]
+def _largest_changes(bundle: Bundle, own: Entries, before: Entries, memory: ChunkMemory) -> list[float]:
+    """The `_reach` of each leaf of a bundle, if its numbers are finite."""
+    dtype = bundle.first.spec.dtype
+    values = values_of(bundle.gathered(own, memory, 0), dtype)
+    olds = values_of(bundle.gathered(before, memory, 1), dtype) if bundle.first.form.has_base else 0
+    with np.errstate(invalid="ignore", over="ignore"):
+        changes = np.subtract(values, olds, out=memory.row(2, bundle.size, np.float32), dtype=np.float32)
+        return list(np.maximum.reduceat(np.abs(changes, out=changes), [span.start for span in bundle.spans]).tolist())
+
+
+def _is_near(leaf: AddedLeaf, entries: Vector, before: Vector, reach: float) -> bool:
+    """Whether the base is a good grid for a leaf with this largest entry, or has entries that it must keep."""
+    return reach >= _NEAR * largest(before, leaf.spec) or bool(before[entries == before].any())
+
+
+def _ties(leaves: list[AddedLeaf] | tuple[AddedLeaf, ...], own: Entries) -> dict[int, int]:
+    """The numbers of the leaves that are equal to another one, each with that of the first."""
+    alike = defaultdict(list)
+    for leaf in leaves:
+        if leaf.size >= FEW_ENTRIES:
+            glance = own[leaf.number][:: leaf.size // _GLANCE].tobytes()
+            alike[leaf.spec.dtype, leaf.size, leaf.form, glance].append(leaf.number)
+    equal = defaultdict(list)
+    for numbers in alike.values():
+        if len(numbers) > 1:
+            for number in numbers:
+                equal[numbers[0], vector_hash(own[number])].append(number)
+    return {number: numbers[0] for numbers in equal.values() if len(numbers) > 1 for number in numbers}
+
+
+def _zeros(leaf: AddedLeaf) -> Vector:
+    """The base of a narrow leaf that has none. Only singles can lack it."""
+    return np.zeros(leaf.size, np.float32)
+
+
+def _rows(total: WordSource, bundle: Bundle, chunk: slice) -> Vector:
+    """The words of some entries of a bundle, with a row for each digit."""
+    starts = range(bundle.words.start, bundle.words.stop, bundle.size)
+    rows = [total[start + chunk.start : start + chunk.stop] for start in starts]
+    return _signed(rows[0][np.newaxis] if len(rows) == 1 else np.array(rows))
+
+
+def _signed(words: Vector) -> Vector:
+    return words.view(f"<i{words.itemsize}")

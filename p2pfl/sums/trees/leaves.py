@@ -6,7 +6,7 @@ Each works on a chunk of entries, with one row of words for each digit. encoding
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -16,24 +16,23 @@ from p2pfl.errors import RemoteProtocolError, SumOverflow
 from p2pfl.sums.trees.digits import (
     INTEGER_DIGITS,
     MOST_MEMBERS,
+    WordFormat,
     integer_mean,
     integer_total,
-    real_total,
-    resolution,
     write_integers,
-    write_reals,
 )
 from p2pfl.sums.trees.layout import FLOATS, stored, values_of
-from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, UnitGrid, power_above
+from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, Floors, UnitGrid, power_above
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType, TensorSpec
 
 __all__ = [
-    "AnyLeaf", "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "SumFacts", "TruthLeaf",
-    "UnchangedLeaf", "WideLeaf", "fitting", "within_type",
+    "LARGE_STEPS", "AnyLeaf", "EqualLeaf", "IntegerLeaf", "LargeLeaf", "LeafCode", "OwnPart", "SumFacts", "TruthLeaf",
+    "WideLeaf", "fitting", "within_type",
 ]  # fmt: skip
 
-_LARGE_BITS = 23  # of the total of a large leaf; with more, it would be finer than a single
+LARGE_STEPS = 1 << 23
+"""The units in the range of a leaf with one digit. With more, its total would be finer than a single."""
 _SINGLES = (2.0**-126, 2.0**104)  # the units with which singles can calculate
 _LARGEST_HALF = {"f16": 65504.0, "bf16": 2.0**128 - 2.0**120}
 _LARGEST_LOT = 2.0**8
@@ -48,6 +47,10 @@ class OwnPart(NamedTuple):
     copied: DType | None
     """See `half_type_of`."""
     scratch: ChunkMemory
+    limit: float = math.inf
+    """Its changes are cut to this size, if the leaf's form says so."""
+    origin: Vector | None = None
+    """Entries that have these values get no cover. If all do, a leaf with digits is sent exactly."""
 
 
 class SumFacts(NamedTuple):
@@ -66,6 +69,11 @@ class SumFacts(NamedTuple):
         """For entries from this place in a chunk, so that tied tensors are rounded alike wherever they lie."""
         return self._replace(dither=self.dither[start:], single_dither=self.single_dither[start:])
 
+    def over(self, spans: Sequence[slice]) -> SumFacts:
+        """For the leaves of a bundle, each of which is rounded as it would be alone."""
+        dithers = [self.single_dither[: span.stop - span.start] for span in spans]
+        return self._replace(single_dither=np.concatenate(dithers, out=self.scratch.row(-1, spans[-1].stop, "f")))
+
 
 class LeafCode(Protocol):
     """The encoding of one leaf in one sum."""
@@ -75,17 +83,6 @@ class LeafCode(Protocol):
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         """The stored entries of the result. Raises RemoteProtocolError and SumOverflow."""
-
-
-class UnchangedLeaf:
-    """A leaf that all members have as in the last result, or as zeros without one."""
-
-    def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
-        rows[:] = 0
-
-    def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
-        _check_range(rows, 0)
-        return rows[0] if before is None else before
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +99,7 @@ class EqualLeaf:
         bits, rest = integer_mean(rows, facts.members)
         entries = bits.astype(f"<u{self.storage.itemsize}").view(self.storage)
         if rest.any() or not (values_of(entries, self.leaf.dtype) < math.inf).all():
-            raise RemoteProtocolError(f"{self.leaf.name} is not equal everywhere; a member has sent an invalid tree")
+            raise RemoteProtocolError(f"{self.leaf.name} is not equal everywhere; a member has sent an invalid update")
         return entries
 
 
@@ -149,10 +146,10 @@ class TruthLeaf:
         uniform = (own.dither.fill(np.empty(len(entries))) + 0.5).clip(2.0**-53, 1)
         share = own.weight / self.scale
         sizes = (share / np.maximum(-np.log(uniform), share / _LARGEST_LOT)) ** 4
-        write_reals(rows, np.where(entries, sizes, -sizes), _TRUTH_RANGE)
+        WordFormat().write(rows, np.where(entries, sizes, -sizes), _TRUTH_RANGE)
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
-        return real_total(rows, _TRUTH_RANGE, np.float64) > 0
+        return WordFormat().total(rows, _TRUTH_RANGE, np.float64) > 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +157,6 @@ class _RoundedLeaf:
     """A leaf whose members round their shares; see rounding.py."""
 
     leaf: TensorSpec
-    range: float
-    """At least the sum of the members' largest weighted changes."""
     total_weight: float
     """At least that of the members."""
 
@@ -173,9 +168,23 @@ class _RoundedLeaf:
         """
         return power_above(self.total_weight) if self.leaf.dtype in ("f32", "f64") else self.total_weight
 
-    def _result(self, grid: UnitGrid, counts: Vector, facts: SumFacts, dither: Vector) -> Vector:
+    def _shares(self, grid: UnitGrid, entries: Vector, own: OwnPart, *, needs_cover: bool) -> tuple[Vector, Vector]:
+        """A member's shares in units, and the noise to add before they are rounded."""
+        values = grid.numbers(entries)
+        share = own.weight / self.scale
+        shares = grid.shares(values, share, own.limit)
+        is_public = None if own.origin is None or not needs_cover else entries == own.origin
+        if not needs_cover or (is_public is not None and is_public.all()):
+            return shares, grid.noise(own.dither)
+        widths = grid.cover(values, shares, share, own.copied)
+        if is_public is not None:
+            widths[is_public] = 1
+        return shares, grid.noise(own.dither, widths)
+
+    def _result(self, grid: UnitGrid, counts: Vector, facts: SumFacts, *, keeps_zeros: bool = True) -> Vector:
         counts /= facts.divisor / self.scale
-        values = grid.moved(counts, dither, facts.members * self.scale / facts.divisor + 1)
+        error = facts.members * self.scale / facts.divisor + 1 if keeps_zeros else 0
+        values = grid.moved(counts, facts.dither if counts.itemsize == 8 else facts.single_dither, error)
         if not facts.is_mean:
             return fitting(stored(values, self.leaf.dtype), self.leaf)
         return stored(within_type(values, self.leaf.dtype), self.leaf.dtype)
@@ -183,11 +192,24 @@ class _RoundedLeaf:
 
 @dataclass(frozen=True, slots=True)
 class LargeLeaf(_RoundedLeaf):
-    """Floats with one word for each entry, which counts its units."""
+    """Floats with one word for each entry, which counts its units. It also serves a bundle of short leaves."""
+
+    steps: int
+    floors: Floors
+
+    @classmethod
+    def of(
+        cls, leaf: TensorSpec, total_weight: float, steps: int, ranges: Sequence[float], spans: Sequence[slice] = ()
+    ) -> LargeLeaf:
+        """`ranges`: for each leaf, at least the sum of the largest weighted changes. `spans`: those of a bundle."""
+        scale = _RoundedLeaf(leaf, total_weight).scale
+        is_coarse = steps < LARGE_STEPS  # then no bit can be spared for a power of two
+        leasts = ((each / scale if is_coarse else power_above(each / scale)) / steps for each in ranges)
+        bounded = (min(max(least, _SINGLES[0]), _SINGLES[1]) for least in leasts)
+        return cls(leaf, total_weight, steps, list(zip(spans if len(spans) > 1 else [...], bounded, strict=True)))
 
     def _grid(self, before: Vector | None, spare: Iterator[Vector]) -> UnitGrid:
-        least = math.ldexp(power_above(self.range / self.scale), -_LARGE_BITS)
-        return UnitGrid(self.leaf.dtype, before, min(max(least, _SINGLES[0]), _SINGLES[1]), spare)
+        return UnitGrid(self.leaf.dtype, before, self.floors, spare)
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         rows[0] = self._counts(self._grid(before, own.scratch.rows(len(entries), np.float32)), entries, own)
@@ -204,34 +226,34 @@ class LargeLeaf(_RoundedLeaf):
         """The stored entries of a mean in half precision, from the total of the members' shares."""
         spare = facts.scratch.rows(len(shares), np.float32)
         grid = self._grid(before, spare)
-        return self._result(grid, np.divide(shares, grid.units, out=next(spare)), facts, facts.single_dither)
+        return self._result(grid, np.divide(shares, grid.units, out=next(spare)), facts)
 
     def _counts(self, grid: UnitGrid, entries: Vector, own: OwnPart) -> Vector:
-        values = grid.numbers(entries)
-        share = own.weight / self.scale
-        shares = grid.shares(values, share)
-        needs_cover = self.leaf.dtype in HALVES or own.copied  # the finest unit is no finer than a single
-        shares += grid.noise(own.dither, grid.cover(values, shares, share, own.copied) if needs_cover else None)
-        np.rint(shares, out=shares)
-        return shares
+        is_finer_than_values = self.leaf.dtype in HALVES or own.copied is not None or self.steps > LARGE_STEPS
+        shares, noise = self._shares(grid, entries, own, needs_cover=is_finer_than_values)
+        shares += noise
+        return np.asarray(np.rint(shares, out=shares))
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
-        _check_range(rows, 4 << _LARGE_BITS)  # a cover can double a share
+        most = 4 * self.steps  # a cover can double a share
+        if rows.max() > most or rows.min() < -most:
+            raise RemoteProtocolError("the sum exceeds its range; a member has sent an invalid update")
         spare = facts.scratch.rows(rows.shape[1], np.float32)
         counts = next(spare)
         counts[:] = rows[0]
-        return self._result(self._grid(before, spare), counts, facts, facts.single_dither)
+        # With coarse units, many entries would be taken for zeros.
+        return self._result(self._grid(before, spare), counts, facts, keeps_zeros=self.steps >= LARGE_STEPS)
 
 
 @dataclass(frozen=True, slots=True)
 class WideLeaf(_RoundedLeaf):
-    """Numbers with several digits for each entry, so that small ones keep their precision beside large ones.
+    """Numbers with several digits for each entry, so that small ones keep their precision beside large ones."""
 
-    Here `range` bounds the weighted values themselves.
-    """
-
+    range: float
+    """At least the sum of the members' largest weighted values, or that of their changes."""
     largest_before: float | None
     """The largest magnitude in the last result; None if that is not used."""
+    word: WordFormat
 
     @property
     def _bound(self) -> float:
@@ -241,35 +263,31 @@ class WideLeaf(_RoundedLeaf):
 
     def _grid(self, rows: Vector, before: Vector | None, scratch: ChunkMemory) -> UnitGrid:
         base = None if self.largest_before is None else before
-        least = resolution(self._bound, len(rows))
-        return UnitGrid(self.leaf.dtype, base, least, scratch.rows(rows.shape[1], np.float64))
+        floors = [(..., self.word.resolution(self._bound, len(rows)))]
+        return UnitGrid(self.leaf.dtype, base, floors, scratch.rows(rows.shape[1], np.float64))
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         grid = self._grid(rows, before, own.scratch)
-        values = grid.numbers(entries)
-        share = own.weight / self.scale
-        shares = grid.shares(values, share)
-        rest = grid.noise(own.dither, grid.cover(values, shares, share, own.copied))
+        if own.origin is not None and np.array_equal(entries, own.origin):
+            exact = grid.shares(grid.numbers(entries), own.weight / self.scale, own.limit)
+            self.word.write(rows, exact * grid.units, self._bound)
+            return
+        shares, rest = self._shares(grid, entries, own, needs_cover=True)
         whole = np.rint(shares)  # written apart, since a double has no room for the noise's low bits beside it
         rest += shares - whole
         low = np.empty_like(rows)
-        write_reals(low, np.rint(rest, out=rest) * grid.units, self._bound)
-        write_reals(rows, whole * grid.units, self._bound)
+        self.word.write(low, np.rint(rest, out=rest) * grid.units, self._bound)
+        self.word.write(rows, whole * grid.units, self._bound)
         rows += low
 
     def read(self, rows: Vector, before: Vector | None, facts: SumFacts) -> Vector:
         grid = self._grid(rows, before, facts.scratch)
-        counts = real_total(rows, self._bound, np.float64) / grid.units
+        counts = self.word.total(rows, self._bound, np.float64) / grid.units
         is_unchanged = counts == 0
-        entries = self._result(grid, counts, facts, facts.dither)
+        entries = self._result(grid, counts, facts)
         if before is not None and self.largest_before is not None:  # a double cannot hold every integer
             np.copyto(entries, before, where=is_unchanged)
         return entries
-
-
-def _check_range(rows: Vector, most: int) -> None:
-    if rows.max() > most or rows.min() < -most:
-        raise RemoteProtocolError("the sum exceeds its range; at least one member has sent an invalid tree")
 
 
 def within_type(values: Vector, dtype: DType) -> Vector:

@@ -47,18 +47,17 @@ def norm_of_change(entries: Vector, before: Vector, leaf: TensorSpec) -> float:
 class NarrowLeaf:
     """Works on a whole leaf, since each piece has entries from all over it."""
 
-    rounded: LargeLeaf | None
-    """Rounds to units. Its range is the blurred total of the members' weighted norms. None if nobody has a change."""
+    rounded: LargeLeaf
+    """Rounds to units."""
+    norms: float
+    """The blurred total of the members' weighted norms."""
     grid: NarrowGrid
     before: Vector
 
     def writing(self, words: Vector, entries: Vector, own: OwnPart) -> Iterator[int]:
         """Write the words for stored entries. Before each piece, it yields the number of words that are final."""
-        if self.rounded is None:
-            words[:] = 0
-            return
         leaf = self.rounded.leaf
-        step = self._step(self.rounded)
+        step = self._step()
         share = own.weight / self.rounded.scale
         done = 0
         for piece, (values, base) in _taken(entries, self.before):
@@ -67,18 +66,17 @@ class NarrowLeaf:
                 changes, factor = self.rounded.rounded_change(values, base, own), 1 / step
             else:
                 changes, factor = _difference(values, base, leaf), share / step
-            dither = own.dither.fill(own.scratch.last_row(piece.size))
+                if own.limit < math.inf:
+                    changes.clip(-own.limit, own.limit, out=changes)
+            dither = own.dither.fill(own.scratch.row(-1, piece.size, np.float32))
             count = piece.words(self.grid.bits)
             self.grid.write(words[done : done + count], piece, changes, factor, dither)
             done += count
 
     def read(self, total: WordSource, start: int, entries: Vector, facts: SumFacts) -> None:
         """Write the stored entries of the mean. `start`: the place of this leaf's words in the total."""
-        if self.rounded is None:
-            entries[:] = self.before
-            return
         dtype = self.rounded.leaf.dtype
-        step = self._step(self.rounded)
+        step = self._step()
         for piece, (base,) in _taken(self.before):
             stop = start + piece.words(self.grid.bits)
             if dtype in HALVES:
@@ -89,10 +87,10 @@ class NarrowLeaf:
                 piece.put(entries, base)
             start = stop
 
-    def _step(self, rounded: LargeLeaf) -> float:
+    def _step(self) -> float:
         """The grid of the members' shares. It leaves room for the variance that rounding to units adds."""
-        norms = rounded.range / rounded.scale
-        units = units_of(self.before[:: 1 + len(self.before) // _SAMPLE], rounded.leaf.dtype)
+        norms = self.norms / self.rounded.scale
+        units = units_of(self.before[:: 1 + len(self.before) // _SAMPLE], self.rounded.leaf.dtype)
         unit = math.sqrt(math.fsum(np.square(units).tolist()) / len(units))  # `fsum` is the same everywhere
         variance = min(norms * unit, self.grid.members * unit * unit / 2)
         return self.grid.step(math.sqrt(norms * norms + variance))

@@ -14,23 +14,43 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from types import EllipsisType
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from numpy.random.bit_generator import ISeedSequence
 
-from p2pfl.sums.last_places import significant_bits
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, stored, values_of
+from p2pfl.sums.encoding import Singles
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
 __all__ = [
-    "HALVES", "ChunkMemory", "Dither", "UnitGrid", "half_type_of", "power_above", "stored_at_random", "units_of",
+    "HALVES",
+    "ChunkMemory",
+    "Dither",
+    "Floors",
+    "UnitGrid",
+    "half_type_of",
+    "last_places",
+    "power_above",
+    "significant_bits",
+    "stored_at_random",
+    "units_of",
 ]  # fmt: skip
 
 HALVES: tuple[DType, ...] = ("bf16", "f16")
-_HALF_BY_BITS: dict[int, DType] = {8: "bf16", 11: "f16"}
+Floors = Sequence[tuple[slice | EllipsisType, float]]
+"""The entries of each leaf in a chunk, with the finest unit that the words allow there."""
+_FLOAT32, _FLOAT16, _BFLOAT16 = 24, 11, 8  # significant bits
+_HALF_BY_BITS: dict[int, DType] = {_BFLOAT16: "bf16", _FLOAT16: "f16"}
+_BELOW_FLOAT16 = (1 << _FLOAT32 - _FLOAT16) - 1
+_BELOW_BFLOAT16 = (1 << _FLOAT32 - _BFLOAT16) - 1
+_FEWEST_ELSEWHERE = 6  # uses of the last bit beyond its commonest size; a few round numbers can look like floats
+_GLANCE = 64  # entries that nearly always show the type
+_SAMPLE = 1 << 10  # entries that stand for a leaf
 # The last place of 1, and that of 0. Integers are worked on as doubles.
 _LAST_PLACES = {
     "bf16": (2.0**-7, 2.0**-133),
@@ -74,16 +94,17 @@ class Dither:
 class ChunkMemory:
     """Memory for the arrays of a chunk. New ones would each be paged in."""
 
-    def __init__(self, entries: int) -> None:
-        self._rows = np.empty((_SCRATCH_ROWS, min(entries, CHUNK)))
+    def __init__(self, entries: int, rows: int = _SCRATCH_ROWS) -> None:
+        self._rows = np.empty((rows, min(entries, CHUNK)))
 
     def rows(self, entries: int, dtype: type[np.floating]) -> Iterator[Vector]:
         """Arrays with undefined values, which the next call gives out again."""
         return iter(self._rows.view(dtype)[:, :entries])
 
-    def last_row(self, entries: int) -> Vector:
-        """Singles in the last of those arrays, which rounding a share does not need."""
-        return self._rows.view(np.float32)[-1, :entries]
+    def row(self, number: int, entries: int, dtype: npt.DTypeLike) -> Vector:
+        """One of those arrays. Rounding a share does not need the last."""
+        row: Vector = self._rows[number]
+        return row.view(dtype)[:entries]
 
 
 def power_above(number: float) -> float:
@@ -96,13 +117,16 @@ def power_above(number: float) -> float:
     return math.ldexp(0.5 if fraction == 0.5 else 1.0, exponent)
 
 
-def _spacing(values: Vector, dtype: DType, out: Vector, least: float = 0.0) -> Vector:
-    """The distance from each value to the next larger one of this type, or `least` if that is more."""
+def _spacing(values: Vector, dtype: DType, out: Vector, floors: Floors = ((..., 0.0),)) -> Vector:
+    """The distance from each value to the next larger one of this type, or its floor if that is more."""
     of_one, of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)
     bits, exponent = _EXPONENTS[values.itemsize]
     np.bitwise_and(values.view(bits), exponent, out=out.view(bits))
     out *= of_one
-    return out.clip(max(least, of_zero), math.inf, out=out)  # several times quicker than `maximum`
+    for span, least in floors:
+        part = out[span]
+        part.clip(max(least, of_zero), math.inf, out=part)  # quicker than `maximum`
+    return out
 
 
 def units_of(entries: Vector, dtype: DType) -> Vector:
@@ -119,27 +143,83 @@ def stored_at_random(values: Vector, dtype: DType, dither: Dither) -> Vector:
     return stored(np.rint(values / places + dither.fill(np.empty_like(values))) * places, dtype)
 
 
-def half_type_of(sample: Vector, dtype: DType) -> DType | None:
+def significant_bits(values: Singles) -> int:
+    """The significant bits of the type in which these numbers were computed; 0 if they are too short to tell.
+
+    >>> weights = np.linspace(0.1, 0.9, 60, dtype="f")
+    >>> [significant_bits(np.float32(each)) for each in (weights, np.float16(weights), np.arange(2000) / 2)]
+    [24, 11, 0]
+    """
+    bits = values.view(np.uint32)
+    if bits.item(0) & _BELOW_FLOAT16:  # saves a pass over nearly every float32
+        return _FLOAT32
+    used = int(np.bitwise_or.reduce(bits))
+    if used & _BELOW_FLOAT16:
+        return _FLOAT32
+    found = _FLOAT16 if used & _BELOW_BFLOAT16 else _BFLOAT16
+    if _are_floats(values[:_GLANCE], found) or _are_floats(values, found):
+        return found
+    return 0
+
+
+def _are_floats(values: Singles, bits: int) -> bool:
+    """Floats use their last bit at every size. Multiples of a fixed step do so only between two powers of two."""
+    words = values.view(np.uint32)
+    exponents = words[words & (1 << _FLOAT32 - bits) > 0] & _EXPONENTS[4][1]
+    elsewhere = len(exponents) - np.bincount(exponents >> _FLOAT32 - 1).max(initial=0)
+    return bool(elsewhere >= _FEWEST_ELSEWHERE) and not np.array_equal(values, np.rint(values))
+
+
+def last_places(values: Singles, bits: int) -> Singles:
+    """The unit in the last place of each number, for a type with so many significant bits; 0 for a zero.
+
+    >>> last_places(np.float32([1.5, -300, 0]), 8).tolist()
+    [0.0078125, 2.0, 0.0]
+    """
+    return np.asarray(_spacing(values, _HALF_BY_BITS.get(bits, "f32"), np.empty_like(values)) * (values != 0))
+
+
+def half_type_of(entries: Vector, dtype: DType) -> DType | None:
     """The half-precision type from which these entries of a wider one were copied, if any."""
-    if dtype not in ("f32", "f64") or not len(sample):
+    if dtype not in ("f32", "f64") or not len(entries):
         return None
+    if dtype == "f32" and entries.view(np.uint32).item(0) & _BELOW_FLOAT16:  # saves the sample of nearly every leaf
+        return None
+    sample = _sample(entries)
     with np.errstate(over="ignore"):
         singles = np.ascontiguousarray(sample, np.float32)
     half = _HALF_BY_BITS.get(significant_bits(singles))
     return half if half is not None and np.array_equal(singles, sample) else None
 
 
+def _sample(entries: Vector) -> Vector:
+    """Some entries from all over a leaf. Of a sparse one, these are not zero."""
+    sample = entries[:: max(1, len(entries) // _SAMPLE)]
+    if len(sample) == len(entries) or np.count_nonzero(sample) >= _GLANCE:
+        return sample
+    chunks = (entries[chunk] for chunk in chunks_of(len(entries)))
+    return np.concatenate([sample, *(chunk[chunk != 0][:_GLANCE] for chunk in chunks)])
+
+
 class UnitGrid:
     """The units of a chunk in one sum. Its arrays are all singles or all doubles."""
 
-    def __init__(self, dtype: DType, before: Vector | None, least: float, rows: Iterator[Vector]) -> None:
-        """`before`: the stored entries of the base. `least`: the finest unit that the words allow; a power of two."""
+    def __init__(self, dtype: DType, before: Vector | None, floors: Floors, rows: Iterator[Vector]) -> None:
+        """`before`: the stored entries of the base."""
         self._dtype = dtype
+        self._floors = floors
         self._rows = rows
         self._base = None if before is None else self.numbers(before)
-        self.units: Vector | float = max(least, _LAST_PLACES.get(dtype, _OF_INTEGERS)[1])
+        self.units: Vector | float
+        of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)[1]
         if self._base is not None:
-            self.units = _spacing(self._base, dtype, next(rows), least)
+            self.units = _spacing(self._base, dtype, next(rows), floors)
+        elif len(floors) == 1:
+            self.units = max(floors[0][1], of_zero)
+        else:
+            self.units = units = next(rows)
+            for span, least in floors:
+                units[span] = max(least, of_zero)
 
     def numbers(self, entries: Vector) -> Vector:
         """Stored entries in the type of this grid's arrays. Do not write to them."""
@@ -152,9 +232,11 @@ class UnitGrid:
             out[:] = values_of(entries, self._dtype)
         return out
 
-    def shares(self, values: Vector, share: float) -> Vector:
-        """A member's share of the change, in units."""
+    def shares(self, values: Vector, share: float, limit: float) -> Vector:
+        """A member's share of the change, in units. The change is first cut to ±`limit`."""
         shares: Vector = np.subtract(values, 0 if self._base is None else self._base, out=next(self._rows))
+        if limit < math.inf:
+            shares.clip(-limit, limit, out=shares)
         shares *= share
         shares /= self.units
         return shares
@@ -179,7 +261,8 @@ class UnitGrid:
             np.divide(shares, _ROUND * widths.clip(1, math.inf, out=widths), out=other)
             widths *= other != np.floor(other)
         if copied is not None:
-            np.maximum(widths, share * _spacing(values, copied, other) / self.units, out=widths)
+            places = _spacing(values, copied, other) * (values != 0)  # noise below a zero would make it negative
+            np.maximum(widths, share * places / self.units, out=widths)
         np.abs(shares, out=other)
         other *= 2
         np.floor(np.minimum(widths, other, out=widths), out=widths)
@@ -188,17 +271,28 @@ class UnitGrid:
     def moved(self, changes: Vector, dither: Vector, error: float) -> Vector:
         """The base after changes in units, which are overwritten. `error`: the most that rounding has moved them.
 
-        Rounding makes no variance negative, and an entry that all members have set to zero is zero.
+        Unless that is 0, rounding makes no variance negative, and an entry that all members have set to zero is zero.
         """
         changes += dither[: len(changes)]
         values: Vector = np.rint(changes, out=changes)
-        if self._base is not None:
-            base = np.divide(self._base, self.units, out=next(self._rows))
-            values += base
-            sizes = np.abs(values, out=next(self._rows))
-            if self._dtype in FLOATS and sizes.min() <= error:
-                near = np.flatnonzero(sizes <= error)
-                has_fallen = np.abs(base[near]) > _FALLEN * error
-                values[near[has_fallen | ((values[near] < 0) & (base.min() >= 0))]] = 0
         values *= self.units
+        if self._base is None:
+            return values
+        values += self._base
+        if error and self._dtype in FLOATS:
+            sizes = np.abs(values, out=next(self._rows))
+            sizes /= self.units
+            if sizes.min() <= error:
+                self._restore_zeros(values, self._base, np.flatnonzero(sizes <= error), error)
         return values
+
+    def _restore_zeros(self, values: Vector, base: Vector, near: Vector, error: float) -> None:
+        """`near`: the places of the values that are within `error` of zero."""
+        has_fallen = np.abs(base[near]) > _FALLEN * error * np.asarray(self.units)[near]
+        values[near[has_fallen]] = 0
+        undershot = near[(values[near] < 0) & (base[near] > 0)]
+        if len(undershot):
+            may_be_variance = np.empty(len(base), bool)
+            for span, _ in self._floors:
+                may_be_variance[span] = base[span].min() >= 0
+            values[undershot[may_be_variance[undershot]]] = 0

@@ -2,16 +2,14 @@
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
-from p2pfl.errors import AggregationAborted, CourseError, RemoteProtocolError
+from p2pfl.errors import AggregationAborted, CourseError
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.misfits import RangesTooSmall
 from tests.group.members import all_of
@@ -39,7 +37,7 @@ def told(monkeypatch):
 def test_a_range_that_is_too_small_gets_all_answers_and_no_model(kind, bits, told, monkeypatch, request):
     if kind == "slices":
         request.getfixturevalue("slices")
-    forge(monkeypatch, -1, 0.0)
+    forge(monkeypatch, 1, 0.0)
     with pytest.raises(CourseError):
         trained(bits, **(PEERS if kind == "slices" else {"privacy": kind}))
     assert told(RangesTooSmall) and not told(AggregationLeft)
@@ -50,9 +48,11 @@ async def test_repeated_and_concurrent_requests_get_one_vector(fits):
     table = Table()
     request = table.mask(await table.begin("first"), 1)
     if not fits:
-        request = replace(request, ranges=bytes(len(request.ranges)))
+        request = replace(
+            request, ranges=request.ranges[:2].ljust(len(request.ranges), b"\0")
+        )  # only the weight is left
     answers = [*await all_of(table.ask(1, request), table.ask(1, request)), await table.ask(1, request)]
-    assert len({table.secrecy.words(each.words).tobytes() for each in answers}) == 1
+    assert len({each.words["words"].tobytes() for each in answers}) == 1
 
 
 async def test_attempts_with_one_update_have_one_blur():
@@ -60,19 +60,10 @@ async def test_attempts_with_one_update_have_one_blur():
     assert (await table.begin("first")).roster.ranges == (await table.begin("second")).roster.ranges
 
 
-def test_noise_is_recognised_in_a_vector_of_one_entry():
-    grid = SumGrid(ScaledEncoding((TensorSpan(1, False),), 4), np.ones(3))
-    within_range = np.random.default_rng(0).integers(0, 2**28, (200, grid.encoding.size(1)), np.uint32)
-    for total in within_range:
-        with pytest.raises(RemoteProtocolError):
-            grid.decode(total, 4)
-
-
 def test_forged_totals_do_not_tell_near_weights_apart():
     def answer(weight, total):
-        grid = SumGrid(ScaledEncoding((), 4), np.array([total, 1.0]))
         try:
-            return CutWatch().weight(None, 0, grid, weight, STRICT, None)
+            return CutWatch().weight(None, 0, total, weight, STRICT, None)
         except AggregationAborted as error:
             return str(error)
 

@@ -36,7 +36,7 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.ranges import total_ranges
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, Dealt, Revealed
-from p2pfl.sums.vectors import digest
+from p2pfl.sums.vectors import digest, words_of
 from p2pfl.topology.families import build
 from tests.node.kit import QUIET, make
 from tests.rounds.kit import Played
@@ -70,7 +70,7 @@ class Table:
         peer_id = f"seat{seat:07d}"
         lives = len(self.told[seat])
         transport = MemoryNetwork().transport(peer_id, signer=SimulatedSigner(peer_id, str(lives)))
-        node = SimpleNamespace(id=peer_id, emit=self.told[seat].append, transport=transport)
+        node = SimpleNamespace(id=peer_id, emit=self.told[seat].append, transport=transport, expect=lambda spec: None)
         self.peers[seat] = SimpleNamespace(seat=0, node=node, label="server", id=peer_id)
 
     @property
@@ -111,7 +111,7 @@ class Table:
         aggregator = await self.begin(nonce)
         for seat, peer in self.peers.items():
             masked = await self.ask(seat, self.mask(aggregator, seat))
-            words = self.secrecy.words(masked.words)
+            words = words_of(masked.words, self.secrecy.terms.ring, aggregator.size)
             aggregator.add(peer.id, words, await digest(words), masked.signature)
         survivors = aggregator.close_sum()
         for seat, peer in self.peers.items():

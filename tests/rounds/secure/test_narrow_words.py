@@ -5,8 +5,8 @@ import torch
 
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure import session
 from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.sums.trees.updates import UpdateEncoding
 from tests.rounds.secure.test_short_words import PEERS, slices, trained
 
 __all__ = ["slices"]
@@ -32,13 +32,13 @@ def test_4_bits_take_half_a_byte():
 
 
 def test_a_site_keeps_the_common_blur_of_its_norms(monkeypatch):
-    secrets = []
+    secrets, measurement = [], UpdateEncoding.measurement
 
-    def keep(encoding, extents, seed, lasting):
+    def keep(encoding, addend, seed, lasting):
         secrets.append(lasting)
-        return session.blurred_with_norms(encoding, extents, seed, lasting)
+        return measurement(encoding, addend, seed, lasting)
 
-    monkeypatch.setattr("p2pfl.rounds.secure.pledged_update.blurred_with_norms", keep)
+    monkeypatch.setattr(UpdateEncoding, "measurement", keep)
     trained(8, rounds=2)
     assert len(secrets) == 8 and len(set(secrets)) == 4
 

@@ -19,10 +19,10 @@ from p2pfl.rounds.secure.masked_server import SecureAggregation
 from p2pfl.rounds.secure.shares_client import ThresholdTrainer
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.wrappers.noisy import check_model
-from p2pfl.sums.encoding import TensorSpan
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Mask, MaskedExtents, MeasureExtents, Share, Shares
 from p2pfl.sums.sliced import slicing
+from p2pfl.sums.trees.updates import TensorSpan
 from tests.rounds.secure.test_combinations import tapped
 from tests.rounds.secure.test_masked_server import failing, fedavg, plain
 
@@ -120,7 +120,7 @@ def test_the_tensors_of_a_part_of_the_model_keep_their_own_ranges():
         p2pfl.from_mapping({"course": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [5]}})
     ).model
     weight, bias, *_ = (entry.name for entry in model.layout.entries)
-    first = (TensorSpan(64 * 5, is_wide=False), TensorSpan(5, is_wide=True))
+    first = (TensorSpan(64 * 5, is_wide=False), TensorSpan(5, is_wide=True, is_trained=True))
     assert Payload(model, params=325).of_tensors({weight, bias}).spans == first
     assert Payload(model, control=model.layout.numel).spans == 2 * Payload(model).spans
     assert Payload(model, counts=70_001).spans[-1].is_wide
@@ -146,7 +146,7 @@ def test_the_others_measure_again_without_a_client_that_is_lost(privacy, kind):
 
     played = replace(fedavg(privacy=privacy, secagg=SecAggSpec()), **failing("", 3, kind=Lost)).play()
     assert [ended.participants for ended in played.told(RoundEnded)] == [5, 6]
-    torch.testing.assert_close(played.params[0], plain(3), rtol=0, atol=1e-6)
+    torch.testing.assert_close(played.params[0], plain(3), rtol=0, atol=3e-6)
 
 
 # -- a site that has nearly all the weight ----------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from p2pfl.rounds.server.strategy import averaging
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.secagg import AggregationSession
-from p2pfl.sums.vectors import digest, tensors_of
+from p2pfl.sums.vectors import digest, tensors_of, words_of
 from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors
 from tests.rounds.kit import Played
@@ -76,7 +76,7 @@ def test_cohorts_that_cannot_be(n: int, settings: dict[str, object], sentence: s
 def test_terms_are_those_of_the_course() -> None:
     one = secrecy(n=6)
     assert one.terms == secrecy(n=6).terms and one.terms.resilience.active
-    assert one.terms.most_clients == 5 and one.size == one.strategy.up.numel + 10 + 6  # biases, scalars
+    assert one.terms.most_clients == 5 and one.size == one.strategy.up.numel + 10 + 7  # biases; count, weight and loss
     others = [secrecy(n=7), secrecy(weights="equal"), secrecy(secagg=SecAggSpec(clip=1.0))]
     assert all(other.terms.digest != one.terms.digest for other in others)
 
@@ -153,10 +153,10 @@ def test_an_open_course_has_words_of_16_bits_whatever_its_limit() -> None:
 def test_masked_updates_travel_as_they_are(bits: int) -> None:
     one = secrecy(n=400, secagg=SecAggSpec(bits=bits))
     words = np.arange(one.size).astype(one.terms.ring.dtype) * 12345
-    assert np.array_equal(one.words(tensors_of(words)), words)
+    assert np.array_equal(words_of(tensors_of(words), one.terms.ring, one.size), words)
     other = Tensors(one.schema[:0], ())
     with pytest.raises(RemoteProtocolError, match="the agreed tensors"):
-        one.words(other)
+        words_of(other, one.terms.ring, one.size)
 
 
 async def test_heavy_work_goes_on_beside_the_loop() -> None:

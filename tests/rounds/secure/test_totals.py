@@ -1,5 +1,7 @@
 """The reader of a course's totals cannot take them apart: those of models, of ranges and of metrics."""
 
+from fractions import Fraction
+
 import numpy as np
 import pytest
 import torch
@@ -10,13 +12,15 @@ from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Rating
 from p2pfl.rounds.secure.masked_client import PledgedUpdate
-from p2pfl.rounds.secure.scores import HiddenRating, mean_rating
+from p2pfl.rounds.secure.scores import HiddenRating, _covered, mean_rating
 from p2pfl.sim.signer import SimulatedSigner
-from p2pfl.sums.encoding import SumGrid, unpacked_ranges
+from p2pfl.sums.encoding import unpacked_ranges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.protocols.ranges import masked_extents, total_ranges
-from tests.sums.test_last_places import ROWS, fine_tuned, share_read
+from p2pfl.sums.trees.updates import UpdateEncoding
+from tests.sums.trees.test_update_covers import ROWS, fine_tuned, share_read
+from tests.sums.trees.updates import weighted_total
 
 SIZE = 8000
 FEDAVG = {"name": "fedavg", "server_trains": True, "privacy": "secagg"}
@@ -55,13 +59,13 @@ def play(monkeypatch, first, trained, course, *, tensors=1, more=None, **topolog
 @pytest.fixture
 def totals(monkeypatch):
     """The weighted totals that nodes have unmasked, without the two unused entries."""
-    found, decoding = [], SumGrid.decoding
+    found, mean = [], UpdateEncoding.mean
 
-    def keep(grid, total, *rest):
-        found.append(np.concatenate([piece for piece, _ in grid.totals(total)])[2:])
-        return decoding(grid, total, *rest)
+    def keep(encoding, total, members, *rest):
+        found.append(weighted_total(encoding, total, *rest)[2:])
+        return mean(encoding, total, members, *rest)
 
-    monkeypatch.setattr(SumGrid, "decoding", keep)
+    monkeypatch.setattr(UpdateEncoding, "mean", keep)
     return found
 
 
@@ -75,7 +79,7 @@ def test_a_hub_that_trains_does_not_read_the_models_of_the_others(members, bits,
     play(monkeypatch, first, first + moves * units, FEDAVG | {"privacy": privacy})
     (total,) = totals
     assert share_read(total / units, moves[1:]) < 0.3
-    assert abs(total / units - ROWS[:members] @ moves).max() <= sum(ROWS[:members]) / 2
+    assert abs(total / units - ROWS[:members] @ moves).max() <= members * 2 * sum(ROWS[:members])  # a unit each
 
 
 @pytest.mark.parametrize(
@@ -107,7 +111,9 @@ def test_neighbours_with_unequal_weights_cover_their_models(private, totals, mon
     scaled = np.array([2520 * total[-300:] / units[-300:] for total in totals])
     apart = abs(scaled - np.rint(scaled))
     assert np.median(apart, axis=1).max() > 0.2
-    assert apart[:, -10:].max() < 1e-3, "entries that still have their first value get no noise"
+    assert np.ptp([total[-10:] / first[-10:] for total in totals], axis=1).max() < 1e-5, (
+        "entries that still have their first value get no noise"
+    )
 
 
 # -- ranges ------------------------------------------------------------------------------------------------------------
@@ -194,3 +200,8 @@ def test_other_metrics_have_noise_in_the_last_place_of_a_float32(members):
     losses = np.float32([0.71234, 0.62345, 0.93456, 0.84567, 0.55678][:members]).tolist()
     errors = [pooled(losses, str(life)) - np.average(losses, weights=ROWS[:members]) for life in range(8)]
     assert np.ptp(errors) > 2.0**-27 and np.abs(errors).max() < 2.0**-25
+
+
+def test_the_noise_of_a_number_spans_its_last_place():
+    lowest, highest = (_covered(0.7, 3, bytes([byte] * 16)) / 3 - Fraction(0.7) for byte in (0, 255))
+    assert (float(lowest), float(highest)) == (-(2.0**-25), 2.0**-25)

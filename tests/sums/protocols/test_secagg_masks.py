@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from p2pfl.crypto.masks import CHUNK_ENTRIES, SPARE_BYTES, Binding, MaskCipher, MaskStream
-from p2pfl.sums.encoding import ScaledEncoding, SumGrid, TensorSpan, WeightedVector
+from p2pfl.sums.encoding import packed_ranges
 from p2pfl.sums.protocols.secagg_masks import SeededMask, UnmaskedSum, masking
+from p2pfl.sums.trees.updates import TensorSpan, UpdateEncoding, WeightedVector
 
 BINDING = Binding(b"s" * 32, "model", "schema")
 
@@ -49,29 +50,29 @@ def test_a_sum_is_unmasked_wherever_it_is_read_and_stays_as_it_is(dtype: str, co
 
 def test_decoding_draws_nearly_every_chunk_once(monkeypatch: pytest.MonkeyPatch) -> None:
     spans = (TensorSpan(50_000, False), TensorSpan(9_000, True)) * 12
-    encoding = ScaledEncoding(spans, members=3)
+    encoding = UpdateEncoding(spans, members=3)
     addend = WeightedVector(np.ones(12 * 59_000, "f"), 1.0)
-    grid = SumGrid(encoding, encoding.extents(addend))
+    ranges = packed_ranges(encoding.measurement(addend, b"").extents)
     words = np.empty(encoding.size(len(addend.vector)), "<u4")
-    list(masking(words, [SeededMask(b"a" * 32, True)], BINDING, grid.encoding_steps(words, addend, None)))
+    list(masking(words, [SeededMask(b"a" * 32, True)], BINDING, encoding.encoding_steps(words, addend, ranges, b"")))
     drawn = []
     draw = MaskStream.draw
     monkeypatch.setattr(MaskStream, "draw", lambda *given: drawn.append(draw(*given)))
-    mean = grid.decode(UnmaskedSum(words, [SeededMask(b"a" * 32, False)], BINDING), 1)
+    mean = encoding.mean(UnmaskedSum(words, [SeededMask(b"a" * 32, False)], BINDING), 1, ranges)
     assert np.allclose(mean.vector, 1) and len(drawn) <= len(words) // CHUNK_ENTRIES + 4
 
 
 def test_one_pass_gives_what_encoding_and_masking_give_in_turn() -> None:
     spans = tuple(TensorSpan(*each) for each in [(40_000, False), (30_000, True), (150_000, False), (7, True)])
-    encoding = ScaledEncoding(spans, members=3, clip=1.0)
+    encoding = UpdateEncoding(spans, members=3, clip=1.0)
     addend = WeightedVector(np.random.default_rng(0).normal(size=220_007).astype("f"), 1.0, loss=2.0)
-    grid = SumGrid(encoding, encoding.extents(addend))
+    ranges = packed_ranges(encoding.measurement(addend, b"").extents)
     masks = [SeededMask(b"a" * 32, added=True), SeededMask(b"b" * 32, added=False)]
     expected, words = np.zeros((2, encoding.size(220_007)), "<u4")
-    list(grid.encoding_steps(expected, addend, b"seed"))
+    list(encoding.encoding_steps(expected, addend, ranges, b"seed"))
     list(masking(expected, masks, BINDING))
     taken = bytearray()
-    steps = masking(words, masks, BINDING, grid.encoding_steps(words, addend, b"seed"), taken.extend)
+    steps = masking(words, masks, BINDING, encoding.encoding_steps(words, addend, ranges, b"seed"), taken.extend)
     while not taken:
         next(steps)
     assert not words[-1], "the first chunk is taken before the last is encoded"

@@ -24,18 +24,20 @@ class Added:
     result: object
 
 
-def parts_of(trees, weights, base, bits=32):
+def parts_of(trees, weights, base, bits=32, is_model=False):
     flats = [FlatTree.of(tree) for tree in trees]
     pairs = zip(flats, weights or [1.0] * len(trees), strict=True)
     addends = [TreeAddend(flat.content, float(weight)) for flat, weight in pairs]
-    encoding = TreeEncoding(flats[0].layout, is_mean=weights is not None, has_base=base is not None, bits=bits)
+    encoding = TreeEncoding(
+        flats[0].layout, is_mean=weights is not None, has_base=base is not None, bits=bits, is_model=is_model
+    )
     return flats[0], addends, None if base is None else FlatTree.of(base).content, encoding
 
 
-def masked_sum(trees, weights=None, base=None, spoil=None, seed=0, lost=0, bits=32):
+def masked_sum(trees, weights=None, base=None, spoil=None, seed=0, lost=0, bits=32, is_model=False):
     """The mean of trees with these weights, or else their sum. The first `lost` members only measure."""
     draw = random.Random(seed).randbytes
-    form, addends, before, encoding = parts_of(trees, weights, base, bits)
+    form, addends, before, encoding = parts_of(trees, weights, base, bits, is_model)
     names = [f"{number:03}" for number in range(len(trees))]
     pairs = list(combinations(names, 2)) if len(names) < 10 else list(pairwise(names))
     shared = {pair: draw(32) for pair in pairs}
@@ -44,12 +46,13 @@ def masked_sum(trees, weights=None, base=None, spoil=None, seed=0, lost=0, bits=
     for me, own in zip(names, measurements, strict=True):
         secrets = {other: secret for pair, secret in shared.items() if me in pair for other in pair if other != me}
         summands.append(masked_extents(own.extents, me, secrets, b"", own.factors, own.digests, own.norms))
-    ranges = encoding.ranges(total_ranges(summands, encoding.range_count))
+    packed = total_ranges(summands, encoding.range_count)
+    ranges = encoding.ranges(packed)
     sent = []
     for addend, own in zip(addends[lost:], measurements[lost:], strict=True):
         assert (own.extents <= ranges[: encoding.range_count]).all()
         encoding.check(addend, ranges)
-        words = np.full(encoding.words, 0xDEAD, np.uint32)
+        words = np.full(encoding.size(ranges=packed), 0xDEAD, np.uint32)
         finals = [words[:final].copy() for final in encoding.encoding_steps(words, addend, before, ranges, draw(32))]
         assert all(np.array_equal(final, words[: len(final)]) for final in finals)  # they get their masks at once
         sent.append(words)

@@ -146,7 +146,7 @@ def test_no_pass_over_a_tree_makes_a_temporary_of_its_size():
     try:
         check_values(flat.layout, addend)
         own = encoding.measurement(addend, base, b"", b"")
-        list(encoding.encoding_steps(words, addend, base, np.append(own.extents, 0), b""))
+        list(encoding.encoding_steps(words, addend, base, own.extents, b""))
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -96,9 +96,9 @@ def test_the_total_does_not_show_the_members_last_places(monkeypatch, bits, dtyp
     monkeypatch.setattr(NarrowLeaf, "read", lambda leaf, *others: leaves.append(leaf) or read(leaf, *others))
     mean = masked_sum(trees, ROWS[:3], torch.tensor(base).to(stored), bits=bits)
     (leaf,) = leaves
-    (place,) = mean.encoding._places.values()
+    (bundle,) = mean.encoding._bundles(frozenset())
     (piece,) = pieces_of(4096)
-    total = leaf.grid.read(mean.total[place.start :], piece, leaf._step(leaf.rounded)) * leaf.rounded.scale
+    total = leaf.grid.read(mean.total[bundle.words], piece, leaf._step()) * leaf.rounded.scale
     rest = total / unit.ravel() - ROWS[2] * moves[2].ravel()
     guesses = np.array(list(itertools.product(range(-2, 3), repeat=2)))
     best = np.abs(guesses @ ROWS[:2] - rest[:, np.newaxis]).argmin(axis=1)
@@ -147,6 +147,14 @@ def test_two_totals_of_norms_hide_the_member_that_is_in_only_one():
 @pytest.mark.parametrize("members", [0, 9, 1000])
 def test_ranges_with_an_impossible_number_of_members_are_refused(members):
     encoding = parts_of([torch.zeros(SHAPE)], [1], torch.zeros(SHAPE), bits=4)[-1]
-    assert len(encoding.ranges(packed_ranges(np.array([1.0, 1.0, 8.0, 0.0])))) == 4
+    assert len(encoding.ranges(packed_ranges(np.array([1.0, 1.0, 8.0])))) == 3
     with pytest.raises(RemoteProtocolError, match="members"):
-        encoding.ranges(packed_ranges(np.array([1.0, 1.0, members, 0.0])))
+        encoding.ranges(packed_ranges(np.array([1.0, 1.0, members])))
+
+
+@pytest.mark.parametrize(("members", "bits"), [(8, 4), (32, 5), (128, 8)])
+def test_the_most_members_that_the_bits_allow_make_a_mean(members, bits):
+    mean = masked_sum(
+        [np.ones((32, 32), np.float32)] * members, [1] * members, np.zeros((32, 32), np.float32), bits=bits
+    )
+    assert mean.ranges[-1] == members and mean.result.mean() == pytest.approx(1, abs=0.2)

@@ -32,13 +32,12 @@ from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 
 __all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
 
-REVISIONS = {"elections": 4, "sums": 2, "controls": 2, "hosts": 1}
+REVISIONS = {"elections": 4, "sums": 3, "controls": 2}
 """Part of each host's handshake: the revisions of those protocols that all nodes of a run must have in common."""
 OUTDATED = {
     "elections": "a run with an elected leader cannot mix p2pfl 0.5.0 or older with newer releases; upgrade all nodes",
-    "sums": "a run with masked sums cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
+    "sums": "a run with masked sums cannot mix p2pfl 0.6.0 or older with newer releases; upgrade all nodes",
     "controls": "scaffold with this compression cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
-    "hosts": "masked sums among peers cannot mix p2pfl 0.6.0 or older with newer releases; upgrade all nodes",
 }
 
 log = logging.getLogger("p2pfl.app")
@@ -101,7 +100,6 @@ def _why_outdated(shape: CourseShape, link: Link) -> str:
     has_secure_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD)
     codes_controls = shape.entry.has_controls and (shape.up_memory == "ef21" or not shape.up_feedback)
     needed = {"elections": shape.settings.is_elected, "sums": has_secure_sums, "controls": codes_controls}
-    needed["hosts"] = has_secure_sums and shape.settings.is_elected  # older nodes know no raised threshold
     lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])
     return next((OUTDATED[name] for name in lacking), "")
 

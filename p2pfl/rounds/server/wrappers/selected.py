@@ -27,7 +27,7 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.change import change_of
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Trained, Training, WrappedAveraging, WrappedTraining
 from p2pfl.rounds.server.wrappers.compressed import coded_lengths
-from p2pfl.sums.encoding import TensorSpan
+from p2pfl.sums.trees.updates import TensorSpan
 
 __all__ = ["selected"]
 

@@ -113,9 +113,8 @@ class MockSession:
         roster = self.roster(threshold)
         node = self.leader.node
         seats = sorted([node.seat, *(seat_of(node.peer(member)) for member in self.members)])
-        plan = self.leader.slicing and self.leader.slicing.plan(
-            node, self.nonce, seats, self.aggregator.size, is_urgent=False
-        )
+        slicing = self.leader.slicing
+        plan = slicing and slicing.plan(node, self.nonce, seats, self.session.terms.encoding.size(), is_urgent=False)
         listed = [(each.peer, each.keys, each.signature) for each in roster.adverts]
         request = Share(self.nonce, listed, plan, with_hashes=True, threshold=threshold)
         own = {client.me: client._deal(roster, with_hashes=True) for client in self.own.values()}

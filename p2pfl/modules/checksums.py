@@ -45,4 +45,6 @@ def _checksums(tensors: Mapping[str, Tensor]) -> dict[tuple[str, torch.dtype], i
 
 def _checksum(part: Tensor) -> int:
     words = part.contiguous().view(-1).view(_WORDS[part.dtype])
+    if len(words) <= _CHUNK:
+        return int(words.sum(dtype=torch.int64))
     return int(sum(chunk.sum(dtype=torch.int64) for chunk in torch.split(words, _CHUNK)))

@@ -65,8 +65,9 @@ def _of_quantized_layers(state: dict[str, Tensor]) -> dict[str, StateKind]:
 
 
 def _is_packed(name: str, tensor: Tensor) -> bool:
-    is_weight = name.rpartition(".")[2] in _PACKED_KEYS and tensor.ndim > 1
-    return is_weight and tensor.dtype in _PACKED_TYPES and not tensor.requires_grad
+    if tensor.dtype not in _PACKED_TYPES:
+        return False
+    return name.rpartition(".")[2] in _PACKED_KEYS and tensor.ndim > 1 and not tensor.requires_grad
 
 
 def _parent(name: str) -> str:

@@ -85,7 +85,7 @@ class _PlainNames:
 
     def __init__(self, module: nn.Module, is_former: bool) -> None:
         self._is_former = is_former
-        self._children: dict[int, str | None] = {}  # by the layer's id, since a module need not be hashable
+        self._plain_kinds: set[type] = set()  # classes that are no wrappers
         self._paths: dict[str, tuple[nn.Module | None, str]] = {"": (module, "")}
 
     def of(self, name: str) -> str:
@@ -108,9 +108,12 @@ class _PlainNames:
         return self._paths[path]
 
     def _child_of(self, layer: nn.Module) -> str | None:
-        if id(layer) not in self._children:
-            self._children[id(layer)] = _wrapped_child(layer, self._is_former)
-        return self._children[id(layer)]
+        if type(layer) in self._plain_kinds:
+            return None
+        child = _wrapped_child(layer, self._is_former)
+        if child is None and not _is_private(type(layer)):  # a private class is told by its children
+            self._plain_kinds.add(type(layer))
+        return child
 
 
 def bare(module: nn.Module, *, is_former: bool = False) -> nn.Module:

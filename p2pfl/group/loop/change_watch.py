@@ -73,7 +73,7 @@ class ChangeWatch:
         self._watches_loads = is_active
         self._has_overlap = has_overlap
         self._loaded: tuple[FlatTree[Any], Vector] | None = None
-        self._found: Vector | None = None  # see `has_found`
+        self._found: tuple[Vector, Any] | None = None  # see `holder_of`
         self._checksums: FrozenChecksums | None = None
         self._frozen_numel = 0
 
@@ -91,9 +91,9 @@ class ChangeWatch:
         """Record that the model is meant to differ from what was loaded last."""
         self._loaded = None
 
-    def has_found(self, content: Vector) -> bool:
-        """Whether `dropped` has just found these very numbers in the model, so that they need not be written again."""
-        return content is self._found
+    def holder_of(self, content: Vector) -> Any:
+        """The model's tree if `dropped` has just found these very numbers in it; otherwise None."""
+        return self._found[1] if self._found is not None and self._found[0] is content else None
 
     def forget_finding(self) -> None:
         """Call it before the script runs again."""
@@ -119,7 +119,7 @@ class ChangeWatch:
             return "the model"
         changed = {at for at, leaf in enumerate(leaves) if not _has_bytes(leaf, form.layout.entries(content, at))}
         if not changed:
-            self._found = content
+            self._found = content, tree
             return ""
         lasts = {memory_of(leaf): at for at, (_, leaf) in enumerate(walk(tree)[0])}  # a tied tensor has its last load
         return next((leaves[at].spec.name for at in lasts.values() if at in changed), "")

@@ -53,8 +53,11 @@ class SharedModel(Protocol):
     def meanings(self) -> dict[str, str]:
         """See `meanings_of`."""
 
-    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
-        """Give the model these numbers. `form`: that of `tree`. `is_held`: whether that has them already."""
+    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
+        """Give the model these numbers. `form`: that of `tree`.
+
+        `held`: the result of `tree` if that has them already, and the script has not run since; otherwise None.
+        """
 
 
 def shared_model(model: object, personal: Sequence[Any] = ()) -> SharedModel:
@@ -163,16 +166,17 @@ class _Module:
 
         return meanings_of(self.module, personal_tensors(self._personal))
 
-    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
+    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
         """It passes over a tensor that the script has removed or resized. The next mean names that."""
         from p2pfl.modules.shards import local_shape  # noqa: PLC0415 - needs torch
 
+        if held is not None:
+            with self.watch.loading({leaf.name: held[leaf.name] for leaf in form.layout.leaves}):
+                return
         found = {name: tensor for name, (tensor, _) in self._read().items()}
         present = (leaf for leaf in form.layout.leaves if leaf.name in found)
         tensors = {leaf.name: found[leaf.name] for leaf in present if local_shape(found[leaf.name]) == leaf.shape}
         with self.watch.loading(tensors):
-            if is_held:
-                return
             for leaf, entries in form.layout.views(content):
                 if leaf.name in tensors:
                     write_leaf(tensors[leaf.name], leaf, entries)
@@ -206,9 +210,9 @@ class _Tree:
     def meanings(self) -> dict[str, str]:
         return {}
 
-    def load(self, form: FlatTree[Any], content: Vector, *, is_held: bool) -> None:
+    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
-            if not is_held or self.state is not self._given:
+            if held is None or held is not self._given:
                 self.state = _filled(self._given, form.rebuilt_in(self._given, content))
 
 

@@ -49,7 +49,7 @@ class ScriptState:
 
     def load(self, form: FlatTree[Any], content: Vector) -> None:
         """Give the model these numbers."""
-        self.model.load(form, content, is_held=self._changes.has_found(content))
+        self.model.load(form, content, self._changes.holder_of(content))
         self._changes.note_load(form, content)
 
     def note_frozen(self) -> None:

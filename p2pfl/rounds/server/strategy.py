@@ -108,13 +108,8 @@ class Strategy:
 
     def base(self, received: Tensor) -> Tensor:
         """`reference` without its zeros, as a view."""
-        return received[: self.based]
-
-    @property
-    def based(self) -> int:
-        """The length of `base`."""
         size = self.up.sizes[MODEL]
-        return 0 if self.relative or size != self.down.sizes[MODEL] else size
+        return received[: 0 if self.relative or size != self.down.sizes[MODEL] else size]
 
     def _origin(self, received: Tensor) -> Tensor:
         model = self.decoded(received)

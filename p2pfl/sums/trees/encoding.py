@@ -14,12 +14,10 @@ The members first find the ranges of the sum, which fix the scale of each leaf; 
 
 from __future__ import annotations
 
-import hashlib
 import math
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import cache, cached_property, lru_cache
+from functools import cached_property, lru_cache
 
 import numpy as np
 
@@ -27,10 +25,10 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.sums.encoding import Doubles, Ring, Words, WordSource, unpacked_ranges
 from p2pfl.sums.narrow import WIDE_BITS, NarrowGrid, fewest_bits, is_narrow
 from p2pfl.sums.outliers import NO_NORMS, Norms, coarse
-from p2pfl.sums.protocols.ranges import EXACT_RANGES, Measurement, blur, norm_blur
+from p2pfl.sums.protocols.ranges import EXACT_RANGES, Measurement, blur
 from p2pfl.sums.trees.digits import INTEGER_DIGITS, WordFormat
 from p2pfl.sums.trees.fragments import TreeFragment
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of, values_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.trees.leaves import (
     LARGE_STEPS,
     AnyLeaf,
@@ -43,32 +41,26 @@ from p2pfl.sums.trees.leaves import (
     TruthLeaf,
     WideLeaf,
 )
-from p2pfl.sums.trees.narrow_leaf import NarrowLeaf, norm_of_change
+from p2pfl.sums.trees.narrow_leaf import NarrowLeaf
 from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, LeafForm, added_leaves, bundles_of
 from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
-from p2pfl.sums.trees.values import LARGEST_CHANGE, TreeAddend, has_infinity, largest, largest_change, unequal_infinity
-from p2pfl.sums.vectors import Vector, vector_hash
+from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, unequal_infinity
+from p2pfl.sums.vectors import Vector
 
 __all__ = ["TreeEncoding"]
 
 _LONGEST_SHORT = 1 << 16  # entries
 _FLOAT_DIGITS = 3
 _DOUBLE_DIGITS = 4
-_WIDE_BLUR_BITS = 16  # digits have bits to spare, and the range of a single number must not show that number
-_NEAR = 0.25  # of the base's largest entry; its units are too coarse for a leaf that all have made smaller
 _MOST_COARSE = 16.0  # the ranges' weight, in total weights, at which rounding would spoil short types
 _MOST_FINE = 4096.0  # the same for singles and doubles
 _KEPT_ENCODINGS = 12  # a program makes a few different calls in turn, one of them in fragments
 _LEAST_WORK = 1 << 10  # a leaf takes as long as so many entries, however short it is
-_GLANCE = 16  # entries that nearly always tell two leaves apart
 _LARGEST_NORM = 2.0**99  # with its weight; the ranges cannot add twice as much
 # A sum that is shorter than planned takes a little longer to begin. So fewer words than these are sent as zeros.
 _LEAST_SAVED_WORDS = 1 << 10
 _LEAST_SAVED_SHARE = 0.01
 _ROUNDED_UP = 1 + 2**-7  # a range, as bfloat16
-
-Entries = Mapping[int, Vector]
-"""The entries that are added, by the number of their leaf."""
 
 
 @dataclass(frozen=True)
@@ -221,64 +213,21 @@ class TreeEncoding:
         extents = [addend.weight] + [0.0] * (self.range_count - 1)
         for at in range(1, self._leading_ranges):
             extents[at] = min(addend.weight * coarse(change[at - 1]), _LARGEST_NORM)
-        for leaf, reach in self._reaches(own, before):
+        memory = ChunkMemory(self._longest_chunk, rows=3)
+        for leaf, reach in reaches_of(self._bundles(frozenset()), own, before, memory):
             if leaf.range is not None and reach < math.inf:
                 extents[leaf.range] = max(extents[leaf.range], addend.weight * reach)
-            if leaf.near is not None and _is_near(leaf, own[leaf.number], before[leaf.number], reach):
+            if leaf.near is not None and is_near(leaf, own[leaf.number], before[leaf.number], reach):
                 extents[leaf.near] = 1.0
-        norms = {*range(1, self._leading_ranges), *(leaf.range or 0 for leaf in self.leaves if leaf.form.narrow_bits)}
-        factors = self._blurs(secret, own, norms)
         weight = addend.weight.hex().encode()
-        factors[slice(None) if self.hides_weight else list(norms)] *= blur(lasting + weight, 1)
+        factors = blurs_of(self.leaves, own, self.range_count, self._norms, secret)
+        factors[slice(None) if self.hides_weight else self._norms] *= blur(lasting + weight, 1)
         if self.has_narrow_leaves:  # the last range counts the members
             extents[-1] = 0.75  # it is rounded up to the next power of two
             factors[-1] = 1.0
-        return Measurement(np.array(extents), factors, self._digests(own, before, weight, secret), sorted(norms))
-
-    def _reaches(self, own: Entries, before: Entries) -> Iterator[tuple[AddedLeaf, float]]:
-        """Each leaf that has a range, with its `_reach`."""
-        memory = ChunkMemory(self._longest_chunk, rows=3)
-        for bundle in self._bundles(frozenset()):
-            form = bundle.first.form
-            if not form.blur_bits:
-                continue
-            reaches = _largest_changes(bundle, own, before, memory) if len(bundle.leaves) > 1 else [math.nan]
-            for leaf, quick in zip(bundle.leaves, reaches, strict=True):
-                entries = own[leaf.number]
-                reach = quick if quick <= LARGEST_CHANGE else _reach(leaf, entries, before.get(leaf.number))
-                needs_room_for_cover = form.steps < LARGE_STEPS and half_type_of(entries, leaf.spec.dtype)
-                yield leaf, 2 * reach if needs_room_for_cover else reach
-
-    def _blurs(self, secret: bytes, own: Entries, norms: set[int]) -> Doubles:
-        """The new factor of each range. Tied tensors get the same, so that they stay equal."""
-        drawn = cache(lambda bits: blur(secret + b"%d bits" % bits, self.range_count, bits))
-        factors = np.ones(self.range_count)
-        for leaf in self.leaves:
-            if leaf.range is not None:
-                factors[leaf.range] = drawn(leaf.form.blur_bits)[leaf.range]
-            if leaf.near is not None:
-                factors[leaf.near] = drawn(_WIDE_BLUR_BITS)[leaf.near]
-        for at in norms:
-            factors[at] = norm_blur(secret + b"norm %d" % at)
-        if ties := _ties(self.leaves, own):
-            ranges = {leaf.number: leaf.range for leaf in self.leaves if leaf.range is not None}
-            for number in ties.keys() & ranges.keys():
-                factors[ranges[number]] = factors[ranges[ties[number]]]
-        return factors
-
-    def _digests(self, own: Entries, before: Entries, weight: bytes, secret: bytes) -> list[bytes]:
-        """Those of the values that are compared. With `secret` in it, a value differs from all others."""
-        if not self._comparison_count:
-            return []
-        hashes = [hashlib.blake2b(digest_size=16) for _ in range(self._comparison_count)]
-        hashes[0].update(weight if self._has_integers else secret)  # only integers have a use for equal weights
-        for leaf in self.leaves:
-            if leaf.comparison is not None:
-                raw = own[leaf.number].view(np.uint8)
-                hashes[leaf.comparison].update(raw.data)
-                if leaf.kept is not None and not np.array_equal(raw, before[leaf.number].view(np.uint8)):
-                    hashes[leaf.kept].update(secret)
-        return [each.digest() for each in hashes]
+        compared = weight if self._has_integers else secret  # only integers have a use for equal weights
+        digests = digests_of(self.leaves, own, before, self._comparison_count, compared, secret)
+        return Measurement(np.array(extents), factors, digests, self._norms)
 
     def ranges(self, packed: bytes) -> Doubles:
         """Unpack the ranges of a sum. Raises RemoteProtocolError if no sum can have them."""
@@ -481,54 +430,6 @@ class TreeEncoding:
         count = self._longest_chunk
         doubles, singles = (np.tile(dither.fill(np.empty(count, kind)), 2) for kind in (np.float64, np.float32))
         return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
-
-
-def _reach(leaf: AddedLeaf, entries: Vector, before: Vector | None) -> float:
-    """The largest number that a leaf sends, or its norm. It is infinite only if it may be equal everywhere."""
-    if not leaf.form.is_change:
-        before = None
-    if leaf.form.narrow_bits:
-        reach = norm_of_change(entries, _zeros(leaf) if before is None else before, leaf.spec)
-    else:
-        reach = largest(entries, leaf.spec) if before is None else largest_change(entries, before, leaf.spec)
-    if not reach < math.inf and leaf.comparison is None:
-        raise unequal_infinity(leaf.spec.name)
-    return reach
-
-
-def _largest_changes(bundle: Bundle, own: Entries, before: Entries, memory: ChunkMemory) -> list[float]:
-    """The `_reach` of each leaf of a bundle, if its numbers are finite."""
-    dtype = bundle.first.spec.dtype
-    values = values_of(bundle.gathered(own, memory, 0), dtype)
-    olds = values_of(bundle.gathered(before, memory, 1), dtype) if bundle.first.form.has_base else 0
-    with np.errstate(invalid="ignore", over="ignore"):
-        changes = np.subtract(values, olds, out=memory.row(2, bundle.size, np.float32), dtype=np.float32)
-        return list(np.maximum.reduceat(np.abs(changes, out=changes), [span.start for span in bundle.spans]).tolist())
-
-
-def _is_near(leaf: AddedLeaf, entries: Vector, before: Vector, reach: float) -> bool:
-    """Whether the base is a good grid for a leaf with this largest entry, or has entries that it must keep."""
-    return reach >= _NEAR * largest(before, leaf.spec) or bool(before[entries == before].any())
-
-
-def _ties(leaves: list[AddedLeaf] | tuple[AddedLeaf, ...], own: Entries) -> dict[int, int]:
-    """The numbers of the leaves that are equal to another one, each with that of the first."""
-    alike = defaultdict(list)
-    for leaf in leaves:
-        if leaf.size >= FEW_ENTRIES:
-            glance = own[leaf.number][:: leaf.size // _GLANCE].tobytes()
-            alike[leaf.spec.dtype, leaf.size, leaf.form, glance].append(leaf.number)
-    equal = defaultdict(list)
-    for numbers in alike.values():
-        if len(numbers) > 1:
-            for number in numbers:
-                equal[numbers[0], vector_hash(own[number])].append(number)
-    return {number: numbers[0] for numbers in equal.values() if len(numbers) > 1 for number in numbers}
-
-
-def _zeros(leaf: AddedLeaf) -> Vector:
-    """The base of a narrow leaf that has none. Only singles can lack it."""
-    return np.zeros(leaf.size, np.float32)
 
 
 def _rows(total: WordSource, bundle: Bundle, chunk: slice) -> Vector:

@@ -28,17 +28,8 @@ from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import DType
 
 __all__ = [
-    "HALVES",
-    "ChunkMemory",
-    "Dither",
-    "Floors",
-    "UnitGrid",
-    "half_type_of",
-    "last_places",
-    "power_above",
-    "significant_bits",
-    "stored_at_random",
-    "units_of",
+    "HALVES", "ChunkMemory", "Dither", "Floors", "UnitGrid", "half_type_of", "last_places", "power_above",
+    "significant_bits", "stored_at_random", "units_of",
 ]  # fmt: skip
 
 HALVES: tuple[DType, ...] = ("bf16", "f16")

@@ -82,7 +82,8 @@ def can_hold(target: Any, source: Any) -> bool:
 
 def _loaded(module: str, name: str) -> Any:
     """A member of a module; None if nobody has imported that."""
-    return getattr(sys.modules.get(module), name, None)
+    loaded = sys.modules.get(module)
+    return None if loaded is None else getattr(loaded, name, None)
 
 
 # -- sending -----------------------------------------------------------------------------------------------------------
@@ -138,6 +139,10 @@ def bytes_of(array: Any) -> npt.NDArray[Any]:
     if not is_torch(array):
         return np.ascontiguousarray(array, array.dtype.newbyteorder("<")).reshape(-1).view(np.uint8)
     torch = sys.modules["torch"]
+    is_plain = type(array) in (torch.Tensor, torch.nn.Parameter)
+    if is_plain and array.dtype is torch.float32 and array.is_contiguous():  # the usual case, in half the time
+        singles: npt.NDArray[Any] = array.numpy(force=True)
+        return singles.ravel().view(np.uint8)
     flat = array.detach().cpu().resolve_neg().reshape(-1)
     dense = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
     found: npt.NDArray[Any] = dense.view(torch.uint8).numpy()

@@ -71,6 +71,11 @@ class TensorProbe:
         _forget(weakref.ref(self))
         self._unhook()
 
+    def may_follow(self, optimizer: Optimizer) -> bool:
+        """False once another optimizer is known to hold the tensor."""
+        holder = self._holder()
+        return holder is None or holder is optimizer
+
     def finding(self) -> tuple[str, str]:
         """End the round. Returns the optimizer's class if it is known, and the words of `Trail.undoing`."""
         self.stop()
@@ -184,7 +189,8 @@ def _tell_all(method: Callable[[TensorProbe, Any], None], optimizer: Optimizer, 
     if torch.compiler.is_compiling() or isinstance(getattr(optimizer, "optimizer", None), Optimizer):
         return  # the latter wraps another one, whose step follows
     for reference in _listening.copy():
-        _tell(reference, method, optimizer)
+        if (probe := reference()) is not None and probe.may_follow(optimizer):  # a simulation has many of each
+            _tell(reference, method, optimizer)
 
 
 def _register_once() -> None:

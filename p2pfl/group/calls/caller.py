@@ -268,9 +268,14 @@ class GroupCaller(CallAdder):
             self._leave()
 
     async def _let_short_work_end(self) -> None:
-        """Only one report is under way at a time, so that of short work would hold up the report of the next call."""
+        """Only one report is under way at a time, so that of short work would hold up the report of the next call.
+
+        A member that has missed the newest result reports at once, since the leader does not wait for it until then.
+        """
+        newest = self._commits.state.newest
+        is_awaited = self._has_called and newest is not None and self._node.seat in newest.seats
         seconds = _SHORT_WORK_SECONDS - self.timer.seconds(is_calling=False)
-        if self._has_called and seconds > 0:
+        if is_awaited and seconds > 0:
             await wait_while(self._node, lambda: self._phase == "working", seconds)
 
     async def _report_news(self) -> None:

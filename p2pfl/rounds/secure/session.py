@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
@@ -139,8 +140,9 @@ class SecAggContext:
         clip_weight = spec.most_examples if weighed else 1
         bits = spec.bits and max(spec.bits, MIN_BITS)  # for an update in which nothing is narrow
         is_short = not few and has_short_words(bits, clients, is_open=opening is not None)  # shares need more
+        based = len(strategy.base(torch.empty(strategy.down.numel, device="meta")))
         bounds = spec.clip, clip_weight, spec.most_loss
-        whole = UpdateEncoding(strategy.up.spans, clients, bits, *bounds, is_short, based=strategy.based)
+        whole = UpdateEncoding(strategy.up.spans, clients, bits, *bounds, is_short, based=based)
         encoding: UpdateEncoding | Distributed = whole
         if spec.asks_for_narrow_words and settings.privacy in NARROWING and not shares_noise:
             asked = clients if opening else settings.rules.asked(trainers)

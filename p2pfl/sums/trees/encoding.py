@@ -41,8 +41,9 @@ from p2pfl.sums.trees.leaves import (
     TruthLeaf,
     WideLeaf,
 )
+from p2pfl.sums.trees.measuring import WIDE_BLUR_BITS, blurs_of, digests_of, is_near, reaches_of, ties_of
 from p2pfl.sums.trees.narrow_leaf import NarrowLeaf
-from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, LeafForm, added_leaves, bundles_of
+from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, Entries, LeafForm, added_leaves, bundles_of
 from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
 from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, unequal_infinity
 from p2pfl.sums.vectors import Vector
@@ -115,7 +116,7 @@ class TreeEncoding:
             return LeafForm(1, 1, self.has_base, is_change=self.has_base)
         has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
         has_base = self.has_base and math.prod(leaf.shape) > 1  # a single number would have to tell whether it is near
-        return LeafForm(digits, _WIDE_BLUR_BITS * has_range, has_base, is_change=False, is_compared=self.is_mean)
+        return LeafForm(digits, WIDE_BLUR_BITS * has_range, has_base, is_change=False, is_compared=self.is_mean)
 
     @cached_property
     def _fragment(self) -> TreeFragment:
@@ -157,6 +158,12 @@ class TreeEncoding:
     def range_count(self) -> int:
         of_leaves = max(max(leaf.near or 0, leaf.range or 0) for leaf in self.leaves)
         return max(self._leading_ranges, 1 + of_leaves) + self.has_narrow_leaves
+
+    @cached_property
+    def _norms(self) -> list[int]:
+        """The numbers of the ranges that are norms."""
+        of_leaves = {leaf.range for leaf in self.leaves if leaf.range is not None and leaf.form.narrow_bits}
+        return [*range(1, self._leading_ranges), *sorted(of_leaves)]
 
     @cached_property
     def _comparison_count(self) -> int:
@@ -295,8 +302,9 @@ class TreeEncoding:
     def _narrow(self, leaf: AddedLeaf, ranges: Doubles, grid: NarrowGrid | None, before: Entries) -> NarrowLeaf:
         assert grid is not None and leaf.range is not None, "a narrow leaf has a grid and a range"
         norms = float(ranges[leaf.range])
-        base = before[leaf.number] if leaf.form.has_base else _zeros(leaf)
-        return NarrowLeaf(LargeLeaf.of(leaf.spec, float(ranges[0]), LARGE_STEPS, [norms]), norms, grid, base)
+        return NarrowLeaf(
+            LargeLeaf.of(leaf.spec, float(ranges[0]), LARGE_STEPS, [norms]), norms, grid, leaf.base_in(before)
+        )
 
     def _narrow_grid(self, ranges: Doubles) -> NarrowGrid | None:
         if not self.has_narrow_leaves:
@@ -328,9 +336,9 @@ class TreeEncoding:
         scratch, memory = ChunkMemory(self._longest_chunk), ChunkMemory(self._longest_chunk, rows=3)
         grid = self._narrow_grid(ranges)
         since_pause = 0
-        for bundle, part in self._parts(bundles, own, secret, OwnPart(addend.weight, Dither(secret), None, scratch)):
+        for bundle, uncut in self._parts(bundles, own, secret, OwnPart(addend.weight, Dither(secret), None, scratch)):
             leaf = bundle.first
-            part = part._replace(limit=limit) if leaf.form.is_clipped else part
+            part = uncut._replace(limit=limit) if leaf.form.is_clipped else uncut
             entries = bundle.gathered(own, memory, 0)
             if leaf.form.narrow_bits:
                 writing = self._narrow(leaf, ranges, grid, before).writing(signed[bundle.words], entries, part)
@@ -354,7 +362,7 @@ class TreeEncoding:
     ) -> Iterator[tuple[Bundle, OwnPart]]:
         """Each bundle with the facts of its leaves. Tied tensors and copies of half precision are taken apart."""
         sent = [leaf for bundle in bundles for leaf in bundle.leaves]
-        ties = _ties(sent, own)
+        ties = ties_of(sent, own)
         halves = {leaf.number: half_type_of(own[leaf.number], leaf.spec.dtype) for leaf in sent if self.is_mean}
         for bundle in bundles:
             if not any(leaf.number in ties or halves.get(leaf.number) for leaf in bundle.leaves):

@@ -16,8 +16,10 @@ from p2pfl.sums.trees.rounding import ChunkMemory
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
-__all__ = ["FEW_ENTRIES", "AddedLeaf", "Bundle", "LeafForm", "added_leaves", "bundles_of"]
+__all__ = ["FEW_ENTRIES", "AddedLeaf", "Bundle", "Entries", "LeafForm", "added_leaves", "bundles_of"]
 
+Entries = Mapping[int, Vector]
+"""The entries that are added, by the number of their leaf."""
 FEW_ENTRIES = 64
 """A range says much about each entry of a shorter leaf, and two such leaves can be equal by chance."""
 # So many fit into the head of a message; further leaves share theirs.
@@ -67,6 +69,10 @@ class AddedLeaf:
         bits = self.form.narrow_bits
         return narrow_words(self.size, bits) if bits else self.form.digits * self.size
 
+    def base_in(self, before: Entries) -> Vector:
+        """Its entries in the base. Only singles can be narrow without one."""
+        return before[self.number] if self.form.has_base else np.zeros(self.size, np.float32)
+
 
 class _Slots:
     """Gives out the numbers from `first` on, at most `most` different ones."""
@@ -114,7 +120,7 @@ class Bundle:
         pairs = zip(self.leaves, self.spans, strict=True)
         return [Bundle([leaf], self.words.start + span.start) for leaf, span in pairs]
 
-    def gathered(self, entries: Mapping[int, Vector], memory: ChunkMemory, row: int) -> Vector:
+    def gathered(self, entries: Entries, memory: ChunkMemory, row: int) -> Vector:
         """The entries of its leaves in one array. Those of several are copied into this row of `memory`."""
         first = entries[self.first.number]
         if len(self.leaves) == 1:

@@ -44,7 +44,7 @@ from p2pfl.sums.trees.leaves import (
 from p2pfl.sums.trees.measuring import WIDE_BLUR_BITS, blurs_of, digests_of, is_near, reaches_of, ties_of
 from p2pfl.sums.trees.narrow_leaf import NarrowLeaf
 from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, Entries, LeafForm, added_leaves, bundles_of
-from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of
+from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of, power_above
 from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, unequal_infinity
 from p2pfl.sums.vectors import Vector
 
@@ -95,6 +95,9 @@ class TreeEncoding:
 
     # -- the plan ----------------------------------------------------------------------------------------------------
 
+    def _is_trained(self, number: int) -> bool:
+        return self.is_model and number not in self.statistics
+
     def _digits(self, number: int) -> int:
         leaf = self.layout.leaves[number]
         if leaf.dtype not in FLOATS - {"f64"}:
@@ -102,8 +105,7 @@ class TreeEncoding:
         if self.is_mean and not self.has_base:
             return _FLOAT_DIGITS
         size = math.prod(leaf.shape)
-        is_trained = self.is_model and number not in self.statistics and size >= FEW_ENTRIES
-        return 1 if is_trained or size > _LONGEST_SHORT else _FLOAT_DIGITS
+        return 1 if (self._is_trained(number) and size >= FEW_ENTRIES) or size > _LONGEST_SHORT else _FLOAT_DIGITS
 
     def _form(self, number: int) -> LeafForm:
         if self.forms:
@@ -113,7 +115,7 @@ class TreeEncoding:
         if may_be_narrow and leaf.dtype in FLOATS and is_narrow(leaf.shape):
             return LeafForm(1, 1, has_base=True, is_change=True, narrow_bits=self.bits)
         if (digits := self._digits(number)) == 1:
-            return LeafForm(1, 1, self.has_base, is_change=self.has_base)
+            return LeafForm(1, 1, self.has_base, is_change=self.has_base, is_trained=self._is_trained(number))
         has_range = leaf.dtype in FLOATS or (self.is_mean and leaf.dtype != "bool")
         has_base = self.has_base and math.prod(leaf.shape) > 1  # a single number would have to tell whether it is near
         return LeafForm(digits, WIDE_BLUR_BITS * has_range, has_base, is_change=False, is_compared=self.is_mean)
@@ -282,13 +284,13 @@ class TreeEncoding:
 
     def _code(self, bundle: Bundle, ranges: Doubles, own: Entries, before: Entries) -> LeafCode:
         leaf = bundle.first
-        spec, total_weight = leaf.spec, float(ranges[0])
+        spec = leaf.spec
         if leaf.form.digits == 1:
             reaches = [float(ranges[each.range]) for each in bundle.leaves]
-            return LargeLeaf.of(spec, total_weight, leaf.form.steps, reaches, bundle.spans)
+            return LargeLeaf.of(spec, _scale(leaf, ranges), leaf.form.steps, reaches, bundle.spans)
         is_equal = self._is_equal(leaf.comparison, ranges)
         if spec.dtype == "bool" and not is_equal:
-            return TruthLeaf(total_weight) if self.is_mean else AnyLeaf()
+            return TruthLeaf(float(ranges[0])) if self.is_mean else AnyLeaf()
         if leaf.range is None or (spec.dtype not in FLOATS and (is_equal or self._is_equal(0, ranges))):
             return IntegerLeaf(spec, own[leaf.number].dtype)
         if is_equal:
@@ -297,14 +299,13 @@ class TreeEncoding:
         if leaf.form.is_change or (leaf.near is not None and ranges[leaf.near]):
             largest_before = largest(before[leaf.number], spec)
         usable = None if largest_before == math.inf else largest_before
-        return WideLeaf(spec, total_weight, float(ranges[leaf.range]), usable, self.word)
+        return WideLeaf(spec, _scale(leaf, ranges), float(ranges[leaf.range]), usable, self.word)
 
     def _narrow(self, leaf: AddedLeaf, ranges: Doubles, grid: NarrowGrid | None, before: Entries) -> NarrowLeaf:
         assert grid is not None and leaf.range is not None, "a narrow leaf has a grid and a range"
         norms = float(ranges[leaf.range])
-        return NarrowLeaf(
-            LargeLeaf.of(leaf.spec, float(ranges[0]), LARGE_STEPS, [norms]), norms, grid, leaf.base_in(before)
-        )
+        rounded = LargeLeaf.of(leaf.spec, _scale(leaf, ranges), LARGE_STEPS, [norms])
+        return NarrowLeaf(rounded, norms, grid, leaf.base_in(before))
 
     def _narrow_grid(self, ranges: Doubles) -> NarrowGrid | None:
         if not self.has_narrow_leaves:
@@ -438,6 +439,12 @@ class TreeEncoding:
         count = self._longest_chunk
         doubles, singles = (np.tile(dither.fill(np.empty(count, kind)), 2) for kind in (np.float64, np.float32))
         return SumFacts(members, weight if self.is_mean else 1.0, self.is_mean, doubles, singles, ChunkMemory(count))
+
+
+def _scale(leaf: AddedLeaf, ranges: Doubles) -> float:
+    """A power of two keeps round numbers exact. Trained weights and short types rather have the least noise."""
+    keeps_round_numbers = leaf.spec.dtype in ("f32", "f64") and not leaf.form.is_trained
+    return power_above(float(ranges[0])) if keeps_round_numbers else float(ranges[0])
 
 
 def _rows(total: WordSource, bundle: Bundle, chunk: slice) -> Vector:

@@ -157,16 +157,8 @@ class _RoundedLeaf:
     """A leaf whose members round their shares; see rounding.py."""
 
     leaf: TensorSpec
-    total_weight: float
-    """At least that of the members."""
-
-    @property
-    def scale(self) -> float:
-        """A member's share is its weight divided by this.
-
-        A power of two keeps round numbers exact. Short types rather have the least noise.
-        """
-        return power_above(self.total_weight) if self.leaf.dtype in ("f32", "f64") else self.total_weight
+    scale: float
+    """A member's share is its weight divided by this. It is at least the total weight."""
 
     def _shares(self, grid: UnitGrid, entries: Vector, own: OwnPart, *, needs_cover: bool) -> tuple[Vector, Vector]:
         """A member's shares in units, and the noise to add before they are rounded."""
@@ -199,14 +191,13 @@ class LargeLeaf(_RoundedLeaf):
 
     @classmethod
     def of(
-        cls, leaf: TensorSpec, total_weight: float, steps: int, ranges: Sequence[float], spans: Sequence[slice] = ()
+        cls, leaf: TensorSpec, scale: float, steps: int, ranges: Sequence[float], spans: Sequence[slice] = ()
     ) -> LargeLeaf:
         """`ranges`: for each leaf, at least the sum of the largest weighted changes. `spans`: those of a bundle."""
-        scale = _RoundedLeaf(leaf, total_weight).scale
         is_coarse = steps < LARGE_STEPS  # then no bit can be spared for a power of two
         leasts = ((each / scale if is_coarse else power_above(each / scale)) / steps for each in ranges)
         bounded = (min(max(least, _SINGLES[0]), _SINGLES[1]) for least in leasts)
-        return cls(leaf, total_weight, steps, list(zip(spans if len(spans) > 1 else [...], bounded, strict=True)))
+        return cls(leaf, scale, steps, list(zip(spans if len(spans) > 1 else [...], bounded, strict=True)))
 
     def _grid(self, before: Vector | None, spare: Iterator[Vector]) -> UnitGrid:
         return UnitGrid(self.leaf.dtype, before, self.floors, spare)

@@ -45,6 +45,8 @@ class LeafForm(NamedTuple):
     steps: int = LARGE_STEPS
     """The most units into which one digit divides the range."""
     is_clipped: bool = False
+    is_trained: bool = False
+    """Whether it has one digit, and no round numbers that should stay exact."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ class UpdateEncoding:
             return form._replace(digits=self._wide_digits)
         if stop <= self.narrow and not span.is_wide and is_narrow((2, span.size // 2)):  # asked as a matrix
             return form._replace(narrow_bits=self.bits)
-        return form._replace(steps=steps)
+        return form._replace(steps=steps, is_trained=True)
 
     @property
     def tree(self) -> TreeEncoding:

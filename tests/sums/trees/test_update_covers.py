@@ -112,3 +112,10 @@ def test_a_loss_is_covered_too():
     code = tree._code(bundle, ranges, {}, {})
     (total,) = code.scale * tree.word.total(found.total[bundle.words, np.newaxis].view("<i4"), code._bound, np.float64)
     assert 10 < abs(total - np.dot(ROWS[:3], losses)) * 2**24 < 1.5 * code.scale
+
+
+def test_trained_weights_are_off_by_less_than_a_last_place_whatever_the_total_weight():
+    base, units, moves = fine_tuned(3, 24, 20_000)
+    weights = [586, 293, 147]  # just above a power of two
+    mean = summed(base, base + 50 * moves * units, ONE_WORD, weights).mean.vector
+    assert np.std((mean - base) / units - np.average(50 * moves, 0, weights)) < 0.85

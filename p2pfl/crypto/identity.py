@@ -48,10 +48,6 @@ _SEALED = Struct("<16sQQ16s24s")
 _MAX_OPERATIONS = 16
 _MAX_MEMORY = 1 << 30  # limits for the values in a file, so that a damaged one cannot use all memory
 
-# Simulated nodes share a process, and all check the same signatures: one of each member in a stage of a sum. A wrong
-# signature raises an error, and so is never remembered.
-crypto_sign_open = lru_cache(maxsize=256)(bindings.crypto_sign_open)
-
 
 @lru_cache(maxsize=1024)  # signatures of the same few peers are checked all the time
 def peer_id_of(public_key: bytes) -> str:
@@ -74,6 +70,12 @@ def is_peer_id(text: str) -> bool:
 def short_id(peer_id: str) -> str:
     """The first ten characters of a peer id. Only for display, never for comparison."""
     return peer_id[:10]
+
+
+@lru_cache(maxsize=256)  # simulated nodes share a process, and all check the same signature of each member of a sum
+def crypto_sign_open(signed: bytes, public_key: bytes) -> bytes:
+    """The check of libsodium. A wrong signature raises CryptoError, and so is never remembered."""
+    return bindings.crypto_sign_open(signed, public_key)
 
 
 def verify(public_key: bytes, message: bytes, signature: bytes) -> bool:

@@ -127,9 +127,9 @@ async def test_the_writes_of_a_vote_wake_the_node_once():
 async def test_a_new_leader_is_news_before_its_state_has_come():
     async with staged(1, [0, 2]) as stage:
         stage.seconds = 10
-        following = asyncio.create_task(stage.ask(0, Follow(1, committed())))
+        following = asyncio.create_task(stage.ask(2, Follow(2, committed(term=2))))
         async with asyncio.timeout(1):
-            await stage.driver.obey(stage.node.at(0))
+            await stage.driver.obey(stage.node.at(2))
         assert not stage.written
         await following
 

@@ -24,6 +24,7 @@ from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
 MEMBERS = 4
 LATENCY_MS = 50
 _ROUNDS = 4
+_WATCHED_ROUNDS = 8  # in a loop's first rounds, a check of the optimizer would count as training
 _MEANS = 30  # of one number, which takes only milliseconds
 
 
@@ -58,13 +59,13 @@ class Simulation:
             sent = sum(node.statistics().bytes_sent for node in self._nodes)
             self._marks.append((time.process_time() - sum(self._trainings), sent, asyncio.get_running_loop().time()))
 
-    def run(self, script: Callable[[Any, int], Awaitable[None]]) -> RoundCost:
-        """`script` gets a member's group and seat. The first round does not count."""
+    def run(self, script: Callable[[Any, int], Awaitable[None]], skipped: int = 1) -> RoundCost:
+        """`script` gets a member's group and seat. The first `skipped` rounds do not count."""
         from p2pfl import run_virtual
 
         run_virtual(self._run(script))
-        cpu, sent, seconds = np.median(np.diff(self._marks, axis=0), axis=0)
-        return RoundCost(cpu, self._members * median(self._trainings or [0]), sent, seconds)
+        cpu, sent, seconds = np.median(np.diff(self._marks[skipped - 1 :], axis=0), axis=0)
+        return RoundCost(cpu, self._members * median(self._trainings[skipped * self._members :] or [0]), sent, seconds)
 
     async def _run(self, script: Callable[[Any, int], Awaitable[None]]) -> None:
         from p2pfl import Group, MemoryNetwork, Node
@@ -132,12 +133,12 @@ def members(options: argparse.Namespace) -> dict[str, float]:
                 nn.functional.cross_entropy(model(rows[batch]), labels[batch]).backward()
                 optimizer.step()
 
-        async for round in group.rounds(model, _ROUNDS):
+        async for round in group.rounds(model, _WATCHED_ROUNDS + _ROUNDS):
             simulation.train(epoch)
             await round.average()
             simulation.end_round(seat)
 
-    cost = simulation.run(script)
+    cost = simulation.run(script, _WATCHED_ROUNDS)
     return {"members_cpu": 1 + cost.cpu / cost.training, "delays": 1000 * cost.virtual_seconds / LATENCY_MS}
 
 

@@ -29,6 +29,9 @@ SLICED_FROM = 1 << 16
 """A sum is added by slices if its leader would otherwise receive so many bytes. They take 50 ms at 10 Mbit/s."""
 _COUNTED_SENDERS = 6  # beyond these, the messages of slices grow as fast as the bytes that they save
 _FEW_MEMBERS = 16  # beyond these, a vector has to grow with the members, or its slices would be mostly headers
+# Each slice costs two requests of each member. So a short vector has only enough slices to spread its bytes.
+_FEWEST_ADDERS = 6
+_ENTRIES_OF_AN_ADDER = 1 << 15  # of all members together; they take 0.1 s at 10 Mbit/s
 _ALIGNED = 64  # slices begin at multiples of this, so that vectorised sums round as they do over a whole update
 _LEAST_SHARE = 1 / 16  # of a usual slice; a slow peer keeps so much, so that its speed is still measured
 _LOST = "its slices did not reach the peers that add them"
@@ -136,7 +139,8 @@ class Slicing:
 
     def _cut(self, owners: Sequence[int], size: int) -> tuple[SlicePlace, ...]:
         """The slices of the owners, without the empty ones."""
-        owners = owners[:MOST_SLICES]
+        enough = max(_FEWEST_ADDERS, -(-len(owners) * size // _ENTRIES_OF_AN_ADDER))
+        owners = owners[: min(enough, MOST_SLICES)]
         *before, whole = accumulate(self._shares.get(seat, 1.0) for seat in owners)
         cuts = pairwise((0, *(int(size * share / whole) // _ALIGNED * _ALIGNED for share in before), size))
         places = (SlicePlace(seat, *cut, is_sum=True) for seat, cut in zip(owners, cuts, strict=True))

@@ -39,7 +39,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = [
     "ClosedSum", "DecodedSum", "FetchClosedSum", "FinishableSum", "HeldTotal", "HoldAndReveal", "HoldingMember",
-    "SumClosing", "SumResult",
+    "SumClosing", "SumResult", "SumShortened",
 ]  # fmt: skip
 
 
@@ -91,12 +91,23 @@ class DecodedSum(Message, tag="group/decoded", reveals=Reveals.COMMON_MODEL):
     velocity: np.ndarray[tuple[int], np.dtype[np.uint8]] | None
 
 
+class SumShortened(Message, tag="group/shortened", reveals=Reveals.RANGES):
+    """The answer to FetchClosedSum if the sum lacks unchanged tensors. A node must expect a large total's length."""
+
+    ranges: bytes
+
+
 class FetchClosedSum(
-    Request[ClosedSum | DecodedSum], tag="group/finish", reveals=Reveals.NOTHING, task="hand over a masked sum"
+    Request[ClosedSum | DecodedSum | SumShortened],
+    tag="group/finish",
+    reveals=Reveals.NOTHING,
+    task="hand over a masked sum",
 ):
     """A new leader asks for the sum that the receiver has helped to reveal."""
 
     session: str
+    words: int = 0
+    """The length that the leader expects; 0: any."""
 
 
 class HeldTotal(NamedTuple):
@@ -124,7 +135,10 @@ class FinishableSum(MaskedSum):
         `result_bytes`: the sizes of the `SumResult` that may come in its place.
         """
 
-        async def take(peer: Peer, closed: ClosedSum | DecodedSum) -> None:
+        async def take(peer: Peer, closed: ClosedSum | DecodedSum | SumShortened) -> None:
+            if isinstance(closed, SumShortened):
+                self.aggregator.shorten(closed.ranges)
+                return
             if isinstance(closed, DecodedSum):
                 sizes = len(closed.content), None if closed.velocity is None else len(closed.velocity)
                 if sizes != result_bytes:
@@ -133,10 +147,17 @@ class FinishableSum(MaskedSum):
 
         self.is_revealing = True
         self._holders = {holder.id for holder in holders}
-        self.node.expect(*words_schema(self.aggregator.session.terms.ring, self.aggregator.size))
+
+        async def fetch(holder: Peer) -> None:
+            self.node.expect(*words_schema(self.aggregator.session.terms.ring, self.aggregator.size))
+            await self.ask({holder: FetchClosedSum(self.nonce, self.aggregator.size)}, take)
+
         for holder in sorted(holders, key=lambda holder: holder.id != self.node.id):  # its own needs no transfer
+            expected = self.aggregator.size
             if self._inherited is None:
-                await self.ask({holder: FetchClosedSum(self.nonce)}, take)
+                await fetch(holder)
+            if self._inherited is None and self.aggregator.size != expected:
+                await fetch(holder)
         if self._inherited is None or not self.aggregator.survivors <= self.peers.keys():
             raise AggregationAborted("the leader was lost, and no member has kept its sum")
 
@@ -264,12 +285,14 @@ class HoldingMember(MaskingMember, ABC):
         return None if isinstance(whole, list) else tensors_of(whole)
 
     @FetchClosedSum.handler
-    async def give_closed_sum(self, request: FetchClosedSum, peer: Peer) -> ClosedSum | DecodedSum:
+    async def give_closed_sum(self, request: FetchClosedSum, peer: Peer) -> ClosedSum | DecodedSum | SumShortened:
         await self.obey(peer)
         self._asked(peer, request.session)
         if (closed := self._closed) is None:
             raise AggregationAborted("this member has not got that sum")
         if self._decoding is None:
+            if request.words and [spec.shape for spec in closed.total.schema] != [(request.words,)]:
+                return SumShortened(closed.ranges)
             self.has_handed_over = True
             return closed
         result = await asyncio.shield(self._decoding)

@@ -6,6 +6,7 @@ import math
 import numpy as np
 import pytest
 
+from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import SumLost
 from p2pfl.group.calls.step_maker import StepRetried
 from p2pfl.sums.misfits import RangesTooSmall
@@ -59,7 +60,7 @@ async def test_the_bytes_follow_the_tensors_that_anybody_has_changed():
     assert not hosts.told(StepRetried)
 
 
-async def test_a_new_leader_finishes_a_shortened_sum():
+async def test_a_new_leader_finishes_a_shortened_sum(monkeypatch):
     lost = []
 
     def watch(link, packet):
@@ -76,10 +77,20 @@ async def test_a_new_leader_finishes_a_shortened_sum():
             await round.average()
         return model
 
+    async def taking_over(new_sum, *given):
+        """As a leader that was not in the sum, it knows only the whole length."""
+        expected = []
+        monkeypatch.setattr(new_sum.node, "expect", lambda spec: expected.append(spec.shape))
+        await take_over(new_sum, *given)
+        assert new_sum.result is not None or expected[-1] == (new_sum.aggregator.size,) < expected[0]
+        finished.append(True)
+
+    finished, take_over = [], FinishableSum.take_over
+    monkeypatch.setattr(FinishableSum, "take_over", taking_over)
     hosts = Hosts(5, latency=0.02, watch=watch)
     for model in await hosts.run(program):
         np.testing.assert_allclose(model, first_model() + np.array([[0], [2], [0], [0]]), rtol=0, atol=1e-5)
-    assert lost
+    assert finished
 
 
 async def test_a_leader_that_calls_a_changed_tensor_unchanged_gets_equal_answers_and_no_sum(monkeypatch):

@@ -93,6 +93,7 @@ class ScriptState:
 
     def leave(self) -> None:
         """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
+        self._changes.forget_finding()  # the script may have run since, as after an error
         left = self._round
         self._round = None
         if left is not None:

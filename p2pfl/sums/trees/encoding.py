@@ -87,6 +87,8 @@ class TreeEncoding:
     weight_digits: int = _DOUBLE_DIGITS
     hides_weight: bool = True
     """Whether the weights are blurred in the ranges."""
+    most_lost: float = _MOST_FINE
+    """A sum fails if its ranges have so many times its weight, since its errors grow by that factor."""
 
     @lru_cache(maxsize=_KEPT_ENCODINGS)  # noqa: B019 - keeping them is its purpose
     def planned(self) -> TreeEncoding:
@@ -230,7 +232,10 @@ class TreeEncoding:
                 extents[leaf.near] = 1.0
         weight = addend.weight.hex().encode()
         factors = blurs_of(self.leaves, own, self.range_count, self._norms, secret)
-        factors[slice(None) if self.hides_weight else self._norms] *= blur(lasting + weight, 1)
+        if self.hides_weight:
+            factors *= blur(lasting + weight, 1)
+        else:
+            factors[self._norms] *= blur(lasting, 1)
         if self.has_narrow_leaves:  # the last range counts the members
             extents[-1] = 0.75  # it is rounded up to the next power of two
             factors[-1] = 1.0
@@ -295,11 +300,10 @@ class TreeEncoding:
             return IntegerLeaf(spec, own[leaf.number].dtype)
         if is_equal:
             return EqualLeaf(spec, own[leaf.number].dtype)
-        largest_before = None
-        if leaf.form.is_change or (leaf.near is not None and ranges[leaf.near]):
-            largest_before = largest(before[leaf.number], spec)
+        is_near_base = leaf.near is not None and ranges[leaf.near]
+        largest_before = largest(before[leaf.number], spec) if is_near_base else math.inf
         usable = None if largest_before == math.inf else largest_before
-        return WideLeaf(spec, _scale(leaf, ranges), float(ranges[leaf.range]), usable, self.word)
+        return WideLeaf(spec, _scale(leaf, ranges), float(ranges[leaf.range]), usable, self.word, leaf.form.is_change)
 
     def _narrow(self, leaf: AddedLeaf, ranges: Doubles, grid: NarrowGrid | None, before: Entries) -> NarrowLeaf:
         assert grid is not None and leaf.range is not None, "a narrow leaf has a grid and a range"
@@ -431,7 +435,7 @@ class TreeEncoding:
         if not 0 < weight <= ranges[0] + members * self.word.resolution(ranges[0], self.weight_digits):
             raise RemoteProtocolError("the weights of the sum exceed their range; a member has sent an invalid update")
         is_coarse = self._has_integers or any(leaf.dtype in HALVES for leaf in self.layout.leaves)
-        if ranges[0] > weight * (_MOST_COARSE if is_coarse else _MOST_FINE):
+        if ranges[0] > weight * (_MOST_COARSE if is_coarse else self.most_lost):
             raise AggregationAborted(
                 "members with nearly all the weight were lost, so the rest is rounded too coarsely"
             )

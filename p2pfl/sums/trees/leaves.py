@@ -171,6 +171,9 @@ class _RoundedLeaf:
         widths = grid.cover(values, shares, share, own.copied)
         if is_public is not None:
             widths[is_public] = 1
+        if own.limit < math.inf:  # the noise stays within the limit too
+            room = np.floor(2 * (own.limit * share / grid.units - np.abs(shares)))
+            np.minimum(widths, room.clip(1, math.inf), out=widths)
         return shares, grid.noise(own.dither, widths)
 
     def _result(self, grid: UnitGrid, counts: Vector, facts: SumFacts, *, keeps_zeros: bool = True) -> Vector:
@@ -243,19 +246,31 @@ class WideLeaf(_RoundedLeaf):
     range: float
     """At least the sum of the members' largest weighted values, or that of their changes."""
     largest_before: float | None
-    """The largest magnitude in the last result; None if that is not used."""
+    """The largest magnitude in the last result, if that is used although `range` bounds the values."""
     word: WordFormat
+    is_change: bool
+
+    @property
+    def _uses_base(self) -> bool:
+        return self.is_change or self.largest_before is not None
+
+    @property
+    def _coarsest(self) -> float:
+        """The largest unit. A huge entry of the base must not need room in the digits of small changes."""
+        return power_above(self.range / self.scale) if self.is_change else math.inf
 
     @property
     def _bound(self) -> float:
         """Of the sum of the shares, after each has been rounded up and covered."""
+        if self.is_change:
+            return 2 * self.range / self.scale + self.word.members * self._coarsest
         rounding = 0 if self.leaf.dtype in FLOATS else MOST_MEMBERS
         return 2 * (self.range / self.scale + (self.largest_before or 0)) + rounding
 
     def _grid(self, rows: Vector, before: Vector | None, scratch: ChunkMemory) -> UnitGrid:
-        base = None if self.largest_before is None else before
+        base = before if self._uses_base else None
         floors = [(..., self.word.resolution(self._bound, len(rows)))]
-        return UnitGrid(self.leaf.dtype, base, floors, scratch.rows(rows.shape[1], np.float64))
+        return UnitGrid(self.leaf.dtype, base, floors, scratch.rows(rows.shape[1], np.float64), self._coarsest)
 
     def write(self, rows: Vector, entries: Vector, before: Vector | None, own: OwnPart) -> None:
         grid = self._grid(rows, before, own.scratch)
@@ -276,7 +291,7 @@ class WideLeaf(_RoundedLeaf):
         counts = self.word.total(rows, self._bound, np.float64) / grid.units
         is_unchanged = counts == 0
         entries = self._result(grid, counts, facts)
-        if before is not None and self.largest_before is not None:  # a double cannot hold every integer
+        if before is not None and self._uses_base:  # a double cannot hold every integer
             np.copyto(entries, before, where=is_unchanged)
         return entries
 

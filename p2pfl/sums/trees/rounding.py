@@ -108,15 +108,17 @@ def power_above(number: float) -> float:
     return math.ldexp(0.5 if fraction == 0.5 else 1.0, exponent)
 
 
-def _spacing(values: Vector, dtype: DType, out: Vector, floors: Floors = ((..., 0.0),)) -> Vector:
-    """The distance from each value to the next larger one of this type, or its floor if that is more."""
+def _spacing(
+    values: Vector, dtype: DType, out: Vector, floors: Floors = ((..., 0.0),), most: float = math.inf
+) -> Vector:
+    """The distance from each value to the next larger one of this type, but at least its floor and at most `most`."""
     of_one, of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)
     bits, exponent = _EXPONENTS[values.itemsize]
     np.bitwise_and(values.view(bits), exponent, out=out.view(bits))
     out *= of_one
     for span, least in floors:
         part = out[span]
-        part.clip(max(least, of_zero), math.inf, out=part)  # quicker than `maximum`
+        part.clip(max(least, of_zero), most, out=part)  # quicker than `maximum`
     return out
 
 
@@ -195,8 +197,10 @@ def _sample(entries: Vector) -> Vector:
 class UnitGrid:
     """The units of a chunk in one sum. Its arrays are all singles or all doubles."""
 
-    def __init__(self, dtype: DType, before: Vector | None, floors: Floors, rows: Iterator[Vector]) -> None:
-        """`before`: the stored entries of the base."""
+    def __init__(
+        self, dtype: DType, before: Vector | None, floors: Floors, rows: Iterator[Vector], coarsest: float = math.inf
+    ) -> None:
+        """`before`: the stored entries of the base. `coarsest`: the largest unit."""
         self._dtype = dtype
         self._floors = floors
         self._rows = rows
@@ -204,7 +208,7 @@ class UnitGrid:
         self.units: Vector | float
         of_zero = _LAST_PLACES.get(dtype, _OF_INTEGERS)[1]
         if self._base is not None:
-            self.units = _spacing(self._base, dtype, next(rows), floors)
+            self.units = _spacing(self._base, dtype, next(rows), floors, coarsest)
         elif len(floors) == 1:
             self.units = max(floors[0][1], of_zero)
         else:
@@ -269,7 +273,8 @@ class UnitGrid:
         values *= self.units
         if self._base is None:
             return values
-        values += self._base
+        np.subtract(0, values, out=values)  # each zero becomes +0, whose subtraction keeps the sign of a -0
+        np.subtract(self._base, values, out=values)
         if error and self._dtype in FLOATS:
             sizes = np.abs(values, out=next(self._rows))
             sizes /= self.units

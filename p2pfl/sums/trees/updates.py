@@ -40,6 +40,7 @@ _WIDE_BITS = 19  # that the further digits of a short word have together; enough
 _LONGEST_WIDE = 1 << 16  # entries of a vector that may be a statistic under another name
 _FEW_MEMBERS = 16  # more of them hide each other's extents, and need the bits of a blur for their rounding errors
 _BLUR_BITS = 3
+_MOST_LOST = 32.0  # lower than in a group, since a course can simply try its round again
 _LARGEST_LOSS = 1e38  # fits a single
 _SURE_SHARE = 1.5  # measured in place of the clipped share, which is known only after the ranges
 
@@ -176,6 +177,7 @@ class UpdateEncoding:
             word=WordFormat(self.sum_bits if has_few_bits else _SUM_BITS, self.members),
             weight_digits=self._wide_digits,
             hides_weight=False,  # `clip` and the check for a dominating site need the total, which the sum shows anyway
+            most_lost=_MOST_LOST,
         )
         return tree, [slice(*pair) for pair in pairwise(ends)]
 

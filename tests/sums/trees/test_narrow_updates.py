@@ -96,7 +96,10 @@ def test_many_totals_do_not_average_out_the_blur_of_a_site():
     addend = trained()[0]
 
     def usual_factor(lasting):
-        parts = [encoding_of().measurement(addend, bytes([number]), lasting) for number in range(10)]
+        parts = [
+            encoding_of().measurement(addend._replace(weight=1 + number), bytes([number]), lasting)
+            for number in range(10)
+        ]
         assert all(part.factors[0] == 1 for part in parts), "a course's weights are not blurred"
         return np.mean([part.factors[part.norms[-1]] for part in parts])
 

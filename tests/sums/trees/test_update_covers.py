@@ -72,10 +72,10 @@ def test_a_step_of_one_unit_fits_its_range_and_is_right_on_average(bits, is_wide
 
 
 @pytest.mark.parametrize("is_wide", [ONE_WORD, WIDE])
-def test_a_clipped_copy_of_half_precision_fits_its_range_and_is_right_on_average(is_wide):
+def test_noise_does_not_exceed_a_clip(is_wide):
     base, units, _ = fine_tuned(3, 8, 20_000)
     moved = summed(base, [base + units] * 3, is_wide, [1, 1, 1], clip=1e-4, clip_weight=1).mean.vector - base
-    assert moved.mean() == pytest.approx(1e-4, rel=0.01) and 0 <= moved.min() < moved.max() < 2.01e-4
+    assert moved == pytest.approx(1e-4, rel=1e-3)
 
 
 @pytest.mark.parametrize("is_wide", [ONE_WORD, WIDE])

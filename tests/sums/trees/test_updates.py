@@ -53,9 +53,9 @@ def test_tensors_beyond_the_limit_share_their_ranges(monkeypatch):
 @pytest.mark.parametrize("settings", [{}, {"bits": 8}, {"bits": 24}, SHORT])
 @pytest.mark.parametrize("is_wide", [ONE_WORD, WIDE])
 def test_an_entry_that_nobody_has_changed_keeps_its_bits(is_wide, settings):
-    model = np.float32([0.0, -3.0, 1e-42, 0.1, 5.0])
+    model = np.float32([0.0, -0.0, 1e-42, 0.1, 5.0])
     changes = [[0, 0, 0, 0, 7.0], [0, 0, 0, 0, -1.0], [0, 0, 0, 0, 3.0]]
-    mean = averaged([(5, is_wide)], model + changes, [3, 5, 7], base=model, **settings).vector
+    mean = averaged([(5, is_wide)], np.where(changes, model + changes, model), [3, 5, 7], base=model, **settings).vector
     assert mean[:4].tobytes() == model[:4].tobytes()
 
 
@@ -195,3 +195,30 @@ def test_a_recorded_sum_is_read_by_its_label():
     total = np.concatenate([3 * label_of(encoding, found.ranges), found.total])
     mean = Encoding().decode(total, 3)
     assert mean.vector == pytest.approx([2, 4, 6, 800], rel=1e-5) and mean.weight == pytest.approx(0.75)
+
+
+@pytest.mark.parametrize("settings", [{}, SHORT])
+@pytest.mark.parametrize("huge", [np.finfo("f").min, -1e9, 1e30])
+def test_a_huge_entry_of_a_buffer_does_not_drown_the_changes_beside_it(huge, settings):
+    base = np.float32([huge, 1e-4, 1, 3])
+    trained = base * np.float32([1, 1.01, 1.01, 1.01])
+    mean = averaged([(4, WIDE)], [trained] * 4, [1, 20, 300, 4000], base=base, **settings).vector
+    np.testing.assert_allclose(mean, trained, rtol=2e-6)
+
+
+def test_a_light_member_that_rounds_up_does_not_wrap_around():
+    base = np.ones(100_000, "f")
+    trained = [base + np.float32(2**-23), base, base]
+    mean = averaged([(len(base), WIDE)], trained, [1, 500, 500], base=base).vector
+    assert np.abs(mean - base).max() <= 2**-23
+
+
+def test_the_loss_of_nearly_all_weight_gives_no_coarse_mean():
+    def without_the_first(weight):
+        addends = [WeightedVector(np.ones(9, "f"), each) for each in (weight, 1, 1, 1)]
+        found = added(UpdateEncoding((TensorSpan(9, ONE_WORD),), 4), addends)
+        return found.encoding.mean(found.total - found.words[0], 3, found.ranges).vector
+
+    assert without_the_first(80) == pytest.approx(1, rel=1e-4)
+    with pytest.raises(AggregationAborted, match="nearly all the weight"):
+        without_the_first(100)

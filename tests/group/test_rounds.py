@@ -195,11 +195,12 @@ async def test_a_wrong_velocity_is_refused(monkeypatch):
 
 async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
     async def program(group, number):
-        model = {"w": 0.0}
-        async for each in group.rounds(model, 5):
+        model, was_counted = {"w": 0.0}, False
+        async for each in group.rounds(model, 5):  # with too few members, it may end before a member's first round
             model["w"] += 1 if number else math.nan
             await each.average(weight=number)
-        return model["w"], each.counted
+            was_counted |= each.counted
+        return model["w"], was_counted
 
     hosts = Hosts(4)
     assert await hosts.run(program) == [(5, False), *[(5, True)] * 3]

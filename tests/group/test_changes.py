@@ -216,7 +216,7 @@ async def test_a_model_that_still_has_the_mean_is_not_written_again(kind):
             train(model, number)
             await each.average()
             versions.append(weight._version)
-        return versions[1::2] == [*versions[2::2], weight._version], values(model)
+        return versions[1:-1:2] == versions[2::2], values(model)
 
     assert await Hosts(1, masked=False).run(program) == [(True, [3, 3])]
 
@@ -234,7 +234,8 @@ async def test_a_copy_of_the_mean_that_is_assigned_gives_way_to_the_given_tree()
     assert await Hosts(1, masked=False).run(program) == [(True, [0] * 8)]
 
 
-async def test_a_model_is_written_again_if_a_round_has_begun_since_it_had_the_mean():
+@pytest.mark.parametrize("go_on", [lambda script: script.begin_round(1), ScriptState.leave], ids=["round", "end"])
+async def test_a_model_is_written_again_if_the_script_has_gone_on_since_it_had_the_mean(go_on):
     model = {"w": np.zeros(8)}
     mean = FlatTree.of(model)
     script = ScriptState(model, LoopSettings(2, 0, 32, overlap=True), SiteRanks(), print)
@@ -242,7 +243,7 @@ async def test_a_model_is_written_again_if_a_round_has_begun_since_it_had_the_me
     script.begin_average(0)
     script.load(mean, mean.content)
     await script.end_round()
-    script.begin_round(1)  # without a load, as with overlap
+    go_on(script)  # without a load, as with overlap
     model["w"] += 1
     script.load(mean, mean.content)
     assert not model["w"].any()

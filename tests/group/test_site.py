@@ -95,7 +95,7 @@ async def test_sessions_per_hour_counts_over_restarts(tmp_path):
 async def test_sent_jsonl_has_what_has_left(masked, tmp_path):
     async def program(group, number):
         await group.average(np.ones(1000))
-        await group.average(np.ones(1000))
+        await group.average(np.full(1000, 2.0))
         return None if group.is_leader else f"host{[node.id for node in hosts.nodes.values()].index(group.leader)}"
 
     hosts = Hosts(3, tmp_path, masked=masked)

@@ -64,7 +64,9 @@ class GroupLeader(MockLeader):
         return encoding.words
 
     def flags(self, encoding, are_equal):
-        return [float(not are_equal)] * encoding._comparison_count
+        """Trained weights are not compared, so a flag for them alone is one range too many."""
+        self.compares = encoding._comparison_count > 0
+        return [float(not are_equal)] * (encoding._comparison_count or are_equal)
 
     def unmasked_requests(self, member):
         return [FetchTree(self._ticket(member))]

@@ -195,7 +195,7 @@ async def probes_ranges(leader):
 @leader_that()
 async def calls_different_tensors_equal(leader):
     await leader.add(leader.honest, are_equal=True)
-    assert len(leader.oracle.vectors) == len(leader.honest) * leader.is_of_group
+    assert len(leader.oracle.vectors) == len(leader.honest) * (leader.is_of_group and leader.compares)
     assert not sizes_of_sums(leader)
 
 

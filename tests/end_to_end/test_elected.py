@@ -197,7 +197,7 @@ async def test_nodes_of_earlier_releases_are_told_to_upgrade(sites: Sites) -> No
     while not (sites.home / "0/runs/run/kept-agreement.safetensors").exists():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.05)
     releases = [({}, "elections"), ({"elections": 3}, "elections"), ({"elections": 4}, "sums")]
-    for caps, lacking in (*releases, ({"elections": 4, "sums": 2}, "hosts")):
+    for caps, lacking in (*releases, ({"elections": 4, "sums": 2}, "sums")):
         older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open(), caps=caps), peers=sites.author)
         guard = AccessGuard(older)
         async with older:

@@ -45,7 +45,7 @@ from p2pfl.sums.trees.measuring import WIDE_BLUR_BITS, blurs_of, digests_of, is_
 from p2pfl.sums.trees.narrow_leaf import NarrowLeaf
 from p2pfl.sums.trees.places import FEW_ENTRIES, AddedLeaf, Bundle, Entries, LeafForm, added_leaves, bundles_of
 from p2pfl.sums.trees.rounding import HALVES, ChunkMemory, Dither, half_type_of, power_above
-from p2pfl.sums.trees.values import TreeAddend, has_infinity, largest, unequal_infinity
+from p2pfl.sums.trees.values import TreeAddend, has_infinity, has_true_infinity, largest, unequal_infinity
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["TreeEncoding"]
@@ -284,7 +284,7 @@ class TreeEncoding:
         """`_unchanged`, and the leaves with -inf that share a range. No member can have changed those either."""
         changes = (leaf for leaf in self.leaves if leaf.form.is_change) if self._shares_ranges else ()
         return self._unchanged(ranges) | {
-            leaf.number for leaf in changes if has_infinity(before[leaf.number], leaf.spec)
+            leaf.number for leaf in changes if has_true_infinity(before[leaf.number], leaf.spec)
         }
 
     def _code(self, bundle: Bundle, ranges: Doubles, own: Entries, before: Entries) -> LeafCode:

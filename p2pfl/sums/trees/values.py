@@ -14,7 +14,8 @@ from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
-    "LARGEST_CHANGE", "TreeAddend", "check_values", "has_infinity", "largest", "largest_change", "unequal_infinity",
+    "LARGEST_CHANGE", "TreeAddend", "check_values", "has_infinity", "has_true_infinity", "largest", "largest_change",
+    "unequal_infinity",
 ]  # fmt: skip
 
 _LARGEST = 1e29  # of a weighted entry; the extents of a difference must stay below 2^100
@@ -54,8 +55,14 @@ def unequal_infinity(name: str) -> InvalidTree:
 
 
 def has_infinity(entries: Vector, leaf: TensorSpec) -> bool:
-    """Whether a leaf holds -inf."""
+    """Whether a leaf holds -inf, or the lowest number of its type in its place."""
     return leaf.dtype in FLOATS and _ends(entries, leaf)[0] == -math.inf
+
+
+def has_true_infinity(entries: Vector, leaf: TensorSpec) -> bool:
+    """Whether a leaf holds -inf itself, and not only the lowest number of its type."""
+    chunks = (values_of(entries[chunk], leaf.dtype) for chunk in chunks_of(len(entries)))
+    return any(values.min() == -math.inf for values in chunks)
 
 
 def largest(entries: Vector, leaf: TensorSpec) -> float:

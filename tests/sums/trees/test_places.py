@@ -93,6 +93,15 @@ def test_a_mask_with_minus_infinity_may_lie_between_short_leaves(most_ranges, mo
         model_mean([[ones * 2, mask + 1, ones * 3]] * 3, [ones, mask, ones])
 
 
+@pytest.mark.parametrize("most_ranges", [2048, 1])
+@pytest.mark.parametrize("step", [0, 1])
+def test_the_lowest_float_does_not_hide_the_changes_of_its_leaf(most_ranges, step, monkeypatch):
+    monkeypatch.setattr(places, "_MAX_LARGE_RANGES", most_ranges)
+    ones, mask = np.ones(100, np.float32), np.float32([1, np.finfo("f").min] * 50)
+    trained = [ones * 2, mask + step, ones * 3]
+    np.testing.assert_allclose(model_mean([trained] * 3, [ones, mask, ones]).result, trained, rtol=1e-5)
+
+
 @pytest.mark.parametrize("bits", [32, 8])
 @pytest.mark.parametrize(
     "fixed",

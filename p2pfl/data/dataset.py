@@ -16,6 +16,7 @@ from p2pfl.data.conversions import Conversions
 from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
 from p2pfl.data.held_out import RowUnits, held_out
+from p2pfl.data.ids import Vocabulary
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.on_disk import changed
 from p2pfl.data.row_history import RowHistory
@@ -132,6 +133,7 @@ class Dataset:
     has_deep_images: bool = False  # whether images have more than 8 bits, of which they may use few
     history: RowHistory | None = None  # on a host that reads data of its own
     conversions: Conversions = field(default_factory=Conversions)  # of arrays: what the reader has made of them
+    ids: Vocabulary = field(default_factory=dict)  # the ids behind the numbers of rows, users, items or nodes
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

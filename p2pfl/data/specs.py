@@ -237,6 +237,9 @@ class DataSpec:
     image_range: tuple[float, ...] = field(default=(), repr=False, kw_only=True)
     """Images: the values in the files that are black and white, as [0, 4095] for scans of 12 bits. Values outside count
     as its ends. Empty: from 0 to 255, to 65535 for 16 bits, and to 1 for floats."""
+    former_ids: bool = field(default=False, repr=False, kw_only=True)
+    """Number rows, users, items and nodes, and read edges, as releases before 0.7.0 did. Their runs have it, so that
+    their models keep their meaning."""
 
     def __post_init__(self) -> None:
         require(bool(self.source), "data.source is empty; name a data set or a path")

@@ -24,7 +24,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.inputs import inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record, goal_entries, has_former_reading, searched_course
+from p2pfl.app.tuning.record import Record, former_readings_of, goal_entries, searched_course
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
@@ -61,8 +61,8 @@ def tune_command(arguments: list[str]) -> int:
     }
     digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
-    if has_former_reading(options.runs / name) and not options.config.data.former_reading:
-        return tune_command([*arguments, "--data.former-reading"])
+    if unset := [each for each in former_readings_of(options.runs / name) if not getattr(options.config.data, each)]:
+        return tune_command([*arguments, *(f"--data.{each.replace('_', '-')}" for each in unset)])
     inputs, read_notes = _prepare(planned, variants.space, configs)
     with (
         Record(options.runs / name, search) as record,

@@ -67,7 +67,8 @@ ADDED: Mapping[str, Any] = {
         "use": (),
         "former_split": False,
         "former_visits": False,
-        "former_reading": False,  # newer, but stored courses spell it out too; see `with_named_reading`
+        "former_reading": False,  # newer, but stored courses spell these two out too; see `with_named_reading`
+        "former_ids": False,
     },
     "DefendedSettings": {"robust": _NO_RULE},
     "dpsgd": {"personal": "none", "personal_epochs": 0, "pull": 0.1, "secagg": {"packed": False}},
@@ -123,7 +124,8 @@ Those of [course] are listed under their algorithm, or under the shared class th
 MixingSettings, GossipSettings or VerticalSettings. Such an entry covers all algorithms that inherit the field,
 except those that list it with None, because they had it before.
 """
-_FORMER_READINGS = ("former_split", "former_visits", "former_reading")
+_NEWER_READINGS = ("former_reading", "former_ids")
+_FORMER_READINGS = ("former_split", "former_visits", *_NEWER_READINGS)
 FORMER: Mapping[str, Mapping[str, Any]] = {
     "apfl": {"adapt": True},
     "boost": {"bins": 256, "depth": 6},
@@ -244,13 +246,14 @@ def former_readings(stored: Mapping[str, Any]) -> dict[str, bool]:
 
 
 def with_named_reading(course: dict[str, Any]) -> dict[str, Any]:
-    """A course with `data.former_reading` also at its default. So a stored run that lacks it is older than 0.6.0."""
-    return {**course, "data": {**course["data"], "former_reading": course["data"].get("former_reading", False)}}
+    """A course with `former_reading` and `former_ids` also at their default. So a run that lacks one is older."""
+    named = {name: course["data"].get(name, False) for name in _NEWER_READINGS}
+    return {**course, "data": {**course["data"], **named}}
 
 
 def without_named_reading(course: Mapping[str, Any]) -> dict[str, Any]:
-    """A course without `data.former_reading`, whatever its value."""
-    return {**course, "data": {name: value for name, value in course["data"].items() if name != "former_reading"}}
+    """A course without `former_reading` and `former_ids`, whatever their values."""
+    return {**course, "data": {name: value for name, value in course["data"].items() if name not in _NEWER_READINGS}}
 
 
 def has_former_split(stored: Mapping[str, Any]) -> bool:

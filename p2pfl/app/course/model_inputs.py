@@ -11,13 +11,14 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl.data.ids import Vocabulary
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
 from p2pfl.data.transforms import ColumnChange
 from p2pfl.errors import ConfigError
 
-__all__ = ["INPUTS", "WHOLE", "ModelInputs", "read_inputs"]
+__all__ = ["INPUTS", "WHOLE", "ModelInputs", "read_inputs", "stored_ids"]
 
 INPUTS = "data.json"
 WHOLE = "whole"
@@ -43,6 +44,8 @@ class ModelInputs:
     """The changes of `data.transform`, by feature. They come before `standardised`."""
     noise: tuple[tuple[float, float], ...] = ()
     """Of a passive party in a vertical regression: the noise on its columns; see tables/vertical/column_noise.py."""
+    ids: Vocabulary = field(default_factory=dict)
+    """The ids behind the model's rows, with the private ones of this site."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:
@@ -57,3 +60,9 @@ def read_inputs(folder: Path) -> dict[str, ModelInputs]:
         return {}
     except (OSError, msgspec.MsgspecError) as error:
         raise ConfigError(f"{path} cannot be read ({error}); copy it again, or delete it to read the data") from error
+
+
+def stored_ids(folder: Path, key: str = WHOLE) -> Vocabulary:
+    """The ids that the run in a folder has given rows so far; none if it has not begun. Raises ConfigError."""
+    inputs = read_inputs(folder).get(key)
+    return {} if inputs is None else inputs.ids

@@ -107,13 +107,14 @@ def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False
     found = {}
     for name, view in views.items():
         odd = tuple(each.name for each in view.dataset.columns if "=" in each.name and each.kind != "dropped")
-        found[name] = replace(_inputs(view.config, view.dataset, whole=whole), own=own or OwnExport(), columns=odd)
+        inputs = _inputs(view.config, view.dataset, whole=whole)
+        found[name] = replace(inputs, own=own or OwnExport(), columns=odd, ids=view.dataset.ids)
     return found
 
 
 def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
     table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
-    return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else ())
+    return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else (), ids=table.ids)
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:

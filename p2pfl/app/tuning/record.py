@@ -32,7 +32,7 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = ["Record", "TrialResult", "goal_entries", "has_former_reading", "judge", "searched_course"]
+__all__ = ["Record", "TrialResult", "former_readings_of", "goal_entries", "judge", "searched_course"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,13 +61,14 @@ def goal_entries(goal: Goal) -> dict[str, Any]:
 
 
 def searched_course(config: Config[Any]) -> dict[str, Any]:
-    """A course as search.json has it: without `data.former_reading`, which the folders of the trials tell."""
+    """A course as search.json has it: without the former readings, which the folders of the trials tell."""
     return without_named_reading(to_mapping(config))
 
 
-def has_former_reading(search: Path) -> bool:
-    """Whether the trials in the folder of a search read their data as releases before 0.6.0 did."""
-    return any(former_readings(object_of(file))["former_reading"] for file in search.glob("trial-*/course.json"))
+def former_readings_of(search: Path) -> list[str]:
+    """The settings of [data] with which the trials in the folder of a search read as an earlier release did."""
+    trials = [former_readings(object_of(file)) for file in search.glob("trial-*/course.json")]
+    return [name for name in ("former_reading", "former_ids") if any(trial[name] for trial in trials)]
 
 
 def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | None, Round]:

@@ -1,4 +1,4 @@
-"""Runs of releases before 0.6.0 keep their reading of labels, images and chats."""
+"""Runs of earlier releases keep their reading of labels, images, chats and ids."""
 
 import orjson
 import pytest
@@ -12,7 +12,7 @@ COURSE = {"course": {"name": "fedavg", "rounds": 1}, "model": {"name": "logistic
 
 def as_release_5_wrote_it(folder):
     course = orjson.loads((folder / "course.json").read_bytes())
-    del course["data"]["former_reading"]
+    del course["data"]["former_reading"], course["data"]["former_ids"]
     (folder / "course.json").write_bytes(orjson.dumps(course))
 
 
@@ -30,10 +30,22 @@ def test_only_an_older_run_has_the_former_reading_and_its_hash_stays(tmp_path):
     assert stored_course(tmp_path).data.former_reading
 
 
-def test_older_hosts_are_not_sent_the_setting():
+def test_a_run_of_release_6_keeps_only_its_numbering_of_ids(tmp_path):
+    course = to_mapping(from_mapping(COURSE))
+    (tmp_path / "course.json").write_bytes(orjson.dumps(course))
+    assert not stored_course(tmp_path).data.former_ids
+    del course["data"]["former_ids"]
+    (tmp_path / "course.json").write_bytes(orjson.dumps(course))
+    older = stored_course(tmp_path)
+    assert older.data.former_ids and not older.data.former_reading
+    assert course_hash(older) == course_hash(from_mapping(COURSE))
+
+
+@pytest.mark.parametrize("name", ["former_reading", "former_ids"])
+def test_older_hosts_are_not_sent_the_setting(name):
     for is_former in (False, True):
-        config = from_mapping({**COURSE, "data": {"former_reading": is_former}})
-        assert "former_reading" not in portable(to_mapping(config))["data"]
+        config = from_mapping({**COURSE, "data": {name: is_former}})
+        assert name not in portable(to_mapping(config))["data"]
 
 
 @pytest.mark.slow
@@ -50,4 +62,5 @@ def test_the_remaining_trials_of_an_older_search_read_as_its_first_did(tmp_path)
     first_result = (search / "trials.jsonl").read_text().splitlines(keepends=True)[0]
     (search / "trials.jsonl").write_text(first_result)
     assert tune_command(command) == 0
-    assert stored_course(search / "trial-2").data.former_reading
+    later = stored_course(search / "trial-2").data
+    assert later.former_reading and later.former_ids

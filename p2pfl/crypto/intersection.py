@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable
 
 from nacl.bindings import (
     crypto_core_ed25519_from_uniform,
-    crypto_core_ed25519_is_valid_point,
     crypto_core_ed25519_scalar_invert,
     crypto_core_ed25519_scalar_reduce,
     crypto_scalarmult_ed25519_noclamp,
 )
+from nacl.exceptions import CryptoError
 
 from p2pfl.errors import RemoteProtocolError
 
@@ -55,10 +55,10 @@ class Blinding:
             raise RemoteProtocolError(
                 f"{len(whole)} bytes arrived, which is not a multiple of {POINT_BYTES}, the size of a point"
             )
-        found = [whole[at : at + POINT_BYTES] for at in range(0, len(whole), POINT_BYTES)]
-        if not all(map(crypto_core_ed25519_is_valid_point, found)):
-            raise RemoteProtocolError("the other side sent invalid points for its names")
-        return [self._times(point) for point in found]
+        try:  # libsodium multiplies only points of the main subgroup
+            return [self._times(whole[at : at + POINT_BYTES]) for at in range(0, len(whole), POINT_BYTES)]
+        except CryptoError as error:
+            raise RemoteProtocolError("the other side sent invalid points for its names") from error
 
     def inverse(self) -> Blinding:
         """The number that undoes this one."""

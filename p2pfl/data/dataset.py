@@ -134,6 +134,7 @@ class Dataset:
     history: RowHistory | None = None  # on a host that reads data of its own
     conversions: Conversions = field(default_factory=Conversions)  # of arrays: what the reader has made of them
     ids: Vocabulary = field(default_factory=dict)  # the ids behind the numbers of rows, users, items or nodes
+    noise: tuple[tuple[float, float], ...] = ()  # of a vertical party that resumes: as in `ModelInputs`
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

@@ -12,9 +12,10 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.names import in_order
+from p2pfl.data.names import in_order, listed
+from p2pfl.errors import ConfigError
 
-__all__ = ["UNKNOWN", "IdKind", "Ids", "Vocabulary"]
+__all__ = ["UNKNOWN", "IdKind", "Ids", "Vocabulary", "rows_gone"]
 
 IdKind = Literal["row", "user", "item", "node", "relation"]
 
@@ -56,3 +57,9 @@ class Ids:
 
 Vocabulary = Mapping[IdKind, Ids]
 """The ids of a run on one host, by their kind."""
+
+
+def rows_gone(source: str, names: Sequence[str]) -> ConfigError:
+    """The error for a table that has lost rows which its run needs."""
+    lacks = f"{source} lacks {len(names)} of the rows that this run uses: {listed(names)}"
+    return ConfigError(f"{lacks}; restore them, or start a new run on all hosts with --fresh")

@@ -436,6 +436,8 @@ class SiteSpec(DataSpec):
     """On a host: the folder of its run, whose rows keep their parts. Empty while the run has none."""
     only_tested: bool = field(default=False, repr=False, kw_only=True)
     """Whether a trained model is measured on all examples, so that no advice on their split applies."""
+    row_ids: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    """Read only the rows with these values of `group`, and in this order. Empty: all, as the file has them."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from nacl.bindings import crypto_core_ed25519_add
 
 from p2pfl.crypto.intersection import POINT_BYTES, Blinding
 from p2pfl.errors import RemoteProtocolError
@@ -39,3 +40,10 @@ def test_what_are_no_points_is_refused(wrong: bytes) -> None:
     """Among them are those of small order, which would show the secret number modulo that order."""
     with pytest.raises(RemoteProtocolError, match="point"):
         Blinding(Random(1).randbytes).points(wrong)
+
+
+def test_a_point_outside_the_main_subgroup_is_refused() -> None:
+    blinding = Blinding(Random(1).randbytes)
+    (point,) = blinding.names(["a"])
+    with pytest.raises(RemoteProtocolError, match="invalid points"):
+        blinding.points(point + crypto_core_ed25519_add(point, bytes(POINT_BYTES)))

@@ -54,7 +54,7 @@ from p2pfl.rounds.secure.cuts import SumDistorted
 from p2pfl.sim.availability import Availability
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.sim.world import Observer
-from p2pfl.tables.vertical.matching import RowsMatched
+from p2pfl.tables.vertical.matching import IdsEncrypted, RowsMatched
 
 if TYPE_CHECKING:
     from p2pfl.app.status.simulated import LiveSimulation
@@ -64,7 +64,7 @@ __all__ = ["SimulateOptions", "WorldOptions", "simulate_command"]
 
 
 _MAX_DISTORTIONS = 5  # warnings about one setting to print
-_SHOWN_OF_FIRST = (ModelAgreed, RowsMatched)
+_SHOWN_OF_FIRST = (ModelAgreed, IdsEncrypted, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only or, with an elected leader, for the first."""
 _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "

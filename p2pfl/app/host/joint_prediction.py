@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,16 +13,19 @@ from torch import Tensor
 
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.config import to_mapping
+from p2pfl.app.host.service.folder_identities import id_in
+from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accepted_from, hub_options
 from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.inference.joint_model import JointModel, open_parts
-from p2pfl.app.inference.predicted_rows import PredictedRows
+from p2pfl.app.inference.joint_model import JointModel, open_parts, unmatched_notes
+from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
 from p2pfl.app.inference.predictions import predictions
 from p2pfl.app.runs.run_folder import RunMark, read_mark
 from p2pfl.app.site.rules import SiteFacts, breaches, refuse
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.own_port import listen_as_listed
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import Trees
 from p2pfl.node.access.guard import AccessGuard
@@ -56,9 +60,26 @@ def predict_jointly(
     model = open_parts(folder, code)
     policy = SiteOptions(**read_policy())
     refuse(breaches(policy, Terms(to_mapping(model.config)), SiteFacts(seat=mark.seat)))
+    options = _as_in_training(options, mark)
     party = _Party(options, mark, model, Path(data).expanduser())
     with party.sent.written_to(folder, is_shared=True):
         return run_program(options, lambda _: party), party.found
+
+
+def _as_in_training(options: ProcessOptions, mark: RunMark) -> ProcessOptions:
+    """The options, completed by the keys in .p2pfl with which this party has trained."""
+    own = (file for file in sorted(HUB_IDENTITY.parent.glob("*.key")) if id_in(file) == mark.peer)
+    identity = options.identity or next(own, None)
+    options = replace(options, identity=identity)
+    if options.network_key is not None:
+        return options
+    if identity == HUB_IDENTITY and HUB_KEY.exists():
+        usual = () if options.dial_only else hub_options()["listen"]
+        return replace(options, network_key=HUB_KEY, listen=options.listen or usual)
+    invited = {} if mark.grant is None else accepted_from(mark.grant.registrar)
+    if options.peers:
+        invited.pop("peers", None)
+    return replace(options, **invited)
 
 
 class _Party:
@@ -67,18 +88,19 @@ class _Party:
     def __init__(self, options: ProcessOptions, mark: RunMark, model: JointModel, data: Path) -> None:
         """Raises UserError for data that do not fit, and for another identity than that of the training."""
         self.found: PredictedRows | None = None
+        self._options = options
         self._mark = mark
         self._model = model
         inputs, spec = model.inputs[mark.seat], model.config.data
         self._rows = model.read(data, inputs)
         self._x = model.prepared(mark.seat, self._rows.x)
-        self._kept: Integers = np.flatnonzero(self._rows.whole)
         cells = self._rows.cells.get(spec.group, range(len(self._x)))  # without ids, rows are matched by their numbers
         absent = f"{data} has no column {spec.group!r}, by which the parties match their rows; add it"
         require(not spec.group or spec.group in self._rows.cells, absent)
-        names = [class_name(str(cell).strip()) for cell in cells]
+        names = ["" if cell is None else class_name(str(cell).strip()) for cell in cells]
+        self._kept: Integers = np.flatnonzero(self._rows.whole & np.array([*map(bool, names)]))
         self._names = [names[row] for row in self._kept]
-        twice = next((name for name, count in Counter(names).items() if count > 1), None)
+        twice = next((name for name, count in Counter(filter(None, names)).items() if count > 1), None)
         require(twice is None, f"{data} has two rows with {spec.group} {twice!r}; remove one of them")
         self._process = NodeProcess(options, resumes=False)
         self.node, self.sent = self._process.node, self._process.board.sent
@@ -93,6 +115,7 @@ class _Party:
         async with self._process.up() as node:
             if isinstance(guard := node.guard, AccessGuard) and guard.entries.author:
                 guard.appoint(guard.entries.author, guard.entries.managers)  # no course will name others
+            await self._listen()
             for address in mark.addresses:
                 node.dialler.want_address(address, heard=True)
             role = self._host() if mark.seat else self._guest()
@@ -103,13 +126,25 @@ class _Party:
                 display.line("the other parties now run p2pfl predict, each with its own run folder and table")
             await node.run()
         if isinstance(role, PredictingPassiveParty):
+            tell_notes(self._rows.notes)
             display.line(f"seat 0 has the predictions of {role.rows} rows")
             return
         whole = np.zeros(len(self._x), np.bool_)
         whole[self._kept[role.common]] = True
         classes = self._model.inputs[mark.seat].kind.classes
-        self.found = PredictedRows(self._rows.cells, predictions(torch.from_numpy(role.scores), classes), whole)
+        notes = (*self._rows.notes, *unmatched_notes(np.delete(np.array(self._names, object), role.common).tolist()))
+        found = predictions(torch.from_numpy(role.scores), classes)
+        self.found = PredictedRows(self._rows.cells, found, whole, notes)
         display.line(f"{len(role.common)} of {len(whole)} rows are in all tables")
+
+    async def _listen(self) -> None:
+        """Listen at this host's address in a list of --peers, as in the training."""
+        options, listed = self._options, self._options.peers or self._mark.peers
+        if len(listed) < 2 or self.node.addresses or options.dial_only or options.is_invited:
+            return
+        if failure := await listen_as_listed(self.node, listed, self._model.config.shape.seats):
+            unreached = f"the other hosts cannot reach this one at its address in --peers: {failure}"
+            self._process.display.line(f"WARNING: {unreached}")
 
     def _host(self) -> PredictingPassiveParty:
         part, x = self._model.parts[self._mark.seat], self._x[self._kept]

@@ -15,6 +15,7 @@ from torch import Tensor
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.app.course.building.notes import data_notes
+from p2pfl.app.course.building.party_tables import begun_with
 from p2pfl.app.course.building.site_sizes import weights_advice
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
@@ -80,7 +81,8 @@ class ModelRun(SeatRun):
 
     async def prepare(self) -> None:
         model, folder = self.setup.model, self.kept.folder
-        folder.inputs(inputs_of(self.setup, self.enrolled.export))
+        if not self.setup.parts or begun_with(folder.path, self.seat)[0] is None:  # a party keeps its first means
+            folder.inputs(inputs_of(self.setup, self.enrolled.export))
         if model.layout.numel >= HUGE:
             await asyncio.to_thread(model.move_to_disk, folder.path)
         self.roles = await offload(model.layout.numel, self._roles)  # reads their state

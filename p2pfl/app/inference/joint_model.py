@@ -22,6 +22,7 @@ from p2pfl.app.course.run_files import MODEL, is_of_hosts
 from p2pfl.app.inference.trained_model import TrainedModel, course_of, inputs_in, read_weights, scaled, weights_file
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.names import listed
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.transforms import changed_columns
@@ -29,7 +30,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.columns.boosted_trees import TREES, Trees, trees_in_round, with_trees
 from p2pfl.learn.model import build_model
 
-__all__ = ["JointModel", "is_joint", "joint_examples", "open_joined", "open_parts", "own_tests"]
+__all__ = ["JointModel", "is_joint", "joint_examples", "open_joined", "open_parts", "own_tests", "unmatched_notes"]
 
 _JointRows = tuple[dict[int, Tensor], NewRows]
 _LARGEST_BITS = 0x7F7FFFFF  # of the largest float32
@@ -158,9 +159,13 @@ def _matched(source: str, model: JointModel, labelled: bool) -> _JointRows:
     whole[[places[0][name] for name in common]] = True
     x = {seat: table.x[[places[seat][name] for name in common]] for seat, table in tables.items()}
     notes = tuple(note for table in tables.values() for note in table.notes)
-    if not whole.all():
-        notes += (f"{len(whole) - whole.sum()} rows are not in all tables, and get no prediction",)
+    notes += unmatched_notes([name for name, row in places[0].items() if not whole[row]])
     return x, replace(tables[0], whole=whole, notes=notes)
+
+
+def unmatched_notes(names: Sequence[str]) -> tuple[str, ...]:
+    """A note on these ids, which another party lacks, if there are any."""
+    return (f"{len(names)} rows are not in all tables, and get no prediction: {listed(names)}",) if names else ()
 
 
 def own_tests(setup: Setup) -> tuple[dict[int, Tensor], Tensor]:

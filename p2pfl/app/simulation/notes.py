@@ -21,14 +21,16 @@ from p2pfl.node.own_roles import RoleStopped
 from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
 from p2pfl.sim.report import Round, Unbalanced
-from p2pfl.tables.vertical.matching import ColumnsRefused, ColumnsSelected, IdsDiffer
+from p2pfl.tables.vertical.matching import CategoriesRare, ColumnsRefused, ColumnsSelected, IdsDiffer
 from p2pfl.text import one_line
 
 __all__ = ["SHOWN", "NoteLog", "failure_lines", "round_lines", "start_lines"]
 
 log = logging.getLogger("p2pfl.app")
 
-SHOWN = (UpdateMissing, ModelRefused, NotAgreed, SumDominated, IdsDiffer, ColumnsRefused, ColumnsSelected)
+SHOWN = (
+    UpdateMissing, ModelRefused, NotAgreed, SumDominated, IdsDiffer, CategoriesRare, ColumnsRefused, ColumnsSelected,
+)  # fmt: skip
 """Events that the user hears of, whichever seat has them."""
 _MAX_NAMED = 5  # failed seats to list by number
 

@@ -98,11 +98,15 @@ class Grid:
 
     def take(self, kept: npt.NDArray[np.bool_]) -> Grid:
         """The table with only these rows."""
-        columns = {name: cells.filter(kept) for name, cells in self.columns.items()}
-        stored = {name: cells.filter(kept) for name, cells in self.stored.items()}
+        return self.in_order(np.flatnonzero(kept))
+
+    def in_order(self, rows: npt.NDArray[np.int64]) -> Grid:
+        """The table with the rows at these places, in this order."""
+        columns = {name: cells.gather(rows) for name, cells in self.columns.items()}
+        stored = {name: cells.gather(rows) for name, cells in self.stored.items()}
         declared = {name: replace(each, converted=None) for name, each in self.declared.items()}
         taken = replace(self, columns=columns, stored=stored, declared=declared)
-        return replace(taken, lines=self.lines[kept], former_lines=self.all_lines)
+        return replace(taken, lines=self.lines[rows], former_lines=self.all_lines)
 
     def as_numbers(self, names: Collection[str]) -> Grid:
         """The table for a model that takes numbers from these columns; see `Declared.as_numbers`."""

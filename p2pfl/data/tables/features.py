@@ -19,6 +19,7 @@ from p2pfl.data.arrays.saved import Arrays
 from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
+from p2pfl.data.ids import UNKNOWN, Ids, rows_gone
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.limits import require_features
 from p2pfl.data.names import matches, value_key
@@ -77,6 +78,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     number that is not finite, a class that `spec.labels` does not list, and a missing column.
     """
     grid, spec = _open(path, spec, grid)
+    if isinstance(spec, SiteSpec) and spec.row_ids and spec.group in grid.columns:
+        grid = _by_ids(path, grid, spec)
     if spec.missing == "refuse" and isinstance(spec, SiteSpec) and spec.skips_gaps:
         spec = replace(spec, missing="drop")
     columns, record, notes = _recorded(path, grid, spec)
@@ -122,6 +125,17 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     gaps = {start: each.gaps for start, each in zip(starts, encoded, strict=False) if each.gaps is not None}
     table = Table(x, y, classes, features, groups, group_names, tuple(told.values()), notes, lines, gaps, persons)
     return replace(table, all_lines=every, timeline=timeline, record=record, inputs=inputs)
+
+
+def _by_ids(path: Path, grid: Grid, spec: SiteSpec) -> Grid:
+    """The rows that `spec.row_ids` names, in that order. Raises ConfigError if the table has none of them."""
+    names = _names(grid.columns[spec.group].cast(pl.String).str.strip_chars())
+    rows = Ids(private=tuple(names)).rows_of(spec.row_ids)
+    rows = rows[rows != UNKNOWN]
+    if not len(rows):
+        raise rows_gone(str(path), spec.row_ids)
+    further = DataChange("rows_dropped", None, len(grid.lines) - len(rows), "the run began without them", "")
+    return replace(grid.in_order(rows), changes=(*grid.changes, further))
 
 
 def persons_of(columns: Mapping[str, Column], spec: DataSpec) -> npt.NDArray[np.int64] | None:

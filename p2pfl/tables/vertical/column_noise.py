@@ -34,6 +34,8 @@ def noise_sizes(table: Dataset, columns_per_score: int) -> NoiseSizes:
 
     Empty if the course gives seat 0 a score for each column anyway.
     """
+    if table.noise:  # other sizes would draw the noise anew
+        return table.noise
     x = with_gaps(table).x.flatten(1).numpy().astype(np.float64)
     return tuple(_sizes(cells[~np.isnan(cells)]) for cells in x.T) if columns_per_score > 1 else ()
 

@@ -19,12 +19,13 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.tables.vertical.comparison import Integers
 
-__all__ = ["MAX_LEVERAGE", "least_rows", "persons_of", "rows_apart", "telling_columns", "telling_labels"]
+__all__ = ["MAX_LEVERAGE", "least_rows", "persons_of", "rows_apart", "screened", "telling_columns", "telling_labels"]
 
 MAX_LEVERAGE = 0.8
 """With it, the best guess at the label of a row is right in 98 of 100 cases: Phi(sqrt(h / (1 - h)))."""
@@ -50,6 +51,33 @@ def least_rows(persons: Integers, least: int) -> int:
     return least and least + int((sizes[: least - 1] - 1).sum())
 
 
+def screened(
+    x: Floats, names: Sequence[str], categories: Sequence[list[int]], least: int, *, combined: bool, persons: Integers
+) -> tuple[npt.NDArray[np.bool_], str | None]:
+    """The features that are left without rare categories, and the result of `telling_columns` for these.
+
+    `categories`: for each column of categories, the places of its flags.
+    """
+    kept = np.ones(x.shape[1], np.bool_)
+    sizes = {place: rows_apart(x[:, place], persons) for places in categories for place in places}
+    for places in categories:
+        common = sorted((place for place in places if sizes[place] >= least), key=sizes.__getitem__)
+        rare = [place for place in places if 0 < sizes[place] < least]
+        # The other flags add up to a flag of the rare categories. If that is rare too, the smallest one joins them.
+        others = (x[:, common] > x[:, common].min(0, initial=np.inf)).any(1)
+        kept[rare + common[:1] if rare and 0 < rows_apart(others, persons) < least else rare] = False
+    while combined and least and sizes and kept.any():  # flags of different columns may differ in few rows
+        _, places = _sparsest(_with_ones(x[:, kept]), least, persons)
+        flags = [place for place in np.flatnonzero(kept)[places].tolist() if place in sizes]
+        if not flags:
+            break
+        kept[min(flags, key=sizes.__getitem__)] = False
+    if not kept.any():
+        kept[:] = True
+    left = [name for name, is_kept in zip(names, kept, strict=True) if is_kept]
+    return kept, telling_columns(x[:, kept], left, least, combined=combined, persons=persons)
+
+
 def telling_columns(
     x: Floats, names: Sequence[str], least: int, *, combined: bool, persons: Integers | None = None
 ) -> str | None:
@@ -70,9 +98,15 @@ def telling_columns(
         return f"fewer than {least} {unit} differ from the rest in {which} {listed}{more}; {_FIX}"
     if not combined or not least or not x.size:
         return None
-    scale = np.maximum(np.abs(x).max(0), np.finfo(np.float64).tiny)
-    whole = np.c_[x / scale, np.ones(len(x))]
+    whole = _with_ones(x)
     return _sparse(whole, names, least, persons) or _far(whole, names)
+
+
+def _with_ones(x: Floats) -> Floats:
+    """The columns, each divided by its largest value, and a column of ones."""
+    scale = np.maximum(np.abs(x).max(0), np.finfo(np.float64).tiny)
+    whole: Floats = np.c_[x / scale, np.ones(len(x))]
+    return whole
 
 
 def telling_labels(y: Floats, least: int, persons: Integers) -> str | None:
@@ -86,7 +120,7 @@ def telling_labels(y: Floats, least: int, persons: Integers) -> str | None:
     return None
 
 
-def rows_apart(values: Floats, persons: Integers) -> int:
+def rows_apart(values: Floats | npt.NDArray[np.bool_], persons: Integers) -> int:
     """The number of persons who have a row with another value than the most frequent one."""
     _, places, counts = np.unique(values, return_inverse=True, return_counts=True)
     return len(np.unique(persons[places != counts.argmax()])) if len(values) else 0
@@ -109,6 +143,18 @@ def _far(x: Floats, names: Sequence[str]) -> str | None:
 
 def _sparse(x: Floats, names: Sequence[str], least: int, persons: Integers) -> str | None:
     """Several columns whose sum differs in few rows. The last column is all ones."""
+    apart, places = _sparsest(x, least, persons)
+    if apart >= least:
+        return None
+    listed = ", ".join(repr(names[at]) for at in places[:_SHOWN]) + (" and others" if len(places) > _SHOWN else "")
+    return (
+        f"columns {listed}, added up, tell {apart} of the rows from the others, fewer than {least}; "
+        "leave one of them out with data.drop, or put its values into wider groups"
+    )
+
+
+def _sparsest(x: Floats, least: int, persons: Integers) -> tuple[int, list[int]]:
+    """The number of persons that a sum of columns singles out, and those columns; `least` and none if none is found."""
     rng = np.random.default_rng(0)  # the same answer each time
     # the chance that one of its rows is among those that are solved for
     early = min(0.7, least_rows(persons, least) * x.shape[1] / len(x))
@@ -118,13 +164,8 @@ def _sparse(x: Floats, names: Sequence[str], least: int, persons: Integers) -> s
         apart = np.array([len(np.unique(persons[rows])) for rows in differs.T])
         if len(apart) and apart.min() < least:
             chosen = np.abs(weights[:-1, apart.argmin()])
-            used = [name for name, weight in zip(names, chosen, strict=True) if weight > _ZERO * chosen.max()]
-            listed = ", ".join(map(repr, used[:_SHOWN])) + (" and others" if len(used) > _SHOWN else "")
-            return (
-                f"columns {listed}, added up, tell {apart.min()} of the rows from the others, fewer than {least}; "
-                "leave one of them out with data.drop, or put its values into wider groups"
-            )
-    return None
+            return int(apart.min()), np.flatnonzero(chosen > _ZERO * chosen.max()).tolist()
+    return least, []
 
 
 def _solved(x: Floats, order: Integers) -> tuple[Floats, Floats]:

@@ -15,7 +15,8 @@ If it cheats, or one passive party tells it the secret, it learns for any id tha
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -28,7 +29,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.tables.vertical.matching import MatchedOpenly, plain_form
+from p2pfl.tables.vertical.matching import IdsEncrypted, MatchedOpenly, plain_form
 from p2pfl.tables.vertical.share_tables import look_up, share_table, shuffled, zero_shares
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -43,6 +44,8 @@ Integers = npt.NDArray[np.int64]
 ReplyT = TypeVar("ReplyT", bound=Message)
 _DTYPES: Mapping[str, DType] = {"uint8": "u8", "int64": "i64", "float64": "f64"}
 _SEED_BYTES = 16
+_STEP = 25_000  # ids between two reports of progress: a few seconds
+_FEW = 5000  # ids that take too little time for a report
 
 
 class KeyParts(Message, reveals=Reveals.NOTHING):
@@ -143,18 +146,43 @@ def _points(points: Sequence[bytes]) -> npt.NDArray[np.uint8]:
     return np.frombuffer(b"".join(points), np.uint8).reshape(-1, POINT_BYTES)
 
 
-async def compare(blinding: Blinding, names: Sequence[str], *, plainly: bool = False) -> Compare:
-    """The request that asks a passive party which of these ids it has."""
-    ours = await asyncio.to_thread(blinding.names, map(plain_form, names) if plainly else names)
+async def _in_steps(node: Node | None, total: int, step: Callable[[int], list[bytes]], *, own: bool) -> list[bytes]:
+    """The points of `total` ids. `step` gives those from a place on, and `node` reports the progress."""
+    found: list[bytes] = []
+    for start in range(0, total, _STEP):
+        found += await asyncio.to_thread(step, start)
+        if node is not None and total >= _FEW:
+            node.emit(IdsEncrypted(len(found), total, own))
+    return found
+
+
+async def _of_names(node: Node | None, blinding: Blinding, names: Sequence[str]) -> list[bytes]:
+    return await _in_steps(node, len(names), lambda start: blinding.names(names[start : start + _STEP]), own=True)
+
+
+async def _of_points(node: Node | None, blinding: Blinding, points: bytes | memoryview) -> list[bytes]:
+    content = bytes(points)
+
+    def step(start: int) -> list[bytes]:
+        return blinding.points(content[start * POINT_BYTES : (start + _STEP) * POINT_BYTES])
+
+    return await _in_steps(node, math.ceil(len(content) / POINT_BYTES), step, own=False)
+
+
+async def compare(
+    blinding: Blinding, names: Sequence[str], *, plainly: bool = False, node: Node | None = None
+) -> Compare:
+    """The request that asks a passive party which of these ids it has. `node` reports the progress."""
+    ours = await _of_names(node, blinding, [*map(plain_form, names)] if plainly else names)
     return Compare(tensor_of(_points(ours), "ours"), plainly)
 
 
-async def places_in(answer: Compared, blinding: Blinding, rows: int) -> tuple[Integers, int]:
+async def places_in(answer: Compared, blinding: Blinding, rows: int, node: Node | None = None) -> tuple[Integers, int]:
     """The place of each of our `rows` ids in the list of a passive party, or -1 if the passive party lacks it; and the
     list's length.
     """
     yours = array_of(answer.points, np.uint8, "yours", rows)
-    theirs = await asyncio.to_thread(blinding.points, answer.points["ours"])
+    theirs = await _of_points(node, blinding, answer.points["ours"])
     known = {point: place for place, point in enumerate(theirs)}
     return np.array([known.get(point.tobytes(), -1) for point in yours], np.int64), len(theirs)
 
@@ -189,9 +217,9 @@ class ComparingParty:
         if self._key is None or len(request.key) != POINT_BYTES or not 0 <= request.place < request.parties:
             raise RemoteProtocolError("ids were requested without a key that the passive parties have agreed on")
         (secret,), blinding = self._key.points(request.key), Blinding(draw)
-        theirs = await asyncio.to_thread(blinding.points, array_of(request.points, np.uint8, "ours").tobytes())
+        theirs = await _of_points(peer.node, blinding, array_of(request.points, np.uint8, "ours").tobytes())
         shares = await asyncio.to_thread(zero_shares, secret, names, request.place, request.parties)
-        table = await asyncio.to_thread(share_table, await asyncio.to_thread(blinding.names, names), shares, draw)
+        table = await asyncio.to_thread(share_table, await _of_names(peer.node, blinding, names), shares, draw)
         self._shuffled = shuffled(secret, len(theirs))
         yours = _points(theirs)[self._shuffled]
         return Intersected(len(names), _tensors({"yours": yours, "table": table.view(np.int64)}))
@@ -205,8 +233,8 @@ class ComparingParty:
     async def compare(self, request: Compare, peer: Peer) -> Compared:
         names, draw = self._ids(peer, plainly=request.plainly), signer_of(peer.node).draw
         order, blinding = shuffled(draw(_SEED_BYTES), len(names)), Blinding(draw)
-        theirs = await asyncio.to_thread(blinding.points, request.points["ours"])
-        ours = await asyncio.to_thread(blinding.names, [names[row] for row in order])
+        theirs = await _of_points(peer.node, blinding, request.points["ours"])
+        ours = await _of_names(peer.node, blinding, [names[row] for row in order])
         if not request.plainly:
             self._order = order
         return Compared(_tensors({"yours": _points(theirs), "ours": _points(ours)}))
@@ -247,18 +275,18 @@ class PassiveParties:
             if not plainly:
                 self.node.emit(MatchedOpenly(seat))
             answers = await self.ask(
-                {seat: await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly)}
+                {seat: await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly, node=self.node)}
             )
-            places, sizes[seat] = await places_in(answers[seat], blinding, len(rows))
+            places, sizes[seat] = await places_in(answers[seat], blinding, len(rows), self.node)
             rows = rows[places >= 0]
         if not seats or not len(rows):
             return CommonRows(len(rows), rows if len(rows) >= least else rows[:0], sizes)
-        ours = (await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly)).points
+        ours = (await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly, node=self.node)).points
         keys, total = await self._keys(seats), np.zeros(len(rows), np.uint64)
         asked = {seat: Intersect(ours, keys[at].tobytes(), at, len(seats), plainly) for at, seat in enumerate(seats)}
         for seat, answer in (await self.ask(asked)).items():
             yours, table = array_of(answer.arrays, np.uint8, "yours"), array_of(answer.arrays, np.int64, "table")
-            points = await asyncio.to_thread(blinding.inverse().points, _shaped(yours, len(rows)).tobytes())
+            points = await _of_points(self.node, blinding.inverse(), _shaped(yours, len(rows)).tobytes())
             total ^= await asyncio.to_thread(look_up, table.ravel().view(np.uint64), points)
             sizes[seat] = answer.rows
         if (many := int((total == 0).sum())) < least:

@@ -6,14 +6,30 @@ import re
 import unicodedata
 from dataclasses import dataclass
 
+from p2pfl.data.names import listed
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["ColumnsRefused", "ColumnsSelected", "IdsDiffer", "MatchedOpenly", "RowsMatched", "plain_form"]
+__all__ = [
+    "CategoriesRare", "ColumnsRefused", "ColumnsSelected", "IdsDiffer", "IdsEncrypted", "MatchedOpenly", "RowsMatched",
+    "plain_form",
+]  # fmt: skip
 
 _NAMED = 8  # columns in a line for the user
 _LEADING_ZEROS = re.compile(r"(?<![\d.])0+(?=\d)")
 _NO_FRACTION = re.compile(r"(?<=\d)\.0+$")
 _SPACES = re.compile(r"\s+")
+
+
+@dataclass(frozen=True, slots=True)
+class IdsEncrypted(Event):
+    """The progress of a party in one of the passes that match long lists of ids."""
+
+    done: int
+    total: int
+    are_own: bool
+
+    def __str__(self) -> str:
+        return f"matching ids: encrypted {self.done} of {self.total} {'own' if self.are_own else 'received'} ids"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +80,16 @@ class ColumnsRefused(Trouble):
 
     def __str__(self) -> str:
         return f"this table cannot be used: {self.reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class CategoriesRare(Event):
+    """A passive party does without some of its categories. Only this party is told which ones."""
+
+    features: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f'note: {listed(self.features)} count as "other", so that no sum is over fewer rows than course.min_rows'
 
 
 @dataclass(frozen=True, slots=True)

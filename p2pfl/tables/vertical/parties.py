@@ -48,7 +48,7 @@ from p2pfl.rounds.messages import Finished
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.tables.vertical.cipher_work import CipherWork, KeyWork
-from p2pfl.tables.vertical.columns import least_rows, persons_of, telling_columns, telling_labels
+from p2pfl.tables.vertical.columns import least_rows, persons_of, screened, telling_labels
 from p2pfl.tables.vertical.comparison import (
     CommonRows,
     ComparingParty,
@@ -60,10 +60,20 @@ from p2pfl.tables.vertical.comparison import (
     tensor_of,
 )
 from p2pfl.tables.vertical.labels import flips
-from p2pfl.tables.vertical.matching import ColumnsRefused, IdsDiffer, RowsMatched
+from p2pfl.tables.vertical.matching import CategoriesRare, ColumnsRefused, IdsDiffer, RowsMatched
 from p2pfl.tables.vertical.relevance import ColumnRelevance
+from p2pfl.tables.vertical.row_ids import ids_in, ids_state, row_names, rows_by_id
 from p2pfl.tables.vertical.settings import VerticalSettings
-from p2pfl.tables.vertical.survey import Flags, PartyColumns, Survey, Surveyed, SurveyLabels, kept_features, passes
+from p2pfl.tables.vertical.survey import (
+    Flags,
+    PartyColumns,
+    Survey,
+    Surveyed,
+    SurveyLabels,
+    category_places,
+    kept_features,
+    passes,
+)
 from p2pfl.topology.graph import Topology
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -106,13 +116,6 @@ class EndVertical(Request[Finished], tag="Conclude", reveals=Reveals.NOTHING):
     rounds: int
 
 
-def row_names(table: Dataset) -> list[str]:
-    """The id of each row of a party's table; without ids, its number."""
-    if table.groups is None:
-        return [*map(str, range(len(table.x)))]
-    return [table.group_names[number] for number in table.groups.tolist()]
-
-
 def _sealer(settings: VerticalSettings, draw: Draw, rows: int) -> Sealer:
     key = generate(settings.key_bits, draw, insecure=settings.insecure_keys)
     return Sealer(key, draw, uses=rows * settings.rounds, short=settings.short_noise)
@@ -147,7 +150,8 @@ class PassiveParty(_Party, ComparingParty, ABC):
         ComparingParty.__init__(self, None if self.table.groups is None else row_names(self.table))
         if self.table.groups is None:
             self._order = np.arange(len(self.table.x))
-        if problem := self._telling(np.arange(len(self.table.x))):
+        self._allowed = self.used  # all features but the categories that are rare in the course's rows
+        if problem := self._screened(np.arange(len(self.table.x)))[1]:
             raise ConfigError(f"data: seat {context.seat}: {problem}")
         self._matched: Match | None = None
         self.public = PublicKey(1)
@@ -173,7 +177,7 @@ class PassiveParty(_Party, ComparingParty, ABC):
 
     async def committed(self, node: Node) -> None:
         """Save the state before any result of it is sent."""
-        await self._durable.commit(node, self.round, self.state(), {})
+        await self._durable.commit(node, self.round, {**self.state(), **ids_state(self.table, self.rows)}, {})
 
     def expect(self, peer: Peer, round: int) -> None:
         """Raise RemoteProtocolError unless the active party asks, and asks for the next round."""
@@ -192,15 +196,21 @@ class PassiveParty(_Party, ComparingParty, ABC):
         """Whether to check combinations of columns, too, because they can single out some of `rows` rows."""
         return False
 
-    def _telling(self, rows: Integers) -> str | None:
-        """Why some columns would reveal labels if these rows are used for training, or None."""
+    @property
+    def has_public_bins(self) -> bool:
+        """Whether no row may change the bins of others, so that no category can be left out for being rare."""
+        return False
+
+    def _screened(self, rows: Integers) -> tuple[Flags, str | None]:
+        """The features that may be used with these training rows, and why they would still reveal labels, or None."""
         x = self.table.x[torch.from_numpy(rows)].flatten(1).numpy().astype(np.float64)
         names = self.table.features or tuple(map(str, range(x.shape[1])))
         drawn = self._settings.rows
         # the share of the rows that each round uses
         share = min(1.0, drawn / len(rows)) if drawn and len(rows) else 1.0
         least, persons = math.ceil(self._settings.min_rows / share), persons_of(self.table, rows)
-        return telling_columns(x, names, least, combined=self.combines(len(rows)), persons=persons)
+        categories = [] if self.has_public_bins else category_places(self.table)
+        return screened(x, names, categories, least, combined=self.combines(len(rows)), persons=persons)
 
     @Match.handler
     async def match(self, request: Match, peer: Peer) -> Noted:
@@ -214,14 +224,18 @@ class PassiveParty(_Party, ComparingParty, ABC):
         if len(np.unique(places)) < len(places):  # copies of one row would count as many for course.min_rows
             raise RemoteProtocolError("a row was requested twice")
         rows = self._order[places]
-        if problem := await asyncio.to_thread(self._telling, rows[: request.training]):
+        allowed, problem = await asyncio.to_thread(self._screened, rows[: request.training])
+        if problem:
             peer.node.emit(ColumnsRefused(problem))
             raise CourseError(
                 "a column there singles out too few of the common rows; the messages of that node name it"
             )
         if not len(self.rows):
             peer.node.emit(RowsMatched(len(self.table.x), {}, len(rows)))
+            if not allowed.all():
+                peer.node.emit(CategoriesRare(tuple(self.table.features[at] for at in np.flatnonzero(~allowed))))
         self.rows, self.training, self._matched = rows, 0, request
+        self.used = self._allowed = allowed
         self.public = PublicKey(int.from_bytes(request.key, "big"))
         if not self._settings.select:  # otherwise no round is accepted before the selection
             await self.prepare(peer.node)
@@ -240,11 +254,18 @@ class PassiveParty(_Party, ComparingParty, ABC):
         if rows.shape != (size,) or len(np.unique(rows)) < size or rows.min() < 0 or rows.max() >= pool:
             raise RemoteProtocolError(f"sums of the labels must be over {size} different rows of the course")
         plan = replace(plan, least=self.least)
-        columns = await asyncio.to_thread(PartyColumns, self.table, self.rows[rows], plan, by_bins=request.by_bins)
+        columns = await asyncio.to_thread(
+            PartyColumns, self._shown_table, self.rows[rows], plan, by_bins=request.by_bins
+        )
         labels = array_of(request.labels, np.uint8, rows=size)
         answer = await self.work.add(*columns.cost(self.public), columns.answer, self.public, labels)
         await self.surveyed(peer.node, columns)
         return answer
+
+    @property
+    def _shown_table(self) -> Dataset:
+        """The table in which no row has a rare category."""
+        return replace(self.table, x=self.table.x.flatten(1).where(torch.from_numpy(self._allowed), 0))
 
     async def surveyed(self, node: Node, columns: PartyColumns) -> None:
         """The sums for these columns are about to be sent."""
@@ -256,7 +277,8 @@ class PassiveParty(_Party, ComparingParty, ABC):
         if not select or matched is None:
             raise RemoteProtocolError("columns were selected, but this course has no selection at this point")
         rows = self.rows[: matched.training]
-        used, selected = kept_features(self.table, rows, request.passed, select.variance)
+        used, selected = kept_features(self._shown_table, rows, request.passed, select.variance)
+        used &= self._allowed
         peer.node.emit(selected)
         if not used.any():
             raise CourseError("course.select keeps none of its columns; lower the limits, or leave this party out")
@@ -269,7 +291,8 @@ class PassiveParty(_Party, ComparingParty, ABC):
     @EndVertical.handler
     async def conclude(self, request: EndVertical, peer: Peer) -> Finished:
         require_seat(peer, _GUEST)
-        await self._durable.commit(peer.node, request.rounds, self.state(), {}, final=True)
+        state = {**self.state(), **ids_state(self.table, self.rows)}
+        await self._durable.commit(peer.node, request.rounds, state, {}, final=True)
         self._over.set()
         return Finished()
 
@@ -349,12 +372,14 @@ class ActiveParty(_Party, ABC):
         restart.
         """
         rows: RoleState = {"rows": torch.from_numpy(self.rows), "training": self.training}
+        rows = {**rows, **ids_state(self.table, self.rows)}
         passed: RoleState = {str(seat): torch.tensor(each, dtype=torch.uint8) for seat, each in self._passed.items()}
         return {"round": self.round, **rows, **prefixed(_PASSED, passed), **prefixed(_KEPT, self.kept())}
 
     def resume(self, state: RoleState) -> None:
         self.round, self.training = int(state["round"]), int(state["training"])
-        self.rows = as_tensor(state["rows"]).numpy()
+        names = ids_in(state)
+        self.rows = rows_by_id(self.table, names) if names else as_tensor(state["rows"]).numpy()
         passed = below(_PASSED, state)
         self._passed = {int(seat): tuple(as_tensor(passed[seat]).bool().tolist()) for seat in passed}
         self.found(below(_KEPT, state))
@@ -536,10 +561,10 @@ class ActiveParty(_Party, ABC):
         if self.table.groups is None:
             return {seat: np.arange(len(self.table.x)) for seat in seats}
         blinding, names, places = Blinding(signer_of(node).draw), row_names(self.table), {}
-        asked = await compare(blinding, [names[row] for row in rows])
+        asked = await compare(blinding, [names[row] for row in rows], node=node)
         for seat, answer in (await self.ask(node, dict.fromkeys(seats, asked))).items():
             places[seat] = np.full(len(names), -1)
-            places[seat][rows], _ = await places_in(answer, blinding, len(rows))
+            places[seat][rows], _ = await places_in(answer, blinding, len(rows), node)
         return places
 
 

@@ -131,9 +131,9 @@ class PredictingActiveParty:
         peers = {require_seat(peer, *self._hosts): peer for peer in await node.meet(self._hosts)}
         parties, blinding = PassiveParties(node, peers, _REJOIN_SECONDS), Blinding(signer_of(node).draw)
         self.common = (await parties.common(self._names, 1)).rows
-        asked, places = await compare(blinding, [self._names[row] for row in self.common]), {}
+        asked, places = await compare(blinding, [self._names[row] for row in self.common], node=node), {}
         for seat, answer in (await parties.ask(dict.fromkeys(peers if len(self.common) else (), asked))).items():
-            places[seat], _ = await places_in(answer, blinding, len(self.common))
+            places[seat], _ = await places_in(answer, blinding, len(self.common), node)
 
         async def ask(nodes: Mapping[int, Integers]) -> Mapping[int, Array]:
             rows = {seat: tensor_of(places[seat]) for seat in nodes}

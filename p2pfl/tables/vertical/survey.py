@@ -42,7 +42,7 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "Flags", "PartyColumns", "Survey", "SurveyLabels", "Surveyed", "kept_features", "passes",
+    "Flags", "PartyColumns", "Survey", "SurveyLabels", "Surveyed", "category_places", "kept_features", "passes",
 ]  # fmt: skip
 
 Flags = npt.NDArray[np.bool_]
@@ -206,6 +206,12 @@ def kept_features(
             kept[places] = False
             dropped.append(name)
     return kept, ColumnsSelected(len(columns), tuple(dropped))
+
+
+def category_places(table: Dataset) -> list[list[int]]:
+    """For each column of categories, the places of its flags."""
+    features = _feature_names(table)
+    return [places for name, places in _columns(table).items() if features[places[0]] != name]
 
 
 def _feature_names(table: Dataset) -> Sequence[str]:

@@ -15,8 +15,9 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.tables.vertical.comparison import Integers, array_of, tensor_of
 from p2pfl.tables.vertical.grove import Grove, sides_by_bins
-from p2pfl.tables.vertical.parties import Noted, PassiveParty, row_names
+from p2pfl.tables.vertical.parties import Noted, PassiveParty
 from p2pfl.tables.vertical.public_bins import public_cuts
+from p2pfl.tables.vertical.row_ids import GROWING, ids_state, row_names
 from p2pfl.tables.vertical.sealed_sums import add_by_bins, adding_cost
 from p2pfl.tables.vertical.tree_settings import MAX_CLASSES, VerticalTreeSettings
 from p2pfl.wire.message import Message, Request
@@ -29,8 +30,6 @@ __all__ = [
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.tables")
-
-_GROWING = "growing"  # the name under which a passive party saves the splits of an incomplete tree
 
 
 class Grow(Request[Noted], reveals=Reveals.RESIDUALS):
@@ -108,8 +107,8 @@ class BoostPassiveParty(PassiveParty):
     """A party without labels: adds up encrypted derivatives or sends its bins, and answers for its splits."""
 
     def __init__(self, context: SeatContext) -> None:
+        self._rules: VerticalTreeSettings = context.settings  # needed by the constructor below
         super().__init__(context)
-        self._rules: VerticalTreeSettings = context.settings
         public = public_cuts(self.table, context.data, self._rules.bins) if self._rules.column_epsilon else {}
         if self._rules.column_epsilon and len(public) < len(self.table.features):
             log.warning("column_epsilon does not hold for the columns that this run's course does not list")
@@ -123,6 +122,10 @@ class BoostPassiveParty(PassiveParty):
     def params(self) -> Tensor:
         """The splits of this party, in the form of `Trees`."""
         return self._grove.params
+
+    @property
+    def has_public_bins(self) -> bool:
+        return bool(self._rules.column_epsilon)
 
     def begin(self, round: int) -> None:
         self.round, before = round, self._grove.cuts
@@ -142,7 +145,7 @@ class BoostPassiveParty(PassiveParty):
     def _recall(self) -> None:
         """Restore the splits of an incomplete tree that others continued after this node was killed."""
         journal = self._durable.journal
-        if journal is not None and (kept := journal.kept(_GROWING)) is not None:
+        if journal is not None and (kept := journal.kept(GROWING)) is not None:
             self._grove.resume(as_tensor(kept["params"]))
 
     def _require(self, peer: Peer, send: str) -> None:
@@ -211,7 +214,7 @@ class BoostPassiveParty(PassiveParty):
                 raise RemoteProtocolError(f"a split with fewer than {least} rows on one side was requested")
         self._grove.store(self._tree, choices)
         # from now on, the active party relies on these splits
-        await self._durable.keep(peer.node, _GROWING, {"params": self.params})
+        await self._durable.keep(peer.node, GROWING, {"params": self.params, **ids_state(self.table, self.rows)})
         return Sides(tensor_of(right))
 
     @Keep.handler

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 
 from p2pfl.learn.columns.block_logistic import Floats
-from p2pfl.tables.vertical.columns import telling_columns
+from p2pfl.tables.vertical.columns import screened, telling_columns
 
 NAMES = [f"c{number}" for number in range(20)]
 RNG = np.random.default_rng(0)
@@ -50,3 +52,24 @@ def test_a_number_far_from_all_others_is_found() -> None:
     far = NORMAL.copy()
     far[7, 3] = 90.0
     assert str(told(far)).startswith("one row is so far from the others in column 'c3' that it decides the sum; cap")
+
+
+def flags(*sizes: int) -> Any:
+    return np.repeat(np.eye(len(sizes)), sizes, 0)
+
+
+@pytest.mark.parametrize("combined", [False, True])
+@pytest.mark.parametrize(
+    ("sizes", "left_out"), [((300, 80, 20), []), ((300, 79, 20, 1), [2, 3]), ((300, 68, 20, 6, 6), [3, 4])]
+)
+def test_rare_categories_are_left_out_with_enough_rows(sizes: Any, left_out: list[int], combined: bool) -> None:
+    x, places = flags(*sizes), list(range(len(sizes)))
+    kept, problem = screened(x, NAMES[: len(sizes)], [places], 10, combined=combined, persons=np.arange(400))
+    assert problem is None and np.flatnonzero(~kept).tolist() == left_out
+
+
+def test_categories_of_two_columns_that_differ_in_few_rows_are_not_both_used() -> None:
+    x = np.c_[flags(300, 70, 30), flags(150, 217, 33)]
+    kept, problem = screened(x, NAMES[:6], [[0, 1, 2], [3, 4, 5]], 10, combined=True, persons=np.arange(400))
+    assert problem is None and kept.any() and told(x[:, kept], combined=True) is None
+    assert told(x, combined=True) is not None

@@ -26,7 +26,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
 from p2pfl.tables.vertical import comparison, parties
 from p2pfl.tables.vertical.comparison import Unshuffled, array_of, tensor_of
-from p2pfl.tables.vertical.matching import IdsDiffer, MatchedOpenly, RowsMatched
+from p2pfl.tables.vertical.matching import CategoriesRare, IdsDiffer, IdsEncrypted, MatchedOpenly, RowsMatched
 from p2pfl.tables.vertical.parties import ActiveParty, row_names
 from tests.matrix.places import in_memory, simulated
 from tests.matrix.table import prepared
@@ -268,3 +268,37 @@ def test_what_does_not_go_with_columns(tables: dict[str, Any], words: str) -> No
     given = {"course": COURSE, "partition": {"scheme": "columns"}, "data": {"source": "breast-cancer"}, **tables}
     with pytest.raises(ConfigError, match=words):
         prepare(from_mapping(given))
+
+
+@pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost", "vertical-statistics"])
+def test_a_rare_category_counts_as_other_and_is_named_to_its_owner_only(tmp_path: Path, name: str) -> None:
+    lines = [f"{number},{number % 7 / 7},{number % 2}" for number in range(120)]
+    (tmp_path / "party-0.csv").write_text("\n".join(["patient,a,diagnosis", *lines]))
+    towns = ["Lund"] * 3 + ["Oslo"] * 22 + ["Bern", "Rome"] * 50
+    (tmp_path / "party-1.csv").write_text("\n".join(["patient,town", *(f"{at},{n}" for at, n in enumerate(towns))]))
+    course = {"name": name, "rounds": 1, "key_bits": 256, "insecure_keys": True}
+    data = {"source": str(tmp_path / "party-{seat}.csv"), "label": "diagnosis", "group": "patient"}
+    tables = {"course": course, "data": data, "topology": {"n": 2}, "partition": {"scheme": "columns"}}
+    setup, told = prepare(from_mapping(tables)), list[tuple[int, Event]]()
+    roles = {seat: setup.roles(seat, Inline()) for seat in range(2)}
+    run_virtual(World(2, lambda seat, _: roles[seat], Inline()).run(lambda _, seat, event: told.append((seat, event))))
+    assert [each for each in told if "Lund" in str(each[1])] == [(1, CategoriesRare(("town=Lund", "town=Oslo")))]
+    (passive,) = roles[1]
+    if name == "vertical-statistics":
+        assert b"Oslo" not in passive.result and b"Rome" in passive.result
+    elif name == "vertical-logistic":
+        assert (passive.params[:4] != 0).tolist() == [True, False, False, True]
+    else:
+        assert passive._grove.codes.any(0).tolist() == [True, False, False, True]
+
+
+def test_long_lists_are_matched_in_steps_with_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(comparison, "_STEP", 25)
+    monkeypatch.setattr(comparison, "_FEW", 55)
+    written(tmp_path, 2, [list(range(60)), list(range(10, 80))])
+    told: list[tuple[int, Event]] = []
+    simulate(of_files(tmp_path, 2, rounds=1), told=lambda seconds, seat, event: told.append((seat, event)))
+    steps = [[event for at, event in told if at == seat and isinstance(event, IdsEncrypted)] for seat in (0, 1)]
+    assert steps[0][:3] == [IdsEncrypted(done, 60, True) for done in (25, 50, 60)]
+    assert IdsEncrypted(70, 70, True) in steps[1] and min(each.total for each in steps[1]) == 60
+    assert {event.common for _, event in told if isinstance(event, RowsMatched)} == {50}

@@ -221,7 +221,7 @@ class Setup:
 
         Such a client needs no torch: see p2pfl/rounds/server/numpy_client.py. An attacker does.
         """
-        if not self.kind.trains or any(each is not None for each in (self.adversary, self.variants, self.public)):
+        if not self.kind.shares_model or any(each is not None for each in (self.adversary, self.variants, self.public)):
             return ()
         from p2pfl.rounds.server.client import Trainer  # noqa: PLC0415 - loads the node, which `prepare` does not need
 

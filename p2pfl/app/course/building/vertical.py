@@ -7,10 +7,12 @@ from typing import Any
 
 from p2pfl.app.course.building.cell_uses import with_cell_uses
 from p2pfl.app.course.building.own_data import load_examples
+from p2pfl.app.course.building.party_tables import tables_by_id
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config
-from p2pfl.data.specs import SiteSpec
+from p2pfl.data.dataset import Dataset
+from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.splitting.former_rows import with_keys
 from p2pfl.data.tables.vertical import check_all_made, deal_columns, read_party, transformed, with_gaps
 from p2pfl.errors import require
@@ -31,6 +33,21 @@ def keeps_missing(config: Config[Any]) -> bool:
     return course.describes or course.party_model(config.course).name == TREES
 
 
+def _tables_by_place(config: Config[Any], spec: DataSpec, n: int, seat: int | None, data: Any) -> dict[int, Dataset]:
+    """The tables of a run that knows its rows by their places: they have no ids, or an earlier release began it."""
+    seats = [each for each in range(n) if seat in (None, each)]
+    if config.data.group:
+        tables = {each: read_party(spec, each, config.seed) for each in seats}
+        if seat is None:
+            check_all_made(tables.values(), spec)
+    else:
+        every = deal_columns(load_examples(spec, config.seed, data), config.partition.columns, n)
+        tables = {each: every[each] for each in seats}
+    if isinstance(spec, SiteSpec) and spec.run_folder is not None:  # no party can move a row by itself
+        tables = {each: with_keys(table) for each, table in tables.items()}
+    return tables
+
+
 def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat: int | None, data: Any) -> Setup:
     """Prepare a course whose parties have different columns. With `data.group`, each party has a file of its own."""
     assert course.party_model is not None, "it is a vertical course"
@@ -42,20 +59,13 @@ def by_columns(config: Config[Any], course: Algorithm, topology: Schedule, seat:
     scaled = replace(scaled, standardise=False) if course.describes else scaled
     spec = replace(scaled, standardise=False) if config.data.transform else scaled
     spec = replace(spec, missing="fill") if keeps_missing(config) else spec
-    if config.data.group:
-        apart = seat is not None or "{seat}" in config.data.source
-        require(apart, "data.group is set, so every party has a file; write {seat} in data.source for its number")
-        tables = {each: read_party(spec, each, config.seed) for each in seats}
-        if seat is None:
-            check_all_made(tables.values(), spec)
+    apart = not config.data.group or seat is not None or "{seat}" in config.data.source
+    require(apart, "data.group is set, so every party has a file; write {seat} in data.source for its number")
+    if config.data.group and not config.data.former_ids:
+        tables = tables_by_id(replace(spec, standardise=scaled.standardise), seats, config.seed, complete=seat is None)
     else:
-        whole = load_examples(spec, config.seed, data)
-        every = deal_columns(whole, config.partition.columns, topology.n)
-        tables = {each: every[each] for each in seats}
-    if isinstance(spec, SiteSpec) and spec.run_folder is not None:  # no party can move a row by itself
-        tables = {each: with_keys(table) for each, table in tables.items()}
-    if config.data.transform:
-        tables = transformed(tables, scaled, complete=seat is None)
+        tables = _tables_by_place(config, spec, topology.n, seat, data)
+        tables = transformed(tables, scaled, complete=seat is None) if config.data.transform else tables
     if keeps_missing(config):
         tables = {each: with_gaps(table) for each, table in tables.items()}
     if 0 in tables:  # only this party has labels

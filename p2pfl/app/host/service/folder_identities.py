@@ -15,7 +15,7 @@ from p2pfl.errors import IdentityError
 from p2pfl.host.link_options import key_files
 from p2pfl.journal.owned import write_owned
 
-__all__ = ["KeyOwner", "key_files"]
+__all__ = ["KeyOwner", "id_in", "key_files"]
 
 log = logging.getLogger("p2pfl.app")
 _GAPS = 1000  # numbers of key files that may have been deleted
@@ -44,7 +44,7 @@ class KeyOwner:
         running = {mark.peer: mark.is_first for _, mark in reversed(list(all_unfinished(Path(self.runs), None)))}
         there = set(Path(".p2pfl").glob("identity*.key"))
         files = [file for file in itertools.islice(key_files(), len(there) + _GAPS) if file in there]
-        began = {file: running.get(_id_in(file)) for file in files}
+        began = {file: running.get(id_in(file)) for file in files}
         owners = {
             file: _owner_of(file) or KeyOwner(self.first if began[file] is None else bool(began[file]))
             for file in files
@@ -88,7 +88,8 @@ def _owner_of(file: Path) -> KeyOwner | None:
         return None
 
 
-def _id_in(file: Path) -> str:
+def id_in(file: Path) -> str:
+    """The peer id of the identity in a file; empty if it has none."""
     try:
         return Identity.load(file).peer_id
     except IdentityError:  # the node that takes this file reports it

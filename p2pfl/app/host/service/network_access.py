@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from p2pfl.app.host.service.process_options import ProcessOptions  # which loads numpy
 
 __all__ = [
-    "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_last", "address_for_others", "as_arguments",
-    "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options", "invited", "leading_words",
-    "new_invitation", "offer", "offered", "up_to_date",
+    "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_from", "accepted_last", "address_for_others",
+    "as_arguments", "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options", "invited",
+    "leading_words", "new_invitation", "offer", "offered", "up_to_date",
 ]  # fmt: skip
 
 HUB_IDENTITY = Path(".p2pfl/hub.key")
@@ -48,9 +48,14 @@ def accept(invitation: Invitation) -> dict[str, Any]:
     Only this user can read the stored file. It replaces an earlier shared invitation of the same hub. Raises
     IdentityError.
     """
+    options = _joining_options(invitation)
+    write_secret(options["network_key"], f"{invitation.text}\n".encode(), "invitation", replace=True)
+    return options
+
+
+def _joining_options(invitation: Invitation) -> dict[str, Any]:
     personal = invitation.personal
     file = _ACCEPTED / (personal.voucher.key if personal else invitation.hub)[:10]
-    write_secret(file, f"{invitation.text}\n".encode(), "invitation", replace=True)
     named = {"name": personal.voucher.name} if personal else {}
     return {"peers": invitation.addresses, "network_key": file, "network": invitation.network, **named}
 
@@ -65,6 +70,12 @@ def accepted_last() -> Invitation | None:
     """The invitation that was accepted last in this folder, if there is one. Raises UserError if it is damaged."""
     files = sorted(_ACCEPTED.glob("[!.]*"), key=lambda file: file.stat().st_mtime_ns)
     return _stored(files[-1]) if files else None
+
+
+def accepted_from(hub: str) -> dict[str, Any]:
+    """The options of `accept` for the hub with this peer id; none if this folder has no invitation of it."""
+    files = sorted(_ACCEPTED.glob("[!.]*"), key=lambda file: -file.stat().st_mtime_ns)
+    return next((_joining_options(each) for each in map(_stored, files) if each.hub == hub), {})
 
 
 def find_invitation(given: str) -> Invitation:

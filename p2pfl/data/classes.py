@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 from p2pfl.data.names import in_order, places_of
-from p2pfl.data.schema import DataSchema, is_withheld
+from p2pfl.data.schema import NO_LINK, DataSchema, is_withheld
 from p2pfl.data.withheld import guesses
 
 __all__ = ["are_class_numbers", "named", "union", "united_classes"]
@@ -40,6 +41,9 @@ def united_classes(kind: DataSchema, others: Sequence[Names]) -> tuple[str, ...]
     """
     if not kind.classes:
         return ()
+    if kind.class_values and kind.classes[0] == NO_LINK:  # beside it, numbered relations would be sorted as texts
+        relations = [[name for name in each if name != NO_LINK] for each in others]
+        return (NO_LINK, *united_classes(replace(kind, classes=kind.classes[1:]), relations))
     lists = [kind.classes, *others]
     longest = max(lists, key=len)
     if all(map(are_class_numbers, lists)):

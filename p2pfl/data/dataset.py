@@ -15,6 +15,7 @@ from p2pfl.data.changes import DataRecord
 from p2pfl.data.conversions import Conversions
 from p2pfl.data.dealing import largest_remainder
 from p2pfl.data.described import ColumnRead
+from p2pfl.data.given_edges import GivenEdges
 from p2pfl.data.held_out import RowUnits, held_out
 from p2pfl.data.ids import Vocabulary
 from p2pfl.data.input_columns import ExpressionInputs
@@ -119,6 +120,7 @@ class Dataset:
     fills: tuple[float, ...] = ()  # by feature: the number in them before scaling, if all hosts use the same
     dates: tuple[str, ...] = ()  # the features that are dates, as days since 1970
     border: Border | None = None  # with `edges`: the ids of the nodes, and the edges to those of other sites
+    given_edges: GivenEdges | None = None  # with `edges`: the source's `edge_index`, for a model that takes it as it is
     scaffolds: Tensor | None = None  # (rows,) of molecules: the number of each one's Murcko scaffold
     store: Store | None = None  # makes the inputs of a batch, if they are not rows of x
     task: str = ""  # the name of a built-in task, if it does not follow from classes, vocabulary and sizes

@@ -11,7 +11,7 @@ from p2pfl.data.classes import are_class_numbers, named, united_classes
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.input_comparison import check_inputs, difference_notes
 from p2pfl.data.names import as_setting, coded_differently, columns_of, is_number, lacking, listed, matches, places_of
-from p2pfl.data.schema import DataSchema, FieldKind, is_withheld, level_of
+from p2pfl.data.schema import EDGE_VALUES, DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
 
@@ -86,6 +86,11 @@ class ExpectedSchema:
     def _differences(self, dataset: Dataset, whose: str) -> Iterator[str]:
         kind, awaits_sum = self.kind, self.outline and not self.only_classes
         if dataset.edges is not None and level_of(kind.fields):  # its nodes are still rows of a table
+            own = () if dataset.given_edges is None else dataset.given_edges.fields
+            theirs = tuple(each for each in kind.fields if each.name in EDGE_VALUES)
+            if own != theirs:
+                said = (", ".join(map(str, each)) or "no values" for each in (own, theirs))
+                yield f"{whose} has edges with {next(said)}, but {self.whose} with {next(said)}; give all the same"
             kind = replace(kind, fields=(), shape=kind.shape if kind.fields[0].holds == "numbers" else (0,))
         elif kind.shape or kind.fields:
             yield from self._other_fields(dataset, whose)
@@ -138,6 +143,9 @@ class ExpectedSchema:
         elif own.task == "multilabel" and theirs.targets and own.targets != theirs.targets:
             differ = f"{whose} has {own.targets[0]} labels for each row, but {self.whose} has {theirs.targets[0]}"
             yield f"{differ}; give y the same columns at all sites"
+        if own.node_hash != theirs.node_hash:
+            mend = "put the same nodes.txt beside the triples, and use the same release of p2pfl"
+            yield f"{whose} has other nodes than {self.whose}; {mend}"
         mine, others = (sorted(each.fields, key=lambda field: field.name) for each in (own, theirs))
         if len(mine) != len(others) or not all(map(FieldKind.suits, mine, others)):
             said = (f"the fields {', '.join(map(str, each))}" if each else "one tensor" for each in (mine, others))
@@ -278,6 +286,7 @@ def kind_of(dataset: Dataset) -> DataSchema:
         () if dataset.store is None else dataset.store.fields,
         dataset.task,
         codebook=next((column.codebook for column in dataset.columns if column.codebook), ""),
+        node_hash=getattr(dataset.store, "node_hash", ""),
     )
 
 

@@ -13,13 +13,21 @@ import torch
 
 from p2pfl.data.arrays.arrays import role_of, with_usual_names
 from p2pfl.data.arrays.from_arrays import graph_or_arrays, grouped, of_arrays
-from p2pfl.data.arrays.graph_objects import graph_parts, members_of, read_graph_objects, single_graph
+from p2pfl.data.arrays.graph_objects import (
+    graph_parts,
+    link_split,
+    members_of,
+    read_graph_objects,
+    read_link_split,
+    single_graph,
+)
 from p2pfl.data.arrays.items import NoLabelError, inputs_of_item, is_several, split_item
 from p2pfl.data.arrays.redraws import frozen_notes
 from p2pfl.data.arrays.saved import arrays_of, saved_notes, saved_settings
 from p2pfl.data.arrays.streams import ExamplesApart, Given, as_array, holds_codes, is_stream, read_streams
 from p2pfl.data.arrays.unused_arrays import unused_notes
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.graphs.edges import given_names
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.unused import setting_notes, with_notes
 from p2pfl.errors import ConfigError, require
@@ -52,6 +60,8 @@ def read_given(given: Given, spec: DataSpec) -> Dataset:
         dataset = value
     elif (graph := single_graph(value)) is not None:
         dataset = _of_members(name, members_of(name, graph, spec), spec)
+    elif spec.task == "links" and (parts := link_split(value)):
+        dataset = read_link_split(name, parts, spec)
     elif graphs := graph_parts(value):
         dataset = read_graph_objects(name, graphs, spec)
     elif is_stream(value) and not _is_of_datasets(value):
@@ -106,7 +116,7 @@ def _of_members(name: str, given: Mapping[Any, Any], spec: DataSpec) -> Dataset:
         x, y = split_item(name, 0, used, spec)
         kept = {key: value for key, value in kept.items() if key not in used} | {"x": x, "y": y}
     named = with_usual_names(Path(name), kept)
-    members = {key: named[key] for key in _ARRAYS if key in named}
+    members = {key: named[key] for key in (*_ARRAYS, *given_names(named, spec)) if key in named}
     needed: tuple[str, ...] = ("x",) if spec.task in ("language", "contrastive") else ("x", "y")
     if "edges" in members:  # nodes may have no features, and links need no labels
         needed = () if spec.task == "links" else needed[-1:]

@@ -15,7 +15,10 @@ from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.scaling import Scaling
 from p2pfl.errors import require
 
-__all__ = ["EDGES", "PAIRS", "DataSchema", "FieldKind", "ImageScale", "is_withheld", "level_of", "placeholder"]
+__all__ = [
+    "EDGES", "EDGE_VALUES", "NO_LINK", "PAIRS", "DataSchema", "FieldKind", "ImageScale", "is_withheld", "level_of",
+    "placeholder",
+]  # fmt: skip
 
 _MAX_WEIGHTS = 1 << 28  # of a single layer from the inputs to the classes: 1 GiB
 _MAX_TOKENS = 1 << 22
@@ -97,6 +100,8 @@ class DataSchema:
     """The columns that data.derive and data.where read at the site that has described its data."""
     codebook: str = field(default="", kw_only=True)
     """A hash of the label's value labels, if the model learns their codes as a quantity."""
+    node_hash: str = field(default="", repr=False, kw_only=True)
+    """For triples: a hash of the names of the nodes, which all sites have, in the order of their rows."""
     class_values: bool = field(default=False, repr=False, kw_only=True)
     """Only in an outline: whether the classes are numbers in an array, and not names that may look like numbers."""
     image_scale: ImageScale = field(default="", repr=False, kw_only=True)
@@ -144,10 +149,15 @@ class DataSchema:
 
 
 EDGES, PAIRS = FieldKind("edge_index", "codes", (2, 0)), FieldKind("edge_label_index", "codes", (2,))
+EDGE_VALUES = ("edge_attr", "edge_type", "edge_weight")
+"""The further fields that one graph may have, with a row for each edge."""
+NO_LINK = "(no link)"
+"""The name of the class of non-links. It is the first one."""
 
 
 def level_of(fields: Sequence[FieldKind]) -> str:
     """`nodes` or `links` for the fields of a linked store; empty for any others."""
     if not fields or fields[0].name != "x" or len(fields[0].shape) != 1 or not fields[0].shape[0]:
         return ""
-    return {(EDGES,): "nodes", (EDGES, PAIRS): "links"}.get(tuple(fields[1:]), "")
+    others = tuple(each for each in fields[1:] if each.name not in EDGE_VALUES)
+    return {(EDGES,): "nodes", (EDGES, PAIRS): "links"}.get(others, "")

@@ -263,6 +263,9 @@ def _fedsage(learner: Learner, settings: FedSageSettings, clients: int) -> Strat
     of_nodes = isinstance(store, LinkedStore) and store.pairs is None and not store.nodes
     needs = "course.name is 'fedsage', which needs the nodes of a graph with features and classes, and a graph network"
     require(of_nodes and bool(known.dataset.classes), f"{needs}; set data.source to a graph, and model.name to sage")
+    assert isinstance(store, LinkedStore)
+    values = ", ".join(store.given.values if store.given else ())
+    require(not values, f"course.name is 'fedsage', whose generated edges have no {values}; list it in data.drop")
     require(clients > 1, "course.name is 'fedsage', whose clients score each other's generators; raise topology.n to 3")
     late = f"course.rounds is {settings.rounds}, but the generators take the first {2 * settings.generator_rounds}"
     remedy = "raise it, or lower course.generator_rounds"

@@ -19,6 +19,7 @@ from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
+from p2pfl.app.inference.run_setup import simulated_again
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
@@ -142,7 +143,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
     check_end(options.config)
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
-    setup = prepare(options.config)
+    setup = simulated_again(where, options.config) if options.resume else prepare(options.config)
     if start.standing.former_names:
         setup = setup.with_former_names()
     _check(options, setup)
@@ -157,6 +158,8 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
         display,
     ):
         display.log_to(folder.log)
+        if options.checkpoint_every and setup.algorithm.has_model:  # a resumed run needs the ids
+            _keep_inputs(folder, setup)
         _show_start(display, setup, compute, start)
         display.lines(f"note: {note}" for note in notes)
         try:
@@ -307,11 +310,15 @@ def _live(options: SimulateOptions, display: Display) -> Iterator[LiveSimulation
         yield live
 
 
-def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Outcome) -> None:
-    """Write the final model, and those of the seats that end with a model of their own, for `p2pfl predict`."""
+def _keep_inputs(folder: RunFolder, setup: Setup) -> None:
     from p2pfl.app.inference.trained_model import inputs_of  # noqa: PLC0415 - loads torch
 
     folder.inputs(inputs_of(setup))
+
+
+def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Outcome) -> None:
+    """Write the final model, and those of the seats that end with a model of their own, for `p2pfl predict`."""
+    _keep_inputs(folder, setup)
     folder.model(setup.layout, outcome.params.numpy())
     folder.adapter(setup.model.module)
     if not outcome.divergence and _can_go_on(setup, outcome.end):

@@ -19,7 +19,7 @@ from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
-from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_molecules, stored_examples
+from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_links, new_molecules, stored_examples
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
 from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions
@@ -37,7 +37,6 @@ from p2pfl.app.inference.trained_model import (
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Dataset, Shard
-from p2pfl.data.graphs.links import links_of
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.learn.columns.joint_metrics import joint_metrics
@@ -225,12 +224,13 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     if trained.config.data.smiles:
         shard, examples = new_molecules(Path(source).expanduser(), trained)
         cells, whole, notes = examples.cells, examples.whole, examples.notes
+    elif trained.kind.task == "links":
+        shard, examples = new_links(source, trained)
+        cells, whole, notes = examples.cells, examples.whole, examples.notes
     else:
         dataset, notes = stored_examples(source, trained)
         shard = Shard(dataset, dataset.test_indices.sort().values)
         cells, whole = {"row": shard.indices.tolist()}, np.ones(len(shard), np.bool_)
-        if (links := links_of(dataset)) is not None and links.pairs is not None:
-            cells = dict(zip(("head", "tail"), links.pairs[:, shard.indices].tolist(), strict=True))
     outputs = trained.model.task.logits(outputs_for(trained.params, trained.model, shard).values)
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")

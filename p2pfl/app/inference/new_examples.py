@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from p2pfl.app.course.building.as_given import as_in_run
 from p2pfl.app.course.building.new_rows import NewRows, numbers_of, read_rows
 from p2pfl.app.course.building.own_data import given_by, load_examples
+from p2pfl.app.inference.new_graphs import as_in_graph_run, asked_links
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.arrays.arrays import is_channels_last, with_usual_names
 from p2pfl.data.arrays.field_rows import FieldRows
@@ -45,7 +46,7 @@ from p2pfl.data.tokens import token_rows
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.seeded import seeded
 
-__all__ = ["labelled_examples", "new_examples", "new_molecules", "stored_examples"]
+__all__ = ["labelled_examples", "new_examples", "new_links", "new_molecules", "stored_examples"]
 
 
 def new_examples(source: str, trained: TrainedModel) -> NewRows:
@@ -119,6 +120,15 @@ def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewRows]:
     return shard, NewRows(rows, cells, molecules.readable, notes=notes)
 
 
+def new_links(source: str, trained: TrainedModel) -> tuple[Shard, NewRows]:
+    """The test links of a graph whose nodes the model knows, and the ids of all its test links. Raises ConfigError."""
+    given = _as_read(source, trained)
+    graph, notes = _graph_with_notes(given, source, trained)
+    rows, cells = asked_links(given)
+    known = torch.isin(rows, graph.test_indices)
+    return Shard(graph, rows[known]), NewRows(rows, cells, known.numpy(), notes=notes)
+
+
 def _arrays(path: Path, trained: TrainedModel) -> NewRows:
     members = with_usual_names(path, read_npz(path))
     require("x" in members, f"{path} has no array 'x'; save it with numpy.savez({path.name!r}, x=...)")
@@ -165,9 +175,13 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
             found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
         rows = torch.from_numpy(found.whole)
         return _tested(trained, trained.prepared(found.x)[rows], _labels(found.labels, kind.classes)[rows]), found.notes
-    dataset = _loaded(source, trained)
     if level_of(kind.fields):
-        return _as_graph(dataset, trained).with_label_scale(kind.label_scale), ()
+        graph, notes = _graph_with_notes(_as_read(source, trained), source, trained)
+        if kind.task == "links":
+            graph = replace(graph, test_indices=graph.test_indices[graph.test.labels >= 0])
+            require(len(graph.test) > 0, f"{source} has no test link of a relation that the model knows; give some")
+        return graph.with_label_scale(kind.label_scale), notes
+    dataset = _loaded(source, trained)
     x = dataset.x if kind.codes or dataset.store else trained.prepared(dataset.x)
     dataset = replace(dataset, x=x, test_indices=torch.cat([dataset.train_indices, dataset.test_indices]))
     are_images = len(kind.shape) == 3 and path.is_dir()
@@ -231,6 +245,12 @@ def _like(kind: FieldKind, values: Tensor | Uneven) -> Tensor | Uneven:
     return Uneven.of(values.unbind()) if lost and isinstance(values, Tensor) else values
 
 
+def _graph_with_notes(given: Dataset, source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
+    """A graph as the model takes it, and notes on the ids that the model does not know."""
+    known = given if trained.config.data.former_ids else as_in_graph_run(given, trained)
+    return _as_graph(_fitted(known, source, trained), trained), known.notes[len(given.notes) :]
+
+
 def _as_graph(dataset: Dataset, trained: TrainedModel) -> Dataset:
     """A graph for a model that takes edges. All nodes are for testing; of links, only those that carry no messages."""
     if dataset.edges is not None:
@@ -243,21 +263,31 @@ def _as_graph(dataset: Dataset, trained: TrainedModel) -> Dataset:
 
 def _loaded(source: str, trained: TrainedModel) -> Dataset:
     """A data set with the classes of the model, not scaled."""
+    return _fitted(_as_read(source, trained), source, trained)
+
+
+def _as_read(source: str, trained: TrainedModel) -> Dataset:
+    """A data set that is read as that of the run was."""
     own = replace(trained.config.data, source=source, subsample=1.0, min_group=1, standardise=False, labels=())
     own = own if own.task == "links" else replace(_anonymous(own), train_per_class=0, timeline="", test_from="")
     own = _for_images(own, trained.kind.classes) if len(trained.kind.shape) == 3 else own
     if not (trained.kind.fields and names_function(source)):
         own = replace(own, live=False, collate="")
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own
+    if own.task == "links" and not own.former_ids:
+        own = replace(SiteSpec.of(own), only_tested=True)
+    return as_in_run(load_examples(own, trained.config.seed), trained.kind, trained.config)
+
+
+def _fitted(dataset: Dataset, source: str, trained: TrainedModel) -> Dataset:
     kind = trained.kind
-    dataset = as_in_run(load_examples(own, trained.config.seed), kind, trained.config)
     places = places_of(dataset.classes, kind.classes)
     strange = [name for name, place in zip(dataset.classes, places, strict=True) if kind.classes and place < 0]
     sentence = f"{source} has the class {strange[:1]}, but the model knows {', '.join(kind.classes[:8])}"
     require(not strange, f"{sentence}; correct the data")
     unscaled = ExpectedSchema(replace(kind, scaling=None, label_scale=None), str(trained.folder))
     dataset = unscaled.fit(dataset, source)
-    return dataset if level_of(kind.fields) else propagated(dataset, own.hops)
+    return dataset if level_of(kind.fields) else propagated(dataset, trained.config.data.hops)
 
 
 def _for_images(spec: DataSpec, classes: tuple[str, ...]) -> DataSpec:

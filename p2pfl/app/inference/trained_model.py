@@ -378,6 +378,16 @@ def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.M
         module.register_forward_pre_hook(partial(_scale_first, scaling))
     if (scale := inputs.kind.label_scale) is not None:
         module.register_forward_hook(partial(_scale_back, scale))
+    return _with_ids(module, inputs)
+
+
+def _with_ids(module: nn.Module, inputs: ModelInputs) -> nn.Module:
+    """Give a module the attribute `ids`, unless it has one: for each kind of id, a dict from the ids to their rows."""
+    names = {kind: ids.names for kind, ids in inputs.ids.items()}
+    if inputs.kind.task == "links":
+        names["relation"] = inputs.kind.classes
+    if names and not hasattr(module, "ids"):
+        vars(module)["ids"] = {kind: {name: row for row, name in enumerate(each)} for kind, each in names.items()}
     return module
 
 

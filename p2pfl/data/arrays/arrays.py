@@ -77,8 +77,10 @@ def with_usual_names(path: Path, members: Mapping[str, Array]) -> dict[str, Arra
     Raises ConfigError if two arrays could be the same one.
     """
     found = dict(members)
-    if "edge_index" in members:
-        found.setdefault("edges", members["edge_index"])
+    if "edges" in members:
+        found.pop("edge_index", None)
+    elif "edge_index" in members:  # it also keeps its name, which says that the edges have directions
+        found["edges"] = members["edge_index"]
     for parts, suffix in ((_TRAIN, ""), (_TEST, "_test"), (_VALID, "_test")):
         if suffix and found.keys() & {"x_test", "y_test"}:
             break  # do not mix two test parts

@@ -23,7 +23,15 @@ from p2pfl.data.arrays.arrays import (
 from p2pfl.data.arrays.labels import many_labels
 from p2pfl.data.conversions import Conversions
 from p2pfl.data.dataset import Dataset, Origin
-from p2pfl.data.graphs.edges import read_border, read_edges, read_masks, unlabelled_nodes, without_labels
+from p2pfl.data.graphs.edges import (
+    given_names,
+    read_border,
+    read_edges,
+    read_given_edges,
+    read_masks,
+    unlabelled_nodes,
+    without_labels,
+)
 from p2pfl.data.graphs.links import of_edges
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.names import is_number
@@ -166,8 +174,9 @@ def graph_or_arrays(
     codes: bool = False,
 ) -> Dataset:
     """A data set as from `of_arrays`; with `edges`, a graph. Masks may leave nodes out of both parts."""
+    further = given_names(members, spec)
     if spec.task == "links":
-        return of_edges(path, members, features_of(path, members["x"]) if "x" in members else None)
+        return of_edges(path, members, features_of(path, members["x"]) if "x" in members else None, further)
     if "edges" not in members:
         return of_arrays(path, members, spec, classes, codes=codes)
     masks = {name: members[name] for name in ("train_mask", "test_mask") if name in members}
@@ -186,6 +195,9 @@ def graph_or_arrays(
     else:
         edges, border = read_edges(path, members["edges"], count), None
     dataset = replace(dataset, edges=torch.from_numpy(edges), border=border)
+    if "edge_index" in further:
+        given = read_given_edges(path, {name: members[name] for name in further}, count, members.get("common_ids"))
+        dataset = replace(dataset, given_edges=given)
     if masks:
         train, test = (torch.from_numpy(rows) for rows in read_masks(path, masks, count))
         dataset = replace(dataset, train_indices=train, test_indices=test)

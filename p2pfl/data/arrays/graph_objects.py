@@ -11,14 +11,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.data.arrays.from_arrays import labelled
+from p2pfl.data.arrays.from_arrays import features_of, labelled
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.graphs.edges import given_names
+from p2pfl.data.graphs.link_splits import SPLIT_ARRAYS, of_link_split
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.stores.fields import Uneven, field_kind
 from p2pfl.data.stores.small_graphs import EDGES, SmallGraphs, degree_features
+from p2pfl.data.unused import with_notes
 from p2pfl.errors import require
 
-__all__ = ["graph_parts", "members_of", "read_graph_objects", "single_graph"]
+__all__ = ["graph_parts", "link_split", "members_of", "read_graph_objects", "read_link_split", "single_graph"]
 
 
 _READ = ("x", "y", "edge_index", "train_mask", "test_mask", "common_ids")
@@ -33,16 +36,38 @@ def single_graph(value: Any) -> Any:
     return value if ("torch_geometric", "Data") in classes else None
 
 
-def members_of(name: str, graph: Any, spec: DataSpec) -> dict[str, Any]:
-    """The arrays of a graph, as in an .npz file. Raises ConfigError for tensors that no model would get."""
+def members_of(name: str, graph: Any, spec: DataSpec, besides: Sequence[str] = ()) -> dict[str, Any]:
+    """The arrays of a graph, as in an .npz file. Raises ConfigError for tensors that no model would get.
+
+    `besides`: further names that the caller reads.
+    """
     tensors = {key: value for key, value in graph.items() if isinstance(value, Tensor) and key not in spec.drop}
-    known = (*_READ, *_WITHOUT_USE, *["edge_type"] * (spec.task == "links"))
+    known = (*_READ, *_WITHOUT_USE, *["edge_type"] * (spec.task == "links"), *given_names(tensors, spec), *besides)
     unused = [key for key in tensors if key not in known]
-    sentence = f"{name} gives a graph with {', '.join(unused)}, but models of one graph get only x and edge_index"
+    sentence = f"{name} gives a graph with {', '.join(unused)}, but models of one graph get only x and the edges"
     require(not unused, f"{sentence}; list the others in data.drop")
     require("edge_index" in tensors, f"{name} gives a graph without edge_index; add its edges")
     members = {key: value.detach().to_dense().cpu().numpy() for key, value in tensors.items()}
-    return members | {"edges": members["edge_index"], "num_nodes": graph.num_nodes}
+    return members | {"num_nodes": graph.num_nodes}
+
+
+def link_split(value: Any) -> Sequence[Any]:
+    """The graphs that PyG's `RandomLinkSplit` has made, also as the transform of a data set. Else empty."""
+    if _of_pyg(value) and hasattr(value, "indices") and len(value) == 1:
+        value = value[0]
+    are_graphs = isinstance(value, tuple | list) and len(value) in (2, 3) and all(map(_is_graph, value))
+    has_links = are_graphs and any(name in value[0] for name in SPLIT_ARRAYS)
+    return value if has_links else ()
+
+
+def read_link_split(name: str, parts: Sequence[Any], spec: DataSpec) -> Dataset:
+    """The data set in the result of `link_split`: the first graph is for training, and the last one for testing."""
+    plain = all(single_graph(each) is not None for each in parts)
+    require(plain, f"{name} gives a {type(parts[0]).__name__}; give a `Data` for each part, as from to_homogeneous()")
+    train, test = (members_of(name, each, spec, SPLIT_ARRAYS) for each in (parts[0], parts[-1]))
+    dataset = of_link_split(Path(name), train, test, features_of(Path(name), train["x"]) if "x" in train else None)
+    note = "the second of the three graphs is not used (the first is for training, and the last for testing)"
+    return with_notes(dataset, note) if len(parts) == 3 else dataset
 
 
 def graph_parts(value: Any) -> list[Sequence[Any]]:

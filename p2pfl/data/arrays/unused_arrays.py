@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.data.arrays.arrays import with_usual_names
+from p2pfl.data.graphs.edges import given_names
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.unused import not_used
 from p2pfl.text import joined
@@ -41,4 +42,5 @@ def _read_names(given: Mapping[str, Any], spec: DataSpec) -> list[str]:
         roles = _OF_LINKS
     elif "edges" in own_names:
         roles = _OF_NODES
-    return [str(own_names[role]) for role in roles if role in own_names]
+    read = [str(own_names[role]) for role in roles if role in own_names]
+    return [*dict.fromkeys([*read, *given_names(own_names, spec)])]

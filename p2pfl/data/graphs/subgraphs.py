@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.data.dataset import Border, Dataset
+from p2pfl.data.given_edges import GivenEdges
 from p2pfl.data.graphs.linked import community_holders, holders_of_nodes
 from p2pfl.data.graphs.links import drawn_for, links_of
 from p2pfl.data.partition import partition, partition_test
@@ -18,11 +19,29 @@ from p2pfl.data.specs import PartitionSpec
 from p2pfl.data.stores.linked import LinkedStore, both_ways
 from p2pfl.errors import require
 
-__all__ = ["linked", "of_links", "of_nodes", "without_held_out"]
+__all__ = ["given_edges_of", "linked", "of_links", "of_nodes", "with_edges_for", "without_held_out"]
 
 Places = Sequence[npt.NDArray[np.int64]] | None
 
 _STREAM = 13
+
+
+def given_edges_of(dataset: Dataset) -> GivenEdges | None:
+    """The edges of nodes or links as their source gives them; None for a plain list of edges, and for other data."""
+    store = links_of(dataset)
+    return dataset.given_edges if store is None else store.given
+
+
+def with_edges_for(dataset: Dataset, names: Collection[str], *, undirected: bool) -> Dataset:
+    """The graph for a model that takes only these values of edges, or only an undirected graph."""
+    given, store = given_edges_of(dataset), links_of(dataset)
+    if given is None:
+        return dataset
+    given = given.for_model(names, undirected=undirected)
+    if store is None:
+        return replace(dataset, given_edges=None if undirected else given)
+    tested = store.tested and store.tested.for_model(names, undirected=undirected)
+    return replace(dataset, store=store.with_edges(given, tested))
 
 
 def linked(dataset: Dataset) -> Dataset:
@@ -32,9 +51,11 @@ def linked(dataset: Dataset) -> Dataset:
     require(dataset.x.dim() == 2, sentence)
     rows, edge_index = torch.arange(len(dataset.x)), both_ways(dataset.edges)
     store = LinkedStore(dataset.x.float(), edge_index, border=dataset.border)
+    if dataset.given_edges is not None:
+        store = store.with_edges(dataset.given_edges)
     if not store.x.shape[1]:
         store = replace(store, x=rows, nodes=len(rows))
-    return replace(dataset, x=rows, store=store, edges=None, border=None, on_disk=False)
+    return replace(dataset, x=rows, store=store, edges=None, border=None, given_edges=None, on_disk=False)
 
 
 def of_nodes(
@@ -54,20 +75,28 @@ def of_nodes(
     for client in range(clients):
         held, known = common | (holders == client), torch.ones_like(kept)
         known[lost[client]] = False
-        parts.append(_subgraph(whole, held, both_ways(edges[:, known])))
+        parts.append(_subgraph(whole, held, edges[:, known], edges[:, ~known]))
         kept |= held[edges].all(0)
     share = 1 - float(kept.float().mean()) if len(kept) else 0.0
     outcome = "and lost to both" if spec.edges == "own" else "and count by sums, which each host computes by itself"
     return replace(whole, notes=(*whole.notes, f"{share:.0%} of the edges are between clients, {outcome}")), parts
 
 
-def _subgraph(whole: Dataset, held: Tensor, edge_index: Tensor) -> Dataset:
-    """The nodes for which `held` is true, numbered anew. Their former numbers are their ids."""
+def _subgraph(whole: Dataset, held: Tensor, known: Tensor, lost: Tensor) -> Dataset:
+    """The nodes for which `held` is true, numbered anew. Their former numbers are their ids.
+
+    `known`, `lost`: (2, links) the links that the client knows, and the others, with the lower node first.
+    """
     assert isinstance(whole.store, LinkedStore)
+    edge_index = both_ways(known)
     ids, places, ends = held.nonzero()[:, 0], held.cumsum(0) - 1, held[edge_index]
     leaving = edge_index[:, ends[0] & ~ends[1]]
     border = Border(ids, places[leaving[0]], leaving[1])
     store = replace(whole.store, x=whole.store.x[ids], edge_index=places[edge_index[:, ends.all(0)]], border=border)
+    if (given := whole.store.given) is not None:
+        keys = given.index.amin(0) * len(held) + given.index.amax(0)
+        given = given.take(~torch.isin(keys, lost[0] * len(held) + lost[1]))
+        store = store.with_edges(given.renumbered(places.where(held, -1)))
     train, test = (places[rows[held[rows]]] for rows in (whole.train_indices, whole.test_indices))
     return replace(
         whole, x=places[ids], y=whole.y[ids], train_indices=train, test_indices=test, groups=None, store=store
@@ -91,7 +120,7 @@ def of_links(dataset: Dataset, spec: PartitionSpec, clients: int, seed: int, pla
     parts = []
     for own, tested in zip(trained, partition_test(real, spec, trained, seed), strict=True):
         rows = drawn_for(dataset, own.indices), drawn_for(dataset, tested.indices)
-        known = replace(store, edge_index=both_ways(store.pairs[:, own.indices]))
+        known = store.with_links(own.indices)
         parts.append(replace(dataset, train_indices=rows[0], test_indices=rows[1], store=known))
     return parts
 
@@ -104,4 +133,4 @@ def without_held_out(dataset: Dataset, spec: PartitionSpec, seed: int) -> Datase
     rows = dataset.train.split(spec.holdout, seed, by_class=spec.consistent)[0].indices
     rows = rows[rows < len(dataset.y) // (1 + store.negatives)]
     require(len(rows) > 0, f"partition.holdout is {spec.holdout}, which leaves a client without links; lower it")
-    return replace(dataset, store=replace(store, edge_index=both_ways(store.pairs[:, rows])))
+    return replace(dataset, store=store.with_links(rows))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import torch
 
 from p2pfl.data.dataset import Dataset, Store
@@ -22,8 +24,10 @@ def blank_of(kind: DataSchema) -> Dataset:
     store: Store | None = None
     if SmallGraphs.describes(kind.fields):
         store = SmallGraphs.blank(kind.fields)
+    elif level_of(kind.fields):
+        store = replace(LinkedStore.blank(kind.fields), node_hash=kind.node_hash)
     elif kind.fields:
-        store = LinkedStore.blank(kind.fields) if level_of(kind.fields) else Fields.blank(kind.fields, length)
+        store = Fields.blank(kind.fields, length)
     x = torch.zeros(2, *kind.shape, dtype=torch.int64 if kind.codes else torch.float32)
     named = bool(kind.classes or kind.vocabulary)
     targets = (size or length for size in kind.targets)

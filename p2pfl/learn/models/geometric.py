@@ -11,7 +11,7 @@ from p2pfl.data.stores.small_graphs import SmallGraphs
 from p2pfl.errors import require
 from p2pfl.learn.tasks.calling import parameters_of
 
-__all__ = ["has_lazy_layers", "refuse_cached", "takes_edges", "with_channels"]
+__all__ = ["has_lazy_layers", "refuse_cached", "takes_edge_value", "takes_edges", "with_channels"]
 
 
 def with_channels(arguments: Mapping[str, object], kind: DataSchema) -> Mapping[str, object]:
@@ -26,6 +26,14 @@ def with_channels(arguments: Mapping[str, object], kind: DataSchema) -> Mapping[
 def takes_edges(module: nn.Module) -> bool:
     """Whether a module has a parameter `edge_index` in its `forward`, or a layer that passes messages."""
     return "edge_index" in parameters_of(module).names or any(map(_passes_messages, module.modules()))
+
+
+def takes_edge_value(module: nn.Module, name: str) -> bool:
+    """Whether a module takes a field such as `edge_weight`: by its name, or in a `Data`."""
+    taken = parameters_of(module)
+    takes_data = len(taken.names) == 1 and not taken.takes_more
+    is_used = getattr(module, f"supports_{name}", True)  # PyG's ready-made models take values that they ignore
+    return bool(is_used) and (name in taken.names or taken.takes_any or takes_data)
 
 
 def has_lazy_layers(module: nn.Module) -> bool:

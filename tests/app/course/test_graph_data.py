@@ -254,10 +254,10 @@ def test_a_users_model_trains_on_a_users_graph(model):
 
 
 def test_tensors_of_a_graph_are_not_left_out_silently():
-    given = as_data(edge_weight=torch.ones(GRAPH["edges"].shape[1]))
-    with pytest.raises(ConfigError, match=r"edge_weight.*data\.drop"):
+    given = as_data(pos=torch.ones(90, 2))
+    with pytest.raises(ConfigError, match=r"pos.*data\.drop"):
         prepared(given)
-    assert len(prepared(given, data={"drop": ["edge_weight"]}).dataset.y) == 90
+    assert len(prepared(given, data={"drop": ["pos"]}).dataset.y) == 90
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pfl.app.course.building.graph_data import with_edges_for_model
 from p2pfl.app.course.config import Config
 from p2pfl.data.arrays.arrays import CHANNELS_NOTE, PIXELS_NOTE, is_channels_last
 from p2pfl.data.dataset import Dataset
@@ -70,6 +71,7 @@ class AsGiven:
 
     def __call__(self, dataset: Dataset, kind: DataSchema | None = None) -> Dataset:
         """The data set as the model gets it. `kind`: the data of the other sites, if known. Raises ConfigError."""
+        dataset = with_edges_for_model(self.config, dataset)
         if not _has_own_module(self.config):
             return dataset
         dataset = self._with_inputs(dataset)

@@ -13,7 +13,7 @@ from p2pfl.app.course.building.as_given import AsGiven, with_numbering_note
 from p2pfl.app.course.building.cell_uses import listed_uses
 from p2pfl.app.course.building.course_tests import joined_tests
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
-from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph
+from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph, with_stored_nodes
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
 from p2pfl.app.course.building.preparation import agreed_classes, scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.building.public_data import set_aside
@@ -231,7 +231,7 @@ def _as_before(dataset: Dataset, spec: DataSpec) -> Dataset:
     if not isinstance(spec, SiteSpec) or spec.run_folder is None or spec.source in BUILT_IN_DATA:
         return dataset
     used = stored_rows(spec.run_folder) if spec.run_folder else UsedRows.empty()
-    return with_former_parts(dataset, used, spec.features)
+    return with_former_parts(with_stored_nodes(dataset, spec.run_folder), used, spec.features)
 
 
 def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from p2pfl.data.site_table import SiteTable
     from p2pfl.learn.model import Model
+    from p2pfl.node.node import Node
     from p2pfl.privacy.account import Account
     from p2pfl.rounds.learner import Learner
 
@@ -73,6 +74,21 @@ class SeatContext:
     def seed(self) -> int:
         """The seed of the course."""
         return self.learner.seed
+
+    def rounds_from(self, first: int) -> range:
+        """The rounds to run now, counted from 0: from `first` to the next checkpoint, or to the end of the course."""
+        rounds: int = self.settings.rounds
+        return range(first, rounds if self.stop is None else min(self.stop, rounds))
+
+    async def end_round(
+        self, node: Node, round: int, state: RoleState, metrics: Mapping[str, float], participants: int = 1
+    ) -> None:
+        """Report a round (from 0) of a role of your own. A host first saves `state`, for `resume` after a restart."""
+        from p2pfl.node.events import RoundEnded  # noqa: PLC0415 - reading a course needs no node
+        from p2pfl.rounds.durable import RoundStore  # noqa: PLC0415 - the same
+
+        await RoundStore(self.journal).commit(node, round + 1, state, metrics, final=round + 1 == self.settings.rounds)
+        node.emit(RoundEnded(round + 1, participants, dict(metrics)))
 
 
 @dataclass(frozen=True, slots=True)

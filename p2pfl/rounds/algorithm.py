@@ -277,6 +277,12 @@ class Algorithm:
         return not (self.of_tables or self.describes)
 
     @property
+    def has_own_roles(self) -> bool:
+        """Whether its roles are a user's own, with no engine of p2pfl below them."""
+        modules = {base.__module__ for role in self.roles for base in role.__mro__} - {__name__}
+        return not any(module.startswith("p2pfl.") for module in modules)
+
+    @property
     def only_fits(self) -> bool:
         """The trait of this name; without traits, true unless it works on columns or tables."""
         return self.traits.only_fits if self.traits else self.party_model is None and not self.of_tables

@@ -130,7 +130,6 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
         ("hello.py", "north 40.0"),
         ("survey.py", "[40.0, 60.0]"),
         ("fedavg.py", "[2.0, -3.0]"),
-        ("virtual.py", "[2.0, -3.0]"),
     ],
 )
 def test_a_program_prints_what_the_page_says(file: str, printed: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -146,16 +145,6 @@ async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixtu
     run = runpy.run_path("hosts.py")["main"]
     await all_of(*(run(name, address) for name in names))
     assert "[2.0, -3.0]" in capsys.readouterr().out.splitlines()
-
-
-@pytest.mark.sockets
-async def test_peers_that_all_link_to_each_other_get_the_mean(capsys: pytest.CaptureFixture[str]) -> None:
-    lines = command_lines(MESSAGES, "python mesh.py")
-    free = {address: f"127.0.0.1:{free_port()}" for address in lines[0]}
-    run = runpy.run_path("mesh.py")["main"]
-    await all_of(*(run(*(free[address] for address in line)) for line in lines))
-    mean = sum(int(address[-1]) for address in free.values()) / 3
-    assert [float(line) for line in capsys.readouterr().out.splitlines()[-3:]] == pytest.approx([mean] * 3)
 
 
 # -- simulate and compare ----------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
 from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
@@ -49,6 +50,7 @@ from p2pfl.learn.arithmetic import make_reproducible
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.events import CourseEnded, Event, UpdateMissing
+from p2pfl.rounds.algorithm import Resumes
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.finish.events import ModelAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted
@@ -185,10 +187,10 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
         if profile is not None:
             results["profile"] = profile.entries()
         long_rounds.end_course()
-        if setup.algorithm.has_model:
+        if setup.algorithm.has_model and len(outcome.params):
             _keep_models(display, folder, setup, outcome)
             results["verdict"] = _verdict(options, setup, compute, outcome)
-        else:
+        elif not setup.algorithm.has_model:
             from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
 
             results |= table_verdict(setup, results, options.compare_alone)
@@ -251,11 +253,15 @@ def _last_metrics(outcome: Outcome) -> dict[str, float]:
 
 def _verdict(options: SimulateOptions, setup: Setup, compute: Compute, outcome: Outcome) -> dict[str, Any]:
     from p2pfl.app.verdict.judge import Judge  # noqa: PLC0415 - loads torch
+    from p2pfl.app.verdict.last_round import common_test_rows  # noqa: PLC0415 - the same
 
     last = {} if outcome.divergence else _last_metrics(outcome)  # those of another model
     compare = "never" if outcome.divergence else options.compare_alone
     judge = Judge(setup, compute, outcome.params, last, compare, own=outcome.own, divergence=outcome.divergence)
-    return asyncio.run(replace(judge, rounds=outcome.end.standing.round).verdict())
+    judge = replace(judge, rounds=outcome.end.standing.round, are_models_apart=outcome.are_models_apart)
+    if setup.parts:
+        judge = replace(judge, tested=common_test_rows(setup.dataset, outcome.end.roles[0][0]))
+    return asyncio.run(judge.verdict())
 
 
 def _exit_code(display: Display, outcome: Outcome, folder: RunFolder) -> int:
@@ -332,7 +338,7 @@ def _can_go_on(setup: Setup, end: Checkpoint) -> bool:
 
     values = (value for states in end.roles.values() for state in states for value in state.values())
     size = sum(4 * value.numel() for value in values if isinstance(value, Tensor))
-    if setup.parts or not setup.config.privacy.plain or size > MAX_BYTES:
+    if setup.parts or not end.roles or not setup.config.privacy.plain or size > MAX_BYTES:
         return False
     try:
         check_config(setup.config, checkpoints=True)
@@ -349,7 +355,8 @@ def _tell_again(options: SimulateOptions, where: Path) -> Exit | None:
     with Display(as_json=options.json, total=0) as display:
         display.row("report", **results, folder=str(where))
         divergence = results.get("divergence")
-        more = "; to go on, add --course.rounds with a higher number" * ("model_hash" in results and not divergence)
+        can_go_on = "model_hash" in results and not divergence and (where / CHECKPOINT).exists()
+        more = "; to go on, add --course.rounds with a higher number" * can_go_on
         display.line(f"this run has ended{more}")
         print_result(display, results)
         print_verdict(display, results)
@@ -376,6 +383,11 @@ def _start(options: SimulateOptions, where: Path) -> Checkpoint:
         not others,
         f"--resume continues the run in {where} unchanged; leave out all options that change the course or the run, "
         "except for --course.rounds",
+    )
+    algorithm = ALGORITHMS[stored.course.name]
+    require(
+        not algorithm.has_own_roles or any(issubclass(role, Resumes) for role in algorithm.roles),
+        f"--resume: no role of {stored.course.name} saves its state; give it `state` and `resume`, and start again",
     )
     start = Checkpoint.load(where)
     done = start.standing.round

@@ -23,14 +23,16 @@ from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.new_data import NewData
-from p2pfl.app.host.running import RunResult, report, run_roles
+from p2pfl.app.host.running import RunResult, report, report_result, run_roles
 from p2pfl.app.host.seat_run import SeatRun
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.runs.kept_models import ModelKeeper
+from p2pfl.app.runs.verdict_lines import COMMON_MODEL
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
+from p2pfl.app.verdict.last_round import common_test_rows
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.amending import Checkpointed, FormerTiers, SecretSeeds
@@ -45,7 +47,7 @@ from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
 from p2pfl.offload import HUGE, offload
-from p2pfl.rounds.algorithm import HoldsModel
+from p2pfl.rounds.algorithm import HoldsModel, HoldsResult, Resumes
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
@@ -108,6 +110,9 @@ class ModelRun(SeatRun):
             compare = self.options.compare_alone
             judged = models[-1], ran.metrics, compare, self.seat
             self._judge = Judge(setup.at(self.seat), self.compute, *judged, rounds=ran.rounds)
+            if setup.parts and self.seat == 0:
+                active = next(role for role in self.roles if isinstance(role, Resumes))
+                self._judge = replace(self._judge, tested=common_test_rows(setup.dataset, active.state()))
             self._pooled = await pool.pooled(self._judge)
         return ran
 
@@ -117,7 +122,10 @@ class ModelRun(SeatRun):
             self._verdict = await self._judge.verdict(None if self._judge.divergence else self._pooled)
 
     async def report(self, ran: RunResult) -> None:
-        if self._judge is None:
+        has_result = any(isinstance(role, HoldsResult) for role in self.roles)
+        if self._judge is None and self.setup.algorithm.has_own_roles and not has_result:
+            report_result(self.kept, self.display, ran, {COMMON_MODEL: False})
+        elif self._judge is None:
             await super().report(ran)
         else:
             params, more = self._judge.params, _importance(self.setup.config, self.roles[0])

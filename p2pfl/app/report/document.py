@@ -17,7 +17,7 @@ from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, se
 from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
 from p2pfl.app.runs.summaries import Result
-from p2pfl.app.runs.verdict_lines import WARNING
+from p2pfl.app.runs.verdict_lines import WARNING, common_hash
 from p2pfl.app.status.html_page import document, grid
 from p2pfl.app.status.sent import sent_totals
 from p2pfl.app.status.stored import status_of
@@ -202,7 +202,8 @@ class _Report:
     def versions(self) -> Iterator[str]:
         report = self.result.report
         versions = ", ".join(f"{name} {version}" for name, version in report.get("versions", {}).items())
-        hashes = {title: report.get(name) for name, title in _HASHES.items()}
+        shown = {**report, "model_hash": common_hash(report) or None}
+        hashes = {title: shown.get(name) for name, title in _HASHES.items()}
         yield facts(
             {
                 "Software": versions or "not recorded",

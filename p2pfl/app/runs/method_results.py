@@ -18,7 +18,7 @@ import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, Result, entry_of
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.verdict_lines import print_verdict
+from p2pfl.app.runs.verdict_lines import common_hash, means_note, print_verdict
 from p2pfl.app.terminal.words import measured, measured_by_group
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.host.status.elements import TextTable
@@ -137,7 +137,9 @@ def _cut(text: str) -> str:
 
 def outcome_line(report: Mapping[str, Any]) -> str:
     """The hash by which nodes can compare what a run has made."""
-    return f"final model {report['model_hash']}" if "model_hash" in report else f"result {report['result_hash']}"
+    if "result_hash" in report:
+        return f"result {report['result_hash']}"
+    return f"final model {found}" if (found := common_hash(report)) else "no common model"
 
 
 def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[str, float], folder: Path) -> None:
@@ -152,6 +154,8 @@ def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[
             shown += "; the final model is that of the best round"
         if report.get("hashes_differ") and "trace" in report:  # only a simulation sees all nodes
             shown += "; these are means over the nodes' own models"
+        elif means := means_note(metrics):
+            shown += f"; {means}"
         display.line(f"{what}: {shown}")
     for line in measured_by_group(metrics):
         display.line(f"{what} of {line}")

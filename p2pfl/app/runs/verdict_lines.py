@@ -6,17 +6,34 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.learn.specs import CLIENT
+from p2pfl.learn.specs import BY_CLIENTS, CLIENT
 
 if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display
 
-__all__ = ["HELD_OUT", "WARNING", "as_block", "print_verdict", "training_rows_note", "verdict_lines", "verdict_value"]
+__all__ = [
+    "COMMON_MODEL", "HELD_OUT", "WARNING", "as_block", "common_hash", "means_note", "print_verdict",
+    "training_rows_note", "verdict_lines", "verdict_value",
+]  # fmt: skip
 
 WARNING = "WARNING: "
 """The start of a line that warns."""
 HELD_OUT = "clients_measure_held_out_rows"
 """The entry of report.json that earlier releases lack. Their clients could measure training rows."""
+COMMON_MODEL = "common_model"
+"""The entry of report.json that is false if the nodes end with personal models, with parts of one, or with none."""
+
+
+def common_hash(report: Mapping[str, Any]) -> str:
+    """The hash of the model in a report.json; empty if the course has no common model."""
+    return str(report.get("model_hash", "")) if report.get(COMMON_MODEL, True) else ""
+
+
+def means_note(metrics: Iterable[str]) -> str:
+    """Words that tell the clients' metrics from those of a verdict, which pools the rows; empty if there are none."""
+    names = list(metrics)
+    found = [f"{prefix}*" for prefix in BY_CLIENTS if any(name.startswith(prefix) for name in names)]
+    return f"{' and '.join(found)} are means over the clients" if found else ""
 
 
 def verdict_lines(report: Mapping[str, Any], entry: str = "verdict") -> list[str]:

@@ -9,6 +9,7 @@ import orjson
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.runs.method_results import result_entries
+from p2pfl.app.runs.verdict_lines import COMMON_MODEL
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.report import seconds_to_accuracy
@@ -27,7 +28,7 @@ def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, 
     return {
         "course": course_hash(setup.config),
         "tier": str(setup.former_tier if outcome.end.standing.former_tiers else setup.tier),
-        **(result_entries(name, result) if result else {"model_hash": vector_hash(outcome.params.numpy())}),
+        **(result_entries(name, result) if result else _hash_entries(outcome)),
         "rounds": len(outcome.rounds),
         "ended": outcome.reason,
         **({"warning": outcome.warning} if outcome.warning else {}),
@@ -49,6 +50,11 @@ def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, 
         **setup.record.entries(),
         **({} if (privacy := setup.report()) is None else {"privacy": asdict(privacy)}),
     }
+
+
+def _hash_entries(outcome: Outcome) -> dict[str, object]:
+    found: dict[str, object] = {"model_hash": vector_hash(outcome.params.numpy())} if len(outcome.params) else {}
+    return found | ({COMMON_MODEL: False} if outcome.are_models_apart else {})
 
 
 def _model_entries(setup: Setup) -> dict[str, object]:

@@ -91,6 +91,8 @@ class Outcome:
     """`result` as an object with typed fields; None unless a method of p2pfl has made it."""
     is_judged_by_clients: bool = field(default=False, kw_only=True)
     """Whether `client_accuracy` and `client_loss` describe the result, as they do for personal models."""
+    are_models_apart: bool = field(default=False, kw_only=True)
+    """Whether roles of your own have ended without a common model. If none has a model, `params` is empty."""
     _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
 
     @property
@@ -188,11 +190,13 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         saved(reached)
         if 0 < until <= reached.standing.round:
             break
-    standing = reached.standing
+    standing, reason = reached.standing, recorder.reason
+    if not reason and setup.algorithm.has_own_roles and standing.round == setup.config.course.rounds:
+        reason = f"all {standing.round} rounds are done"
     outcome: Callable[..., Outcome] = _TableOutcome if training is None else _trained(training, vectors, rounds)
     return outcome(
         rounds,
-        f"{skipped} of {len(rounds)} rounds were skipped" if 2 * skipped > len(rounds) else recorder.reason,
+        f"{skipped} of {len(rounds)} rounds were skipped" if 2 * skipped > len(rounds) else reason,
         standing.packets,
         standing.bytes,
         standing.trace,
@@ -216,6 +220,7 @@ def _trained(training: SimulatedTraining, vectors: Mapping[int, Tensor], rounds:
         final.params,
         own=final.own,
         divergence=final.divergence,
+        are_models_apart=final.are_models_apart,
         balance=training.balance,
         hopeless=training.attempts.hopeless,
         broken_workers=training.attempts.broken,
@@ -246,6 +251,12 @@ class _Stretch:
         attackers, metrics = setup.config.attack.seats, setup.config.metrics
 
         def ended(done: Round) -> None:
+            if done.round <= before.round and setup.algorithm.has_own_roles:
+                raise ConfigError(
+                    f"course.name: the algorithm has run round {done.round} again after the checkpoint of round "
+                    f"{before.round}; save the round in `state`, restore it in `resume`, and loop over "
+                    "context.rounds_from(round)"
+                )
             self.ended(done)
             if self.learned is not None:
                 self.learned(done.round, training.model(self._held(world)) if training else setup.model.initial)

@@ -39,6 +39,7 @@ class FinalModels(NamedTuple):
     params: Tensor
     own: dict[int, Tensor]
     divergence: str = ""
+    are_models_apart: bool = False
 
 
 class SimulatedTraining:
@@ -80,6 +81,8 @@ class SimulatedTraining:
         held, variants = [*by_seat.values()], self._setup.variants
         if not self._setup.algorithm.has_model:
             return self._setup.model.initial
+        if not held and self._setup.algorithm.has_own_roles:
+            return torch.empty(0)
         if variants is not None and not self._setup.has_server:  # as at a server, only the shared part is trained
             parts = torch.stack([variants[seat].variety.shared.take(each) for seat, each in by_seat.items()])
             return variants.general.variety.shared.put(self._setup.model.initial, self._mean(parts, by_seat))
@@ -102,18 +105,26 @@ class SimulatedTraining:
         """The models with which the run ends. If it has diverged, these are the last sound ones."""
         params = self.model(by_seat)
         own = self._own_models(by_seat, params)
-        if not self._setup.algorithm.has_model:
-            return FinalModels(params, own)
+        is_apart = self._are_apart(by_seat)
+        if not self._setup.algorithm.has_model or not len(params):
+            return FinalModels(params, own, are_models_apart=is_apart)
         losses = LossHistory()
         losses.add(done.metrics for done in rounds)
         models: dict[int | None, Tensor] = {None: params}
         models |= {seat: each for seat, each in own.items() if seat in self._setup.shards}
         found = run_virtual(self.soundness.examine(models, losses, self._compute))
         if found is None:
-            return FinalModels(params, own)
+            return FinalModels(params, own, are_models_apart=is_apart)
         if found.models is not models:  # they are rolled back
             own = {seat: each for seat, each in found.models.items() if seat is not None}
-        return FinalModels(found.models[None], own, found.sentence)
+        return FinalModels(found.models[None], own, found.sentence, is_apart)
+
+    def _are_apart(self, by_seat: Mapping[int, Tensor]) -> bool:
+        """Whether a user's own roles end without a common model: neither a server has one, nor all nodes the same."""
+        if not self._setup.algorithm.has_own_roles or (self._setup.has_server and 0 in by_seat):
+            return False
+        held = [*by_seat.values()]
+        return not held or not all(each.equal(held[0]) for each in held)
 
     def _own_models(self, by_seat: Mapping[int, Tensor], params: Tensor) -> dict[int, Tensor]:
         """The models of the seats that end with another than `params`."""

@@ -15,7 +15,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.runs.summaries import Result
-from p2pfl.app.runs.verdict_lines import verdict_value
+from p2pfl.app.runs.verdict_lines import common_hash, verdict_value
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.errors import ConfigError
@@ -208,8 +208,8 @@ def _cost(status: NodeStatus, report: Mapping[str, Any]) -> str:
         parts.append(f"It took {span(report['virtual_seconds'])} of virtual time.")
     if "bytes" in report:
         parts.append(f"All nodes together sent {size(report['bytes'])}.")
-    if "model_hash" in report:
-        parts.append(f"The hash of the model begins with {report['model_hash'][:12]}.")
+    if model_hash := common_hash(report):
+        parts.append(f"The hash of the model begins with {model_hash[:12]}.")
     return " ".join(parts)
 
 

@@ -17,14 +17,17 @@ from torch import Tensor
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.course_tests import is_same
 from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
+from p2pfl.app.verdict.choices import choice_predictions, is_of_choices, only_ranking
 from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
+from p2pfl.app.verdict.last_round import UNBALANCED, of_last_round
 from p2pfl.compute.job import Compute
-from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.dataset import Shard
 from p2pfl.data.specs import is_import_path
 from p2pfl.data.splitting.equal_rows import repeated_share
+from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import ComputeError, P2pflError
+from p2pfl.host.status.words import counted
 from p2pfl.learn.evaluation.evaluate import evaluate
-from p2pfl.learn.evaluation.intervals import SampleDesign, area_trials, largest_effect, trials_of
 from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_of
@@ -44,8 +47,6 @@ _MAX_OWN_MODELS = 1000
 
 _SAMPLE = 2000  # training rows that are measured to find out why a model is bad
 _LEAST_SAMPLE = 50  # if fewer are affordable, none are measured
-_UNBALANCED = 0.75  # the accuracy of guessing
-_USUAL_MAE = 0.75  # as a share of the RMSE, between normal errors and those of Laplace
 
 
 class Pooled(NamedTuple):
@@ -71,6 +72,8 @@ class Judge:
     own: Mapping[int, Tensor] = field(default_factory=dict)  # the models of seats that end with another than `params`
     divergence: str = ""  # a sentence, if training has diverged; `params` is then the last sound model
     rounds: int = 0  # that were run; 0: all of the course
+    tested: Shard | None = None  # of a vertical course: the test rows that all parties have
+    are_models_apart: bool = False  # see `Outcome`
 
     @cached_property
     def predictions(self) -> Predictions | str:
@@ -78,8 +81,7 @@ class Judge:
         try:
             if reason := self._obstacle():
                 return reason
-            model = self.setup.model
-            return Predictions.joined([predictions_of(params, model, rows) for params, rows in self._measured])
+            return Predictions.joined([self._predicted(params, rows) for params, rows in self._measured])
         except ComputeError as error:
             return str(error)
         except Exception as error:  # noqa: BLE001 - the user's own model may raise anything, and its run has succeeded
@@ -105,6 +107,10 @@ class Judge:
             verdict = replace(verdict, cause=await asyncio.to_thread(self._cause, verdict))
         return verdict.entries(self.setup.dataset.classes, self.seat)
 
+    def _predicted(self, params: Tensor, rows: Shard) -> Predictions:
+        predict = choice_predictions if is_of_choices(self.setup) else predictions_of
+        return predict(params, self.setup.model, rows)
+
     # -- the rows ------------------------------------------------------------------------------------------------------
 
     @property
@@ -122,6 +128,8 @@ class Judge:
         """Whether the result of the course is a model for each site."""
         shape = self.setup.config.shape
         if shape.has_personal_models or (shape.ends_with_own_models and shape.clients_evaluate):
+            return True
+        if self.are_models_apart and self.setup.has_server:
             return True
         return self.setup.variants is not None and self.seat is None
 
@@ -162,6 +170,15 @@ class Judge:
         newer = self.setup.newer.get(self.seat or 0)
         common = self.setup.dataset.test if newer is None else newer.test
         return found if found or self._is_personal or not common else [(self.params, common)]
+
+    @cached_property
+    def _tested_in_rounds(self) -> tuple[Shard, ...]:
+        """The rows behind the metrics of the last round."""
+        setup = self.setup
+        if self.tested is not None:
+            return (self.tested,)
+        newer = setup.newer.get(self.seat or 0)
+        return setup.course_tests or ((newer.test if newer else None) or setup.dataset.test,)
 
     @property
     def _trained(self) -> list[Shard]:
@@ -214,7 +231,6 @@ class Judge:
     def _assessed(self, pooled: Pooled) -> Verdict:
         """The verdict without the comparison."""
         config, found = self.setup.config, self.predictions
-        notes: list[str] = []
         quality: Quality | None
         if pooled.quality is not None:
             quality, scope = pooled.quality, f"pooled over {pooled.sites} sites"
@@ -226,8 +242,26 @@ class Judge:
             quality = quality_of(found, config.metrics.own, (pooled.min_rows - 1) * most + 1)
             scope = self._scope(len(self._measured))
         else:
-            quality = None if self._is_personal else _of_last_round(self.metrics, self.setup.dataset)
-            scope = found if quality is None else f"{self._scope(0)} in the last round".lstrip()
+            last = {} if self._is_personal else self.metrics
+            quality = of_last_round(last, self._tested_in_rounds, choices=is_of_choices(self.setup))
+            scope = found if quality is None else self._scope_of_round()
+        if quality is not None and is_of_choices(self.setup):
+            quality = only_ranking(quality)
+        share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)
+        split = "" if quality is None else self._split()
+        return Verdict(
+            quality=quality,
+            scope=scope,
+            pooled_sites=0 if pooled.quality is None else pooled.sites,
+            split=split,
+            repeated_share=share,
+            notes=self._notes(quality, pooled),
+        )
+
+    def _notes(self, quality: Quality | None, pooled: Pooled) -> tuple[str, ...]:
+        config, notes = self.setup.config, []
+        if isinstance(self.predictions, Predictions) and len(self.setup.course_tests) > 1 and "loss" in self.metrics:
+            notes.append("the verdict pools the rows, but the metrics of the rounds are means over the sites")
         if pooled.reason and self._has_own_files and not self.setup.parts and self.setup.variants is None:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
         tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
@@ -243,19 +277,16 @@ class Judge:
             notes.append("course.patience chose the trees by these rows, so the metrics may be slightly too good")
         if quality is not None and self._is_undecided(quality):
             notes.append('accuracy says little about rare labels; add "auc" to metrics.own')
-        share = None if isinstance(found, str) else repeated_share([rows for _, rows in self._measured], self._trained)
-        split = "" if quality is None else self._split()
-        return Verdict(
-            quality=quality,
-            scope=scope,
-            pooled_sites=0 if pooled.quality is None else pooled.sites,
-            split=split,
-            repeated_share=share,
-            notes=tuple(notes),
-        )
+        return tuple(notes)
 
     def _split(self) -> str:
         """Words for the way in which the measured rows were held out."""
+        if is_of_choices(self.setup):
+            return "each user's last item among drawn ones"
+        drawn = self.setup.config.data.negatives
+        return self._split_of_rows() + f", with {counted(drawn, 'drawn pair')} for each link" * bool(drawn)
+
+    def _split_of_rows(self) -> str:
         rows = self._measured[0][1] if self._measured else self.setup.dataset.test
         if not len(rows):
             return split_of(self.setup.config.data) or "as each site has split its rows"
@@ -264,20 +295,41 @@ class Judge:
     def _is_undecided(self, quality: Quality) -> bool:
         """Whether several labels are so unbalanced that even a useful model may have the accuracy of guessing."""
         by_accuracy = self.setup.dataset.task == "multilabel" and quality.by == "accuracy"
-        return by_accuracy and _UNBALANCED < quality.guessing["accuracy"] < 1 and abs(quality.lead) <= quality.chance
+        return by_accuracy and UNBALANCED < quality.guessing["accuracy"] < 1 and abs(quality.lead) <= quality.chance
+
+    @property
+    def _is_mean(self) -> bool:
+        """Whether `params` is the mean of the different models of peers."""
+        is_gossip = self.setup.config.shape.entry.kind == "gossip" or not self.setup.has_server
+        return bool(self.own) and is_gossip and not self._is_personal
 
     def _scope(self, parts: int) -> str:
-        """Words for the rows of so many sites. 0: for those on which rounds are evaluated."""
-        is_mean = bool(self.own) and self.setup.config.shape.entry.kind == "gossip" and not self._is_personal
-        if parts > 1 and is_mean:
+        """Words for the rows of so many sites, and for the model that is measured on them."""
+        if parts > 1 and self._is_mean:
             return f"pooled over {parts} sites, with the mean of all nodes' models"
         if parts > 1:
             return f"pooled over {parts} sites{', each with its own model' * self._is_personal}"
-        if self.seat is not None:
-            return "of this site only" if self._has_own_files or self._is_personal else ""
-        if parts and is_mean:
-            return "with the mean of all nodes' models"
-        return "of one site only" if self._has_own_files and not parts else ""
+        if self.seat is not None and (self._has_own_files or self._is_personal):
+            return "of this site only"
+        dataset = self.setup.dataset
+        is_graph = dataset.edges is not None or isinstance(dataset.store, LinkedStore)
+        is_whole = is_graph and not self._has_own_files and not self._is_personal  # the clients have only parts of it
+        words = ["in the whole graph"] * is_whole + ["with the mean of all nodes' models"] * self._is_mean
+        return ", ".join(words)
+
+    def _scope_of_round(self) -> str:
+        """Words for the rows on which the last round was evaluated."""
+        sites = len(self._tested_in_rounds)
+        if self.tested is not None:
+            return "that all parties have, in the last round"
+        if self._is_mean:
+            return "in the last round, as the mean over the nodes' own models"
+        if sites > 1:
+            return f"in the last round, as the mean over {sites} sites"
+        if self.setup.course_tests:
+            return "of all sites in the last round"
+        is_one_site = self.seat is None and self._has_own_files
+        return f"{'of one site only' if is_one_site else self._scope(1)} in the last round".lstrip()
 
     # -- the comparison ------------------------------------------------------------------------------------------------
 
@@ -327,16 +379,16 @@ class Judge:
 
     def _comparison(self, models: list[Tensor], quality: Quality) -> Comparison:
         """`models`: that of each site alone, and then perhaps the one from all rows."""
-        model, gains, last = self.setup.model, [], self.setup.config.course.rounds - 1
+        gains, last = [], self.setup.config.course.rounds - 1
         for number, (site, alone) in enumerate(zip(self._sites, models, strict=False), 1):
             Pulse().report(TrainingBeat(last, "evaluation", number, len(models)))
             if rows := self._compared_on(site):
-                ours, theirs = (predictions_of(p, model, rows) for p in (self._model_of(site), alone))
+                ours, theirs = (self._predicted(p, rows) for p in (self._model_of(site), alone))
                 gains.append(SiteGain.of(site.seat, ours, theirs, quality, own_rows=self._held_out(site) is not None))
         if len(models) == len(self._sites):
             return Comparison(tuple(gains))
         Pulse().report(TrainingBeat(last, "evaluation", len(models), len(models)))
-        pooled = Predictions.joined([predictions_of(models[-1], model, rows) for _, rows in self._measured])
+        pooled = Predictions.joined([self._predicted(models[-1], rows) for _, rows in self._measured])
         return Comparison(tuple(gains), pooled.value(quality.by))
 
     # -- the cause of a bad result -----------------------------------------------------------------------------------
@@ -385,36 +437,5 @@ class Judge:
             return None, False
         rows = replace(rows, indices=rows.indices[:: 1 + len(rows) // max(1, sample)])
         before, after = (evaluate(each, model, rows).loss for each in (model.initial, params))
-        found = replace(predictions_of(params, model, rows), units=None)  # the question is how well it knows these
+        found = replace(self._predicted(params, rows), units=None)  # the question is how well it knows these
         return quality_of(found), not after <= before + abs(before) / 2
-
-
-def _of_last_round(metrics: Mapping[str, float], dataset: Dataset) -> Quality | None:
-    """The quality by the metrics that a round has measured on the test rows; None if it has not."""
-    rows = len(dataset.test_indices)
-    if not rows:
-        return None
-    if dataset.vocabulary:  # to guess is to find all tokens equally likely
-        guess = {"loss": math.log(dataset.vocabulary)}
-        return Quality(rows, "loss", {"loss": metrics["loss"]}, guess) if "loss" in metrics else None
-    y, trials, has_auc = dataset.test.labels, float(rows), math.isfinite(metrics.get("auc", math.nan))
-    if dataset.task in ("multilabel", "masks"):
-        shares = y.nanmean(0)  # NaN: not measured
-        by, guessing = "accuracy", float(torch.maximum(shares, 1 - shares).nanmean())
-        if dataset.task == "multilabel" and has_auc:
-            counts = zip((y > 0.5).sum(0).tolist(), (y <= 0.5).sum(0).tolist(), strict=True)
-            by, guessing, trials = "auc", 0.5, area_trials([each for each in counts if all(each)] or [(1, 1)])
-    elif y.is_floating_point():
-        by, guessing = "rmse", float(dataset.in_label_units(y).var(0, correction=0).mean().sqrt())
-        rmse = metrics.get("rmse", 0.0)
-        trials = trials_of(by, np.array([1, metrics.get("mae", _USUAL_MAE * rmse), rmse * rmse]), rows)
-    else:
-        y = y[y >= 0]  # the others are ignored
-        by, guessing = "accuracy", int(np.unique(y.numpy(), return_counts=True)[1].max(initial=0)) / max(1, len(y))
-        if len(dataset.classes) == 2 and _UNBALANCED < guessing < 1 and has_auc:  # a useful model may ignore a class
-            by, guessing, trials = "auc", 0.5, area_trials([(guessing * rows, (1 - guessing) * rows)])
-    if not math.isfinite(value := metrics.get(by, math.nan)):
-        return Quality(rows, by, {}, {by: guessing}) if by in metrics else None
-    clusters = dataset.test.row_units.clusters  # without the predictions, the rows of a unit count as copies
-    sample = SampleDesign(len(np.unique(clusters)), largest_effect(clusters, np.ones(rows)))
-    return Quality(rows, by, {by: value}, {by: guessing}).with_interval(trials, sample)

@@ -24,6 +24,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.site.terms import Terms
+from p2pfl.app.verdict.choices import is_of_choices
 from p2pfl.app.verdict.findings import HIDDEN, split_of
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError, RequestDeclined
@@ -114,6 +115,7 @@ class MetricsPool:
         self._least = math.inf if setup.config.data.person and least > 1 else least  # the totals count only rows
         self._is_elected = self._terms.settings.is_elected
         self._may_lack_sites = self._masked and (self._terms.is_open or self._is_elected)
+        self._classes = 2 if is_of_choices(setup) else len(setup.dataset.classes)
         self._summed: tuple[int, ...] = ()  # the seats in the sum
         self._result: TakePooled | None = None
         if self._terms.pooling:
@@ -268,7 +270,7 @@ class MetricsPool:
             require_seat(peer, _HUB)
         else:
             await self._consensus.obey(peer)
-        if request.quality is not None and not request.quality.is_sound(len(self._setup.dataset.classes)):
+        if request.quality is not None and not request.quality.is_sound(self._classes):
             raise RemoteProtocolError("the pooled metrics are malformed")
         self._result = self._result or request
         self._node.notify_change()
@@ -307,7 +309,7 @@ class MetricsPool:
     def _quality(self, totals: npt.NDArray[np.float64]) -> Quality:
         """Raises CourseError if the totals cannot be those of honest sites."""
         dataset = self._setup.dataset
-        classes, own = len(dataset.classes), self._setup.config.metrics.own
+        classes, own = self._classes, self._setup.config.metrics.own
         size = totals_size(classes, dataset.y[:1].numel())
         if len(totals) == size + self._related and 1 <= totals[0] < 2**53:
             units = totals[size:] if self._related else None

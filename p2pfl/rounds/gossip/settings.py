@@ -100,7 +100,7 @@ class GossipSettings:
         """A sentence for the end of a run, or nothing. `common`: whether the algorithm gives all nodes one model."""
         if self.is_personal:
             setting = "finetune_epochs" if self.finetune_epochs else "personal" if self.trains_personally else "private"
-            return f"the nodes' hashes differ, because course.{setting} gives each node a model of its own"
+            return f"course.{setting} gives each node a model of its own"
         if common or self.finish == "agree":
             return ""
         why = "the nodes' hashes differ, because gossip only brings their models close to each other"

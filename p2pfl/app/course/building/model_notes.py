@@ -7,6 +7,7 @@ from itertools import islice
 
 from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
+from p2pfl.app.runs.verdict_lines import COMMON_MODEL
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes, summary
 from p2pfl.data.graphs.linked import crossing_notes
@@ -105,8 +106,17 @@ def training_notes(setup: Setup) -> list[str]:
 
 
 def hash_entries(setup: Setup) -> dict[str, object]:
-    """For the report of a gossip run: a sentence on why the hashes of its nodes differ, if they are meant to."""
+    """For the report of a run: whether it lacks a common model, and why the hashes of its nodes differ."""
+    shape = setup.config.shape
+    is_personal = shape.has_personal_models or shape.settings.has_only_personal_models
+    is_divided = bool(setup.parts) or any(node.model for node in shape.nodes.values())
+    return _gossip_entries(setup) | ({COMMON_MODEL: False} if is_personal or is_divided else {})
+
+
+def _gossip_entries(setup: Setup) -> dict[str, object]:
     config, settings = setup.config, setup.config.course
+    if setup.algorithm.has_own_roles and not setup.has_server and setup.topology.n > 1:
+        return {"hashes_differ": "each node ends with its own model, so the nodes' hashes may differ"}
     if not isinstance(settings, GossipSettings) or setup.topology.n == 1:
         return {}
     common = setup.algorithm.rotates or setup.algorithm.streams(settings, config.compress)

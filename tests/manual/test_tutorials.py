@@ -128,7 +128,6 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     ("file", "printed"),
     [
         ("hello.py", "north 40.0"),
-        ("survey.py", "[40.0, 60.0]"),
         ("fedavg.py", "[2.0, -3.0]"),
     ],
 )

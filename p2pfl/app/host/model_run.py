@@ -20,6 +20,7 @@ from p2pfl.app.course.building.site_sizes import weights_advice
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
+from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.new_data import NewData
@@ -29,7 +30,6 @@ from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.runs.kept_models import ModelKeeper
-from p2pfl.app.runs.verdict_lines import COMMON_MODEL
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.last_round import common_test_rows

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT
 
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display
 
 __all__ = [
-    "COMMON_MODEL", "HELD_OUT", "WARNING", "as_block", "common_hash", "means_note", "print_verdict",
+    "HELD_OUT", "WARNING", "as_block", "common_hash", "means_note", "print_verdict",
     "training_rows_note", "verdict_lines", "verdict_value",
 ]  # fmt: skip
 
@@ -20,8 +21,6 @@ WARNING = "WARNING: "
 """The start of a line that warns."""
 HELD_OUT = "clients_measure_held_out_rows"
 """The entry of report.json that earlier releases lack. Their clients could measure training rows."""
-COMMON_MODEL = "common_model"
-"""The entry of report.json that is false if the nodes end with personal models, with parts of one, or with none."""
 
 
 def common_hash(report: Mapping[str, Any]) -> str:

@@ -8,8 +8,8 @@ import orjson
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import course_hash
+from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.app.runs.method_results import result_entries
-from p2pfl.app.runs.verdict_lines import COMMON_MODEL
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.report import seconds_to_accuracy

@@ -7,7 +7,7 @@ from itertools import islice
 
 from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.runs.verdict_lines import COMMON_MODEL
+from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes, summary
 from p2pfl.data.graphs.linked import crossing_notes

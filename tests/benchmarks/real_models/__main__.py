@@ -19,7 +19,7 @@ import torch
 from tests.benchmarks.real_models.comparison import Comparison, compare, over_seeds
 from tests.benchmarks.real_models.workloads import WORKLOADS
 
-_JUDGED_BY_MEAN = {"gpt": (0, 1, 2, 3, 4)}
+_JUDGED_BY_MEAN = {"gpt": range(10)}
 """Models with their default seeds. A change in the last bits can move the GPT's loss by as much as its bound."""
 _HEAD = (
     "| model | seed | bits | metric | untrained | pooled | unmasked | masked | error, unmasked | error, masked "
@@ -52,7 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.real_models", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(WORKLOADS)}; by default all")
     parser.add_argument("--bits", nargs="+", type=int, default=[0], help="course.secagg.bits; a masked run for each")
-    parser.add_argument("--seeds", nargs="+", type=int, help="of the data and the runs; by default 0, and five for gpt")
+    parser.add_argument("--seeds", nargs="+", type=int, help="of the data and the runs; by default 0, and ten for gpt")
     options = parser.parse_args(arguments)
     names = options.names or list(WORKLOADS)
     if unknown := [name for name in names if name not in WORKLOADS]:

@@ -113,7 +113,7 @@ def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest
     ("name", "changes", "code"),
     [
         ("gpt", {"masked": 2.2}, 0),
-        ("gpt", {"masked": 2.6}, 1),
+        ("gpt", {"masked": 3.2}, 1),
         ("gpt", {"masked": math.nan}, 1),
         ("gpt", {"masked_error": 2e-4}, 1),
         ("lstm", {"masked": 2.2}, 1),
@@ -123,9 +123,9 @@ def test_only_the_loss_of_the_gpt_is_judged_by_the_mean_of_its_seeds(
     name: str, changes: dict[str, float], code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     level = replace(SOUND_LOSS, masked=2.0, masked_error=0)
-    results = iter([level, level, replace(level, **changes), level, level])
+    results = iter([level, level, replace(level, **changes), *[level] * 7])
     monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
-    seeds = [] if name == "gpt" else ["--seeds", *"01234"]
+    seeds = [] if name == "gpt" else ["--seeds", *"0123456789"]
     assert command.main([name, *seeds]) == code
     assert next(results, None) is None
 

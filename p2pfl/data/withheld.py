@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.data.names import in_order
 from p2pfl.data.persons import persons_by_code
-from p2pfl.data.schema import DataSchema, is_withheld, placeholder
+from p2pfl.data.schema import NO_LINK, DataSchema, is_withheld, placeholder
 from p2pfl.data.specs import DataSpec, calendar_columns
 
 if TYPE_CHECKING:
@@ -35,11 +35,12 @@ def unlisted_values(dataset: Dataset, spec: DataSpec, may_leave: Callable[[str, 
 
 def _counted(dataset: Dataset, spec: DataSpec) -> Iterator[tuple[str | None, str, int]]:
     """Each value that was found in the data, with its column and the number of its rows or persons."""
-    numbered = dataset.classes == tuple(map(str, range(len(dataset.classes))))  # tells no more than the model's shape
+    found = [name for name in dataset.classes if name != NO_LINK]  # that one is no value of the data
+    numbered = found == [*map(str, range(len(found)))]  # tells no more than the model's shape
     if not (spec.labels or numbered):
         persons = None if dataset.persons is None else dataset.persons.numpy()
         counts = persons_by_code(dataset.y.flatten().long().numpy(), len(dataset.classes), persons)
-        yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts, strict=True))
+        yield from ((None, name, rows) for name, rows in zip(dataset.classes, counts, strict=True) if name != NO_LINK)
     for column in dataset.columns:
         if column.kind == "categories" and not (calendar_columns(spec) | spec.categories).get(column.name):
             yield from ((column.name, *each) for each in zip(column.values, column.rows, strict=True))

@@ -9,10 +9,12 @@ from torch import Tensor
 
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.dataset import Dataset
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.graphs.known_ids import node_names, with_known_nodes, with_known_relations
 from p2pfl.data.graphs.links import hash_of_nodes, links_of
 from p2pfl.data.graphs.subgraphs import with_edges_for
 from p2pfl.data.ids import Ids
+from p2pfl.errors import require
 from p2pfl.learn.models.builtin import MODELS
 
 __all__ = ["as_in_graph_run", "asked_links"]
@@ -29,7 +31,10 @@ def as_in_graph_run(dataset: Dataset, trained: TrainedModel) -> Dataset:
         dataset = with_known_nodes(dataset, known)
         store = links_of(dataset)
         dataset = replace(dataset, store=store and replace(store, node_hash=kind.node_hash))
-    return with_known_relations(dataset, kind.classes)
+    nameless = f"{dataset.name} has other nodes than the run, and {trained.folder} lacks their names"
+    is_same = kind_of(dataset).node_hash == kind.node_hash
+    require(is_same or not kind.node_hash, f"{nameless}, since its host had no data; use the run folder of a site")
+    return with_known_relations(dataset, kind.classes, "their links carry no messages, and get no score")
 
 
 def _known_nodes(trained: TrainedModel) -> Ids | None:

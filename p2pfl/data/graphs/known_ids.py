@@ -48,13 +48,16 @@ def with_known_nodes(dataset: Dataset, known: Ids | None) -> Dataset:
     return with_notes(dataset, f"{lacks}, so their links are left out; a new run can learn them")
 
 
-def with_known_relations(dataset: Dataset, known: tuple[str, ...]) -> Dataset:
-    """The links with the classes of a trained model. One of another relation gets the class -1, and no messages."""
+def with_known_relations(dataset: Dataset, known: tuple[str, ...], outcome: str) -> Dataset:
+    """The links with these classes. One of another relation gets the class -1, and leaves the training part.
+
+    `outcome`: the end of the note that names such relations.
+    """
     store, places = links_of(dataset), places_of(dataset.classes, known)
     assert store is not None, "its examples are links"
     unknown = [name for name, place in zip(dataset.classes, places, strict=True) if place < 0]
     y = torch.tensor(places)[dataset.y]
     train = dataset.train_indices[y[dataset.train_indices] >= 0]
     dataset = replace(dataset, y=y, classes=known, train_indices=train, store=store.with_links(train))
-    note = f"the model does not know the relations {listed(unknown)}, so their links carry no messages and get no score"
+    note = f"the model has no output for the relations {listed(unknown)}, so {outcome}"
     return with_notes(dataset, note) if unknown else dataset

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -17,6 +18,7 @@ from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.config import course_text
 from p2pfl.app.inference.run_setup import simulated_again
 from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.withheld import unlisted_values
 from p2pfl.errors import ConfigError
 from tests.data.graphs.kit import graph_course
 
@@ -96,6 +98,21 @@ def test_sites_agree_on_numbered_relations_and_need_the_same_nodes(tmp_path, neg
             prepare(config, *arguments)
 
 
+def test_a_site_leaves_out_a_relation_that_the_course_lacks(tmp_path):
+    nodes = [f"n{node}" for node in range(14)]
+    config = course(written(tmp_path, NAMED, NAMED[:2], nodes), partition={"scheme": "own"}, topology={"n": 2})
+    before = prepare(config)
+    written(tmp_path, [*NAMED, ("n1", "rare", "n2")], [*NAMED[:2], ("n2", "rare", "n3")], nodes)
+    setup = prepare(config, 1, ExpectedSchema.of(before.dataset, "the hub"))
+    assert (messages(setup.shards[1]), len(setup.dataset.test)) == (messages(before.shards[1]), 2)
+    assert any("'rare'" in note for note in data_notes(setup))
+
+
+def test_numbered_relations_beside_non_links_are_not_withheld(tmp_path):
+    config = course(written(tmp_path, TRIPLES), negatives=1)
+    assert not unlisted_values(prepare(config).dataset, config.data, lambda *_: False)
+
+
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("triples")
@@ -124,6 +141,15 @@ def test_links_are_predicted_by_name_and_an_unknown_id_is_named(run, tmp_path, c
             )
     assert main(["evaluate", str(run), "--data", source, "--json", *CODE]) == 0
     assert json.loads(capsys.readouterr().out)["num_examples"] == sum("a" not in line for line in asked[:-1])
+
+
+def test_a_hub_without_the_names_takes_only_the_same_nodes(run, tmp_path, capsys):
+    hub = shutil.copytree(run, tmp_path / "hub")
+    inputs = json.loads((hub / "data.json").read_text())
+    (hub / "data.json").write_text(json.dumps({"whole": inputs["whole"] | {"ids": {}}}))
+    for lines, code in ((NAMED, 0), (renamed(NAMED), 2)):
+        assert main(["predict", str(hub), written(tmp_path / "data", lines), *CODE]) == code
+    assert "run folder of a site" in capsys.readouterr().err
 
 
 def test_a_resumed_run_keeps_the_rows_of_its_nodes(run, tmp_path):

@@ -18,13 +18,15 @@ from p2pfl.data.classes import are_class_numbers
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.given_edges import GivenEdges, both_ways
-from p2pfl.data.graphs.known_ids import with_known_nodes
+from p2pfl.data.graphs.known_ids import with_known_nodes, with_known_relations
 from p2pfl.data.graphs.links import links_of
 from p2pfl.data.graphs.neighbour_sums import exchanged
 from p2pfl.data.graphs.subgraphs import given_edges_of, linked, of_links, of_nodes, with_edges_for, without_held_out
-from p2pfl.data.schema import NO_LINK
+from p2pfl.data.names import places_of
+from p2pfl.data.schema import NO_LINK, DataSchema
 from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.data.unused import with_notes
+from p2pfl.data.withheld import matched
 from p2pfl.errors import require
 from p2pfl.learn.model import build_module, task_of
 from p2pfl.learn.models.builtin import MODELS
@@ -34,7 +36,15 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import joined
 
-__all__ = ["dealt_graphs", "own_graphs", "uses_graph", "whole_batches", "with_edges_for_model", "with_stored_nodes"]
+__all__ = [
+    "dealt_graphs",
+    "own_graphs",
+    "uses_graph",
+    "whole_batches",
+    "with_agreed_relations",
+    "with_edges_for_model",
+    "with_stored_nodes",
+]
 
 
 def uses_graph(config: Config[Any], dataset: Dataset) -> bool:
@@ -115,6 +125,28 @@ def with_stored_nodes(dataset: Dataset, run_folder: str) -> Dataset:
     if not run_folder or "node" not in dataset.ids:
         return dataset
     return with_known_nodes(dataset, stored_ids(Path(run_folder)).get("node"))
+
+
+def with_agreed_relations(dataset: Dataset, kind: DataSchema) -> Dataset:
+    """A site's links without those of relations that the course lacks. Other data stay as they are. Raises ConfigError.
+
+    Knowledge graphs usually have relations that are too rare for any site to name.
+    """
+    store = links_of(dataset)
+    if store is None or not dataset.conversions.class_values or store.node_hash != kind.node_hash:
+        return dataset
+    places = places_of(dataset.classes, matched(kind, dataset)[0].classes)
+    known = tuple(name for name, place in zip(dataset.classes, places, strict=True) if place >= 0)
+    if known == dataset.classes or not {*known} - {NO_LINK}:  # without any in common, the site is refused
+        return dataset
+    mend = "they are new, or too rare to be named (see min_rows); a new run learns them if data.labels lists all"
+    dataset = with_known_relations(dataset, known, f"their links are left out: {mend}")
+    dataset = replace(dataset, test_indices=dataset.test_indices[dataset.test.labels >= 0])
+    require(
+        len(dataset.train) > 1 and len(dataset.test) > 0,
+        f"too few links of {dataset.name} are left: {dataset.notes[-1]}",
+    )
+    return dataset
 
 
 def _with_id_note(dataset: Dataset) -> Dataset:

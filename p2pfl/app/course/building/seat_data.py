@@ -13,7 +13,13 @@ from p2pfl.app.course.building.as_given import AsGiven, with_numbering_note
 from p2pfl.app.course.building.cell_uses import listed_uses
 from p2pfl.app.course.building.course_tests import joined_tests
 from p2pfl.app.course.building.data_function import OwnDataError, takes_seat
-from p2pfl.app.course.building.graph_data import dealt_graphs, own_graphs, uses_graph, with_stored_nodes
+from p2pfl.app.course.building.graph_data import (
+    dealt_graphs,
+    own_graphs,
+    uses_graph,
+    with_agreed_relations,
+    with_stored_nodes,
+)
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
 from p2pfl.app.course.building.preparation import agreed_classes, scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.building.public_data import set_aside
@@ -266,7 +272,11 @@ def _fit_all(
     for at, dataset in datasets.items():
         whose = "this host" if alone else f"seat {at}"
         found = dataset if like is not None and like.kind.rows else standardised_alone(config, dataset)
-        found = scaled_alone(config, found) if like is None else like.fit(found, whose, is_site=True)
+        found = (
+            scaled_alone(config, found)
+            if like is None
+            else like.fit(with_agreed_relations(found, like.kind), whose, is_site=True)
+        )
         if like is None:
             like = ExpectedSchema(kind_of(found), whose, further_classes=united_classes(outline_of(found), classes))
         datasets[at] = found if awaits_classes else with_numbering_note(config, found)

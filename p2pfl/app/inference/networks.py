@@ -20,6 +20,7 @@ from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
 from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_links, new_molecules, stored_examples
+from p2pfl.app.inference.new_graphs import node_column
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
 from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions
@@ -230,7 +231,7 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     else:
         dataset, notes = stored_examples(source, trained)
         shard = Shard(dataset, dataset.test_indices.sort().values)
-        cells, whole = {"row": shard.indices.tolist()}, np.ones(len(shard), np.bool_)
+        cells, whole = {"row": shard.indices.tolist(), **node_column(shard, trained)}, np.ones(len(shard), np.bool_)
     outputs = trained.model.task.logits(outputs_for(trained.params, trained.model, shard).values)
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")

@@ -29,7 +29,7 @@ from p2pfl.data.arrays.streams import Given, items_of
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.files import read_npz
-from p2pfl.data.graphs.edges import read_edges
+from p2pfl.data.graphs.edges import read_border, read_edges
 from p2pfl.data.graphs.linked import propagated
 from p2pfl.data.graphs.subgraphs import linked
 from p2pfl.data.limits import SizeLimit, within_memory
@@ -133,12 +133,17 @@ def _arrays(path: Path, trained: TrainedModel) -> NewRows:
     members = with_usual_names(path, read_npz(path))
     require("x" in members, f"{path} has no array 'x'; save it with numpy.savez({path.name!r}, x=...)")
     x = features_of(path, members["x"], keeps_axes=is_channels_last(trained.kind.shape))
-    if "edges" in members:
-        rows = torch.arange(len(x))
-        edges = torch.from_numpy(read_edges(path, members["edges"], len(x)))
-        graph = Dataset(path.stem, x, rows, (), rows, rows[:0], edges=edges)
-        x = propagated(graph, trained.config.data.hops).x
-    return _numbered(x)
+    if "edges" not in members:
+        return _numbered(x)
+    rows, ids = torch.arange(len(x)), None if trained.config.data.former_ids else members.get("common_ids")
+    edges = (
+        read_edges(path, members["edges"], len(x))
+        if ids is None
+        else read_border(path, members["edges"], ids, len(x))[0]
+    )
+    graph = Dataset(path.stem, x, rows, (), rows, rows[:0], edges=torch.from_numpy(edges))
+    found = _numbered(propagated(graph, trained.config.data.hops).x)
+    return found if ids is None else replace(found, cells={**found.cells, "node": ids.tolist()})
 
 
 def _numbered(x: Tensor) -> NewRows:

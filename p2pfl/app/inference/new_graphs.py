@@ -8,16 +8,17 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.inference.trained_model import TrainedModel
-from p2pfl.data.dataset import Dataset
+from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.graphs.known_ids import node_names, with_known_nodes, with_known_relations
 from p2pfl.data.graphs.links import hash_of_nodes, links_of
 from p2pfl.data.graphs.subgraphs import with_edges_for
 from p2pfl.data.ids import Ids
+from p2pfl.data.stores.linked import LinkedStore
 from p2pfl.errors import require
 from p2pfl.learn.models.builtin import MODELS
 
-__all__ = ["as_in_graph_run", "asked_links"]
+__all__ = ["as_in_graph_run", "asked_links", "node_column"]
 
 
 def as_in_graph_run(dataset: Dataset, trained: TrainedModel) -> Dataset:
@@ -44,6 +45,14 @@ def _known_nodes(trained: TrainedModel) -> Ids | None:
         return trained.inputs.ids.get("node")
     numbers = Ids(tuple(map(str, range(kind.shape[0]))))
     return numbers if kind.node_hash in ("", hash_of_nodes(numbers.names)) else None
+
+
+def node_column(shard: Shard, trained: TrainedModel) -> dict[str, list[int]]:
+    """The column with the `common_ids` of these nodes, if they have some. Earlier runs print only their rows."""
+    store = shard.dataset.store
+    if not isinstance(store, LinkedStore) or store.border is None or trained.config.data.former_ids:
+        return {}
+    return {"node": store.border.ids[shard.indices].tolist()}
 
 
 def asked_links(dataset: Dataset) -> tuple[Tensor, dict[str, list[str]]]:

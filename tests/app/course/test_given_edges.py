@@ -153,6 +153,21 @@ def test_predictions_use_the_given_edges(tmp_path, capsys):
     assert found == pytest.approx(outputs.softmax(1)[:, 1].tolist(), abs=1e-5)
 
 
+@pytest.mark.parametrize("model", ["gcn", "logistic"])
+def test_predictions_name_nodes_by_their_common_ids(tmp_path, capsys, model):
+    ids = 100 - np.arange(30)
+    np.savez(graph := tmp_path / "graph.npz", **GRAPH)
+    np.savez(site := tmp_path / "site.npz", **GRAPH | {"edge_index": ids[ENDS], "common_ids": ids})
+    (tmp_path / "course.toml").write_text(course_text(graph_course(data={"source": str(graph)}, model={"name": model})))
+    assert main(["simulate", str(tmp_path / "course.toml"), "--runs", str(tmp_path), "--run", "run"]) == 0
+    capsys.readouterr()
+    tables = []
+    for source in (graph, site):
+        assert main(["predict", str(tmp_path / "run"), str(source)]) == 0
+        tables.append(list(csv.DictReader(io.StringIO(capsys.readouterr().out))))
+    assert tables[1] == [row | {"node": str(node)} for row, node in zip(tables[0], ids, strict=True)]
+
+
 # -- links -------------------------------------------------------------------------------------------------------------
 
 

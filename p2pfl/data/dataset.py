@@ -137,6 +137,8 @@ class Dataset:
     conversions: Conversions = field(default_factory=Conversions)  # of arrays: what the reader has made of them
     ids: Vocabulary = field(default_factory=dict)  # the ids behind the numbers of rows, users, items or nodes
     noise: tuple[tuple[float, float], ...] = ()  # of a vertical party that resumes: as in `ModelInputs`
+    items: tuple[str, ...] | None = None  # of ratings: see `DataSchema.items`
+    drawn_rows: int = 0  # of ratings: the number of last rows that data.negatives has added
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.data.changes import DataChange, as_other, is_mostly_other
 from p2pfl.data.classes import are_class_numbers, named, united_classes
+from p2pfl.data.ids import Vocabulary
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.input_comparison import check_inputs, difference_notes
 from p2pfl.data.names import as_setting, coded_differently, columns_of, is_number, lacking, listed, matches, places_of
@@ -38,6 +39,8 @@ class ExpectedSchema:
     """Whether the sites complete this outline by their classes alone, without a sum."""
     further_classes: tuple[str, ...] = field(default=(), kw_only=True)
     """Classes that other sites are known to have. An advised `data.labels` includes them."""
+    ids: Vocabulary = field(default_factory=dict, kw_only=True)
+    """The users and items of a model that is in training, and cannot gain rows."""
 
     @classmethod
     def of(cls, dataset: Dataset, whose: str) -> ExpectedSchema:
@@ -287,6 +290,7 @@ def kind_of(dataset: Dataset) -> DataSchema:
         dataset.task,
         codebook=next((column.codebook for column in dataset.columns if column.codebook), ""),
         node_hash=getattr(dataset.store, "node_hash", ""),
+        items=dataset.items,
     )
 
 

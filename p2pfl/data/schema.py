@@ -106,6 +106,9 @@ class DataSchema:
     """Only in an outline: whether the classes are numbers in an array, and not names that may look like numbers."""
     image_scale: ImageScale = field(default="", repr=False, kw_only=True)
     """Only in an outline: the scale that the sum of all sites gives to images of more than 8 bits."""
+    items: tuple[str, ...] | None = field(default=None, repr=False, kw_only=True)
+    """For sites with their own ratings: the items that they have named, in the order of their rows. None: the sites
+    agree on no ids, because they have the same file or lists of all."""
 
     @property
     def is_one_tensor(self) -> bool:
@@ -130,6 +133,9 @@ class DataSchema:
         named = not self.features or (len(self.shape) == 1 and len(self.features) == self.shape[0])
         require(named, f"{len(self.features)} names of features do not fit the shape {self.shape[:8]}")
         require(len(set(self.classes)) == len(self.classes), "two classes have the same name")
+        items = self.items or ()
+        fit = self.items is None or (len(self.sizes) == 2 and len(set(items)) == len(items) <= self.sizes[1])
+        require(fit, "the names of items do not fit the ratings")
         require(math.isfinite(self.level), "the mean of ratings is not a finite number")
         if (scaling := self.scaling) is not None:
             alike = len(scaling.means) == len(scaling.divisors) and len(scaling.means) in (self.width, width)

@@ -374,7 +374,8 @@ def _tu(path: Path, spec: DataSpec) -> Dataset:
 def _ratings(name: str, found: Ratings) -> Dataset:
     x, y, test = (torch.from_numpy(array) for array in (found.pairs, found.values, found.test))
     parts, groups = ((~test).nonzero()[:, 0], test.nonzero()[:, 0]), torch.from_numpy(found.groups)
-    return Dataset(name, x, y, (), *parts, groups, found.group_names, sizes=found.sizes)
+    dataset = Dataset(name, x, y, (), *parts, groups, found.group_names, sizes=found.sizes)
+    return replace(dataset, ids=found.ids, drawn_rows=found.drawn_rows)
 
 
 def _idx_folder(folder: Path) -> Dataset:

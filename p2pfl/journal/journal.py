@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from p2pfl.errors import JournalError
@@ -62,6 +62,8 @@ class Journal:
         self._models: deque[str] = deque(maxlen=_GENERATIONS)  # the held arrays that the files of rounds name
         self.held = HeldFiles(disk, self._skipped)
         self.held.pinned = self._models
+        self.adapt: Callable[[State], State] = lambda state: state
+        """Applied to each state that is read, if the model has gained rows since it was saved."""
 
     @property
     def place(self) -> str:
@@ -85,7 +87,7 @@ class Journal:
                     state[_MODEL] = self.held.array(model)
                     self._pin(model)
                 certificate = None if about["certificate"] is None else Certificate.of(about["certificate"])
-                return Commit(rounds, state, certificate, about["metrics"], about["final"])
+                return Commit(rounds, self.adapt(state), certificate, about["metrics"], about["final"])
             except JournalError as error:
                 self._skipped(name, error)
         return None
@@ -159,9 +161,11 @@ class Journal:
     def intact(self, name: str) -> State | None:
         """The last state saved under a name; None if there is none. Raises JournalError if it is damaged."""
         if name in self._twins:
-            return self._twins[name].read()
-        content = self._disk.read(_kept_name(name))
-        return None if content is None else parse(content)[0]
+            state = self._twins[name].read()
+        else:
+            content = self._disk.read(_kept_name(name))
+            state = None if content is None else parse(content)[0]
+        return None if state is None else self.adapt(state)
 
     def names(self) -> list[str]:
         """The names of all states that were saved by `keep`."""

@@ -17,6 +17,7 @@ from p2pfl.app.course.formula_settings import with_formula, written_where
 from p2pfl.app.course.identity import agreed_hash, has_former_words, own_table, with_named_reading, with_named_words
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.newer_settings import without_unused
+from p2pfl.app.course.private_users import private_user_settings
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -227,11 +228,12 @@ def with_topology(config: Config[Any], folder: Path = Path()) -> Config[Any]:
     return dataclasses.replace(config, topology=topology, availability=availability)
 
 
-def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]:
+def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: bool = False) -> Config[Any]:
     """Make a Config from nested tables. `[world] profile` names a profile, whose values are defaults.
 
     Raises ConfigError with a line for each mistake: a field that is unknown, with the nearest name; a value that its
     field cannot have; and options that conflict. Without `check`, conflicts alone raise nothing.
+    `is_agreed`: the tables are those of a run, so that no default of a later release changes them.
 
     This imports the algorithm if `course.name` is an import path. Tables that come from elsewhere, such as from a peer,
     must have passed `refuse_algorithm` before.
@@ -264,6 +266,8 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True) -> Config[Any]
         _check_nodes(config)
     except ConfigError as error:
         raise ConfigError("\n".join((*mistakes.values(), str(error)))) from error
+    if not (is_agreed or mistakes) and (changes := private_user_settings(config)):
+        return from_mapping({**given, "course": {**course, **changes}}, check=check)
     clips_updates = config.privacy.mode in COORDINATED and not config.privacy.in_steps
     if clips_updates and "weights" not in course and isinstance(config.course, FedAvgSettings):
         config = dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))

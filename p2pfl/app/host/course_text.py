@@ -148,7 +148,7 @@ def read_course(course: CourseText, code: Collection[str]) -> Config[Any]:
         raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
     refuse_algorithm("the peer's course", tables, code)  # reading the tables imports it
     try:
-        config = from_mapping(as_released(tables))
+        config = from_mapping(as_released(tables), is_agreed=True)
     except ConfigError as error:
         raise CourseError(f"the peer's course cannot be read: {error}; install the same p2pfl on both hosts") from error
     if course_hash(config) != course.hash:

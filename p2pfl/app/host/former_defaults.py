@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
+from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
 from p2pfl.app.course.identity import (
     FORMER,
     chooses_bounds,
@@ -66,6 +66,8 @@ def with_stored_defaults(
 
 def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[Any]:
     """The course with a former default wherever the stored course has it and this one has the new default."""
+    if stored.data.former_ids and _as_read_now(stored).course == config.course:
+        return replace(config, course=stored.course)  # a new run would keep the vectors of users private
     name = config.course.name
     if stored.course.name != name:
         return config
@@ -73,6 +75,10 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
         config = replace(config, data=replace(config.data, dates=stored.data.dates))
     usual = ALGORITHMS[name].settings()
     return replace(config, course=_restored(config.course, stored.course, usual, FORMER.get(name, {})))
+
+
+def _as_read_now(stored: Config[Any]) -> Config[Any]:
+    return from_mapping(to_mapping(replace(stored, data=replace(stored.data, former_ids=False))), check=False)
 
 
 def _with_stored_bounds(config: Config[Any], stored: Config[Any]) -> Config[Any]:

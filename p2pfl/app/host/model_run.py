@@ -21,6 +21,7 @@ from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.run_files import COMMON_MODEL
+from p2pfl.app.host.grown_model import follow_growth
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.new_data import NewData
@@ -85,6 +86,7 @@ class ModelRun(SeatRun):
         model, folder = self.setup.model, self.kept.folder
         if not self.setup.parts or begun_with(folder.path, self.seat)[0] is None:  # a party keeps its first means
             folder.inputs(inputs_of(self.setup, self.enrolled.export))
+        await follow_growth(self.kept.journal, self.setup, self.seat)
         if model.layout.numel >= HUGE:
             await asyncio.to_thread(model.move_to_disk, folder.path)
         self.roles = await offload(model.layout.numel, self._roles)  # reads their state

@@ -31,6 +31,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, to_mapping
 from p2pfl.app.course.kinds import CourseKind, kind_of_algorithm
 from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
+from p2pfl.app.course.private_users import shares_items
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.site.rules import SiteFacts, columns_of
@@ -40,6 +41,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import matches
+from p2pfl.data.rating_ids import awaits_items, nameable_items, with_items
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
@@ -119,6 +121,9 @@ class SiteData:
             return replace(setup, config=settled(config, None, blank=blank))
         if like is not None and like.outline and pools(config, len(holders_of(config)), setup.dataset):
             return replace(setup, config=config)
+        if like is not None and like.outline and _numbers_own_items(setup):  # this site alone names the shared items
+            kind = await asyncio.to_thread(self._with_items, setup, seat, told_kind(config, setup.dataset))
+            return await self.read(config, seat, ExpectedSchema(kind, "this host"), raw=setup, folder=folder)
         return replace(setup, config=settled(config, setup.dataset, blank=blank))
 
     def reread(self, setup: Setup, seat: int, folder: Path) -> Setup:
@@ -215,10 +220,23 @@ class SiteData:
                 f"get placeholders; if they may leave, list all values in data.{setting}"
             )
         kind = replace(withhold(told_kind(setup.config, setup.dataset), withheld), inputs=self._inputs(setup))
+        kind = self._with_items(setup, seat, kind)
         if not self.is_raw(setup):
             return kind
         scale = image_scale(setup.config, setup.dataset)
         return replace(kind, class_values=setup.dataset.conversions.class_values, image_scale=scale)
+
+    def _with_items(self, setup: Setup, seat: int, kind: DataSchema) -> DataSchema:
+        """The description with the items that this site may name, if the sites have yet to agree on theirs."""
+        if not _numbers_own_items(setup):
+            return kind
+        policy, is_wanted = self.options, shares_items(setup.config)
+        least = math.inf if self._hides_values(setup, seat) else policy.rows
+
+        def may_leave(item: str, users: int) -> bool:
+            return is_wanted and (users >= least or policy.lists_value("item", item))
+
+        return with_items(kind, setup.config.data, nameable_items(setup.dataset, may_leave))
 
     def _inputs(self, setup: Setup) -> tuple[InputColumn, ...]:
         """The columns that expressions read, as far as the policy lets them leave. Noise would not cover them."""
@@ -252,6 +270,7 @@ class SiteData:
         kind = withhold(told_kind(config, dataset), withheld)
         values = (*(f"{label}={name}" for name in kind.classes), *(name for name in kind.features if "=" in name))
         named, hidden = tuple(filterfalse(is_withheld, values)), tuple(filter(is_withheld, values))
+        named += tuple(f"item={name}" for name in self._with_items(setup, seat, kind).items or ())
         named += tuple(f"{column.name}={value}" for column in self._inputs(setup) for value in column.named)
         facts = replace(facts, describes=True, values=tuple(dict.fromkeys(named)), withheld=hidden)
         adds = self.lacks_statistics(setup) and (seat in setup.shards or not hides_statistics(config))
@@ -297,6 +316,10 @@ class SiteData:
         ]
         there = spec.names or _column_names(path, named)
         return tuple(name for name in there if not (name in named or self.options.allows_column(name)))
+
+
+def _numbers_own_items(setup: Setup) -> bool:
+    return setup.config.partition.scheme == "own" and setup.variants is None and awaits_items(setup.dataset)
 
 
 def _in_file(spec: DataSpec, columns: Iterable[str]) -> list[str]:

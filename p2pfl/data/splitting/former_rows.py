@@ -13,6 +13,7 @@ from torch import Tensor
 from p2pfl.data.dataset import Dataset, Shard
 from p2pfl.data.draws import Flags, Keys, mixed, row_keys
 from p2pfl.data.names import columns_of, matches, value_key
+from p2pfl.data.rating_ids import PAIR
 from p2pfl.data.row_history import RowHistory, RowUse, UsedRows, held_again
 from p2pfl.errors import require
 
@@ -30,9 +31,9 @@ def with_keys(dataset: Dataset, features: Sequence[str] = ()) -> Dataset:
 def with_former_parts(dataset: Dataset, used: UsedRows, features: Sequence[str]) -> Dataset:
     """The data set in which the `used` rows are in their former parts. Raises ConfigError if a part becomes too small.
 
-    Graphs, ratings and stores only get keys: their rows are numbers that mean something else in other data.
+    Graphs, stores and ratings without ids only get keys: their rows are numbers that mean something else in other data.
     """
-    if dataset.store is not None or dataset.edges is not None or dataset.sizes:
+    if dataset.store is not None or dataset.edges is not None or (dataset.sizes and not dataset.ids):
         return with_keys(dataset, features)
     keys = _keys(dataset, features)
     former = used.uses_of(keys)
@@ -69,7 +70,13 @@ def with_former_validation(training: Shard, validation: Shard) -> tuple[Shard, S
 
 def _keys(dataset: Dataset, features: Sequence[str]) -> Keys:
     """A key for each row. Other rows do not change it, except that equal ones are numbered in their order."""
-    keys = _hashes(dataset.x, _factors_of_inputs(dataset, features), dataset.gaps)
+    if dataset.sizes and dataset.ids:
+        users, items = (
+            _hashes_of_names(dataset.ids[kind].names)[dataset.x[:, at].numpy()] for at, kind in enumerate(PAIR)
+        )
+        keys = mixed(users) ^ items
+    else:
+        keys = _hashes(dataset.x, _factors_of_inputs(dataset, features), dataset.gaps)
     if dataset.row_classes:
         labels = _hashes_of_names(dataset.classes).take(dataset.y.numpy(), mode="clip")  # negative: no label
     else:

@@ -43,6 +43,7 @@ def blank_of(kind: DataSchema) -> Dataset:
         vocabulary=kind.vocabulary,
         features=kind.features,
         sizes=kind.sizes,
+        items=kind.items,
         scaling=kind.scaling,
         fills=kind.fills,
         label_scale=kind.label_scale,

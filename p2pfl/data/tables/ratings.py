@@ -11,14 +11,15 @@ zeros are drawn once, not in each pass.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.ids import Ids, Vocabulary
+from p2pfl.data.rating_ids import PAIR, listed_ids, roles_of_columns
 from p2pfl.data.specs import DataSpec, is_table
 from p2pfl.data.tables.cells import column_names
 from p2pfl.data.tables.column import Column
@@ -31,7 +32,6 @@ Integers = npt.NDArray[np.int64]
 
 _WITHOUT_HEADER = ("u.data", "ratings.dat")  # MovieLens 100K; 1M and 10M
 _COLUMNS = ("user", "item", "rating", "timestamp")
-_SAID = {"userid": "user", "movie": "item", "movieid": "item", "itemid": "item"}  # other names of columns
 _OTHERS = 99  # items among which a held-out item is to be found
 _STREAM = 6  # a random stream that no other module uses
 
@@ -46,6 +46,8 @@ class Ratings:
     groups: Integers  # (rows,) the natural id of each row: its user, unless `data.group` is another column
     group_names: tuple[str, ...]
     test: npt.NDArray[np.bool_]  # (rows,) whether a row is held out; all false if the caller splits the data
+    ids: Vocabulary = field(default_factory=dict)  # the names of users and items; none with `data.former_ids`
+    drawn_rows: int = 0  # the number of last rows that `data.negatives` has added
 
 
 def find_ratings(path: Path, spec: DataSpec) -> Path | None:
@@ -59,7 +61,7 @@ def find_ratings(path: Path, spec: DataSpec) -> Path | None:
     if path.name not in _WITHOUT_HEADER and not is_table(path):
         return None
     header = _header(path)
-    return path if spec.label not in header and {"user", "item"} <= set(_roles(header)) else None
+    return path if spec.label not in header and {"user", "item"} <= set(roles_of_columns(header)) else None
 
 
 def read_ratings(path: Path, spec: DataSpec, seed: int) -> Ratings:
@@ -69,7 +71,7 @@ def read_ratings(path: Path, spec: DataSpec, seed: int) -> Ratings:
     column for an empty cell, for a rating that is not a number, and for all that `read_columns` rejects.
     """
     header = _header(path)
-    roles = _roles(header)
+    roles = roles_of_columns(header)
     if "rating" not in roles and not spec.negatives:
         raise ConfigError(f"{path} has no column 'rating'; add it, or set data.negatives if only choices count")
     unused = tuple(name for name in header if name not in (*roles.values(), spec.group))
@@ -77,13 +79,14 @@ def read_ratings(path: Path, spec: DataSpec, seed: int) -> Ratings:
     columns = read_columns(path, wanted, header if path.name in _WITHOUT_HEADER else ())
     users, items = columns[roles["user"]], columns[roles["item"]]
     group = columns[spec.group] if spec.group else users
-    user_names, item_names = (spec.categories.get(column.name) or column.seen() for column in (users, items))
+    ids = {kind: _ids(columns[roles[kind]], listed_ids(spec, kind)) for kind in PAIR}
+    user_names, item_names = (ids[kind].names for kind in PAIR)
     pairs = np.stack([_codes(users, user_names), _codes(items, item_names)], 1)
     values = np.ones(len(pairs)) if spec.negatives else _numbers(columns[roles["rating"]])
     names = group.seen()
     found = Ratings(
         pairs, values.astype(np.float32), (len(user_names), len(item_names)), _codes(group, names), names,
-        np.zeros(len(pairs), np.bool_),
+        np.zeros(len(pairs), np.bool_), {} if spec.former_ids else ids,
     )  # fmt: skip
     if not spec.negatives:
         return found
@@ -94,7 +97,7 @@ def read_ratings(path: Path, spec: DataSpec, seed: int) -> Ratings:
 def columns_by_role(path: Path, spec: DataSpec) -> dict[str, Column]:
     """The columns `user`, `item` and, if there is one, `rating` of a file. Raises ConfigError if one is missing."""
     header = _header(path)
-    roles = {role: name for role, name in _roles(header).items() if role != "timestamp"}
+    roles = {role: name for role, name in roles_of_columns(header).items() if role != "timestamp"}
     if not {"user", "item"} <= roles.keys():
         raise ConfigError(f"{path} needs the columns 'user' and 'item'; it has {', '.join(header) or 'none'}")
     unused = tuple(name for name in header if name not in roles.values())
@@ -125,6 +128,7 @@ def _with_negatives(ratings: Ratings, times: npt.NDArray[np.float64], number: in
         values=np.concatenate([ratings.values, np.zeros(len(items), np.float32)]),
         groups=np.concatenate([ratings.groups, ratings.groups[like]]),
         test=np.concatenate([test, held_out.astype(np.bool_)]),
+        drawn_rows=len(items),
     )
 
 
@@ -138,10 +142,8 @@ def _header(path: Path) -> tuple[str, ...]:
         return ()
 
 
-def _roles(header: Sequence[str]) -> dict[str, str]:
-    """The column for each role: `userId` and `User ID` both name the user."""
-    plain = {re.sub(r"[\W_]", "", name.lower()): name for name in header}
-    return {_SAID.get(word, word): name for word, name in plain.items() if _SAID.get(word, word) in _COLUMNS}
+def _ids(column: Column, listed: tuple[str, ...]) -> Ids:
+    return Ids(shared=listed) if listed else Ids(private=column.seen())
 
 
 def _codes(column: Column, names: Sequence[str]) -> Integers:

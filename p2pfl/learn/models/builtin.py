@@ -94,11 +94,11 @@ class Factors(nn.Embedding):
     def reset_parameters(self) -> None:
         nn.init.normal_(self.weight, std=0.1)
 
-    def forward(self, places: Tensor) -> Tensor:
-        """(batch, 1 + rank)"""
+    def forward(self, places: Tensor, counts: Tensor | float = 1.0) -> Tensor:
+        """(batch, 1 + rank). `counts`: (batch, 1), false for the rows that the caller does not use."""
         rows = super().forward(places)
         if rows.requires_grad and self._ridge:
-            pull = rows.detach() * (2 * self._ridge / len(rows))
+            pull = rows.detach() * counts * (2 * self._ridge / len(rows))
             rows.register_hook(lambda gradient: gradient + pull)  # type: ignore[no-untyped-call]  # torch has no types here
         return rows
 
@@ -108,22 +108,36 @@ class MatrixFactorization(nn.Module):
     "Matrix Factorization Techniques for Recommender Systems", IEEE Computer, 2009, https://doi.org/10.1109/MC.2009.263.
 
     `ridge` is the paper's lambda. The users' factors come last, so `fedper` keeps them at the clients.
+    With `shared_items`, only so many items are in `item`. The others are a site's private ones, in `own_item`.
     """
 
-    def __init__(self, mean: float = 0.0, sizes: Sequence[int] = (), rank: int = 8, ridge: float = 0.1) -> None:
+    def __init__(
+        self, mean: float = 0.0, sizes: Sequence[int] = (), rank: int = 8, ridge: float = 0.1, shared_items: int = 0
+    ) -> None:
         super().__init__()
         if len(sizes) != 2:
             raise ConfigError("model matrix-factorization needs ratings, with columns user and item; use another model")
         users, items = sizes
         self.mean = nn.Parameter(torch.tensor(mean))
-        self.item = Factors(items, rank, ridge)
+        self.item = Factors(shared_items or items, rank, ridge)
+        self.own_item = Factors(max(1, items - shared_items), rank, ridge) if shared_items else None
         self.user = Factors(users, rank, ridge)
 
     def forward(self, pairs: Tensor) -> Tensor:
         """Ratings (batch,) of pairs (batch, 2) of a user and an item."""
-        user, item = self.user(pairs[:, 0]), self.item(pairs[:, 1])
+        user, item = self.user(pairs[:, 0]), self._items(pairs[:, 1])
         ratings: Tensor = self.mean + user[:, 0] + item[:, 0] + (user[:, 1:] * item[:, 1:]).sum(1)
         return ratings
+
+    def _items(self, rows: Tensor) -> Tensor:
+        shared = self.item.num_embeddings
+        if self.own_item is None:
+            found: Tensor = self.item(rows)
+            return found
+        is_own = (rows >= shared)[:, None]
+        return torch.where(
+            is_own, self.own_item((rows - shared).clamp(min=0), is_own), self.item(rows.clamp(max=shared - 1), ~is_own)
+        )
 
 
 MODELS: Mapping[str, Callable[..., nn.Module]] = {

@@ -120,7 +120,12 @@ class RatingsTask(RegressionTask):
     """Predicts the rating of an item by a user."""
 
     def arguments(self, kind: DataSchema) -> Mapping[str, object]:
-        return {**super().arguments(kind), "sizes": kind.sizes, "mean": kind.level}
+        return {
+            **super().arguments(kind),
+            "sizes": kind.sizes,
+            "mean": kind.level,
+            "shared_items": len(kind.items or ()),
+        }
 
     def users(self, shard: Shard) -> Tensor:
         return shard.dataset.x[shard.indices, 0].cpu()

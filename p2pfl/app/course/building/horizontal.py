@@ -8,8 +8,9 @@ from typing import Any
 
 from p2pfl.app.course.building.public_data import public_examples
 from p2pfl.app.course.building.seat_data import SeatData, read_seats
-from p2pfl.app.course.building.seats import pools, training_seats
+from p2pfl.app.course.building.seats import pools, told_kind, training_seats
 from p2pfl.app.course.building.setup import Setup
+from p2pfl.app.course.building.site_models import refuse_mixed_rows, site_models
 from p2pfl.app.course.building.variants import read_variants
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, seat_tables
@@ -45,13 +46,18 @@ def by_examples(
 
     if seat_tables(config).varied:
         variants, found = read_variants(config, seats, build, (seat, like, blank), data)
-        model = (variants.general if seat is None else variants[seat]).model
+        model = variants.of(seat).model
+        refuse_mixed_rows(config, variants)
     else:
         assert like is not None or not blank, "a host without data is told what the others have"
         found = SeatData(like.blank()) if like is not None and blank else read_seats(config, seats, seat, like, data)
         if not awaits_classes(found.dataset):
             check_metrics(config.metrics.own, found.dataset)
-        variants, model = None, build(config, found.dataset)
+        variants = None
+        if found.dataset.items is not None:
+            kind = told_kind(config, next(iter(found.shards.values())).dataset) if like is None else like.kind
+            variants, found = site_models(config, found, kind, build, seat)
+        model = build(config, found.dataset) if variants is None else variants.of(seat).model
     public = public_examples(config.data, found.dataset, found.public)
     setup = Setup(
         config, course, topology, found.dataset, model, found.shards, found.tests, variants=variants, public=public,

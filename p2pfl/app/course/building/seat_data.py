@@ -21,6 +21,7 @@ from p2pfl.app.course.building.graph_data import (
     with_stored_nodes,
 )
 from p2pfl.app.course.building.own_data import load_examples, load_of_seat, own_places
+from p2pfl.app.course.building.own_ratings import as_stored, with_agreed_rows
 from p2pfl.app.course.building.preparation import agreed_classes, scaled_alone, simulated, standardised_alone
 from p2pfl.app.course.building.public_data import set_aside
 from p2pfl.app.course.building.seats import (
@@ -42,7 +43,7 @@ from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.row_history import UsedRows
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
-from p2pfl.data.splitting.former_rows import with_former_parts
+from p2pfl.data.splitting.former_rows import with_former_parts, with_keys
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.open_seats import OpenSeats
@@ -90,7 +91,7 @@ def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | Non
     """Partition one data set, which every host has, among the seats."""
     reading = _reading(config, None if like is None else like.kind)
     dataset = _as_before(load_examples(reading, config.seed, data), reading)
-    dataset = AsGiven(config)(dataset, None if like is None else like.kind)
+    dataset = AsGiven(config)(as_stored(config, dataset, like), None if like is None else like.kind)
     dataset, public = set_aside(config.data, dataset, config.seed)
     dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
@@ -119,6 +120,7 @@ def read_seats(
         return _divided(config, holders)
     datasets = _read(config, holders, seat, like, data)
     datasets = _compared(config, datasets, is_host=seat is not None)
+    datasets = with_agreed_rows(config, datasets, like, is_host=seat is not None)
     if like is not None and like.kind.shape:
         datasets = {at: _with_depth_of(like.kind, dataset) for at, dataset in datasets.items()}
     if like is not None and like.outline:
@@ -237,6 +239,8 @@ def _as_before(dataset: Dataset, spec: DataSpec) -> Dataset:
     if not isinstance(spec, SiteSpec) or spec.run_folder is None or spec.source in BUILT_IN_DATA:
         return dataset
     used = stored_rows(spec.run_folder) if spec.run_folder else UsedRows.empty()
+    if dataset.drawn_rows:  # they are drawn anew, and a user's last item must stay in the test
+        return with_keys(dataset)
     return with_former_parts(with_stored_nodes(dataset, spec.run_folder), used, spec.features)
 
 
@@ -297,6 +301,8 @@ def _divided(config: Config[Any], holders: Sequence[int]) -> SeatData:
     _fit_all(config, datasets, like, alone=True)
     (dataset,) = datasets.values()
     spec = replace(config.partition, scheme="iid")
+    if "user" in dataset.ids and dataset.ids["user"].private:  # each site will have users of its own
+        spec = replace(spec, scheme="natural", consistent=True)
     if uses_graph(config, dataset):
         return _of_parts(config, *dealt_graphs(replace(config, partition=spec), dataset, holders, None))
     dataset = propagated(dataset, config.data.hops)

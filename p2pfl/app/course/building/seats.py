@@ -11,6 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, TopologySpec, seat_tables
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
+from p2pfl.data.rating_ids import awaits_items, with_items
 from p2pfl.data.schema import DataSchema, ImageScale, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, names_function
 from p2pfl.errors import ConfigError, require
@@ -107,6 +108,8 @@ def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
     host with data can scale them by itself, so hosts of `data.prepare = "alone"` get no statistics.
     """
     kind = replace(kind_of(dataset), level=0.0) if hides_statistics(config) else kind_of(dataset)
+    if kind.items is not None:
+        kind = with_items(kind, config.data, kind.items)
     told = config.partition.scheme == "own" or config.data.prepare == "together"
     return kind if told else replace(kind, scaling=None)
 
@@ -153,9 +156,12 @@ def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:
 
 
 def pools_only_classes(config: Config[Any], sites: int, dataset: Dataset) -> bool:
-    """Whether so many sites agree on the classes of such data, and need no sum. `data.labels` makes that needless."""
+    """Whether so many sites agree on the classes or items of such data, and need no sum. Lists make that needless."""
     has_own_classes = bool(dataset.classes) and not config.data.labels
-    return has_own_classes and may_pool(config, sites) and not pools_statistics(config, sites, dataset)
+    has_own_items = awaits_items(dataset) and not dataset.ids["item"].shared and not seat_tables(config).varied
+    return (
+        (has_own_classes or has_own_items) and may_pool(config, sites) and not pools_statistics(config, sites, dataset)
+    )
 
 
 def is_as_read(dataset: Dataset) -> bool:

@@ -329,7 +329,7 @@ class Setup:
         from p2pfl.app.course.building.seat_data import read_seats  # noqa: PLC0415 - loads torch
 
         seats, like = training_seats(config, self.topology.union), ExpectedSchema.of(self.dataset, "the course")
-        found = read_seats(config, seats, seat, like, data)
+        found = read_seats(config, seats, seat, replace(like, ids=self.at(seat).dataset.ids), data)
         return replace(self, dataset=found.dataset, shards=found.shards, tests=found.tests, course_tests=(), newer={})
 
     def adopt(self, newer: Setup, seat: int) -> None:

@@ -29,7 +29,7 @@ from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.paths import tensor_paths
 from p2pfl.rounds.learner import Variety
 
-__all__ = ["SeatVariants", "Variant", "read_variants", "suitable_metrics"]
+__all__ = ["SeatVariants", "Variant", "read_variants", "suitable_metrics", "variants_of"]
 
 Builder = Callable[[Config[Any], Dataset], Model]
 
@@ -55,6 +55,10 @@ class SeatVariants:
 
     def __getitem__(self, seat: int) -> Variant:
         return self.seats.get(seat, self.general)
+
+    def of(self, seat: int | None) -> Variant:
+        """The variant of a seat; the general one for None."""
+        return self.general if seat is None else self[seat]
 
     @property
     def different(self) -> list[Variant]:
@@ -129,6 +133,17 @@ def read_variants(
     ordered: dict[int, Shard] = dict(sorted(shards.items()))
     dataset = (general if seat is None else variants[seat]).dataset
     return variants, SeatData(dataset, ordered, tests, common.public, common.course_tests)
+
+
+def variants_of(config: Config[Any], build: Builder, general: Dataset, datasets: Mapping[int, Dataset]) -> SeatVariants:
+    """The variants of seats whose data give the private tensors shapes of their own. Raises ConfigError."""
+    maker = _Maker(config, build)
+    common = maker.variant(config, general)
+    seats = {at: maker.variant(config, dataset, common) for at, dataset in datasets.items()}
+    variants = SeatVariants(common, seats, config.shape.settings.private)
+    _check_all(config, variants, whole=True)
+    maker.models.update({at: variant.model for at, variant in seats.items()})
+    return variants
 
 
 def _own_data(config: Config[Any], members: Sequence[int], seat: int | None, data: Any) -> Iterator[SeatData]:

@@ -12,6 +12,7 @@ import msgspec
 
 from p2pfl.app.host.joining.description import DraftServer
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, fetch_from_hub, later_state
+from p2pfl.data.rating_ids import with_items
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, RemoteError
 from p2pfl.host.status.words import counted
@@ -145,6 +146,9 @@ class JointPreparation:
 
         offers, outline = await self._present(config, collected), self.draft.kind
         sites = {offer.peer: offer.kind for offer in offers if offer.kind is not None}
+        if self.draft.only_classes and outline.items is not None:
+            named = (name for kind in (outline, *sites.values()) for name in kind.items or ())
+            return with_items(outline, config.data, named)
         if self.draft.only_classes:
             return await asyncio.to_thread(agreed_classes, outline, [kind.classes for kind in sites.values()])
         if self.is_masked and len(sites) < FEWEST_MASKED:

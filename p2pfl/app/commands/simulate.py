@@ -280,10 +280,13 @@ def show_course(display: Display, setup: Setup, course: str, compute: object, st
     trained, tested = len(data.train_indices), len(data.test_indices)
     if setup.course_tests and setup.variants is None:  # `data` is that of the first site
         trained, tested = sum(map(len, setup.shards.values())), sum(map(len, setup.course_tests))
+    elif data.items is not None:  # `data` only describes the ratings of the sites
+        trained = sum(map(len, setup.shards.values()))
+        tested = sum(len(shard.dataset.test_indices) for shard in setup.shards.values())
     parts = f"{trained:,} examples to train and {tested:,} to test"
     display.line(f"{course}; data {data.name}, {parts}")
     others = {each.dataset.name: each.dataset for each in (setup.variants.different if setup.variants else ())}
-    for other in (each for name, each in others.items() if name != data.name):
+    for other in (each for name, each in others.items() if name != data.name and each.items is None):
         display.line(f"some seats have data {other.name}, {len(other.train_indices):,} examples to train")
     display.detail(f"{setup.topology!r}, {data!r}, {setup.model!r}")
     tier = setup.former_tier if start.standing.former_tiers else setup.tier

@@ -268,9 +268,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: boo
         raise ConfigError("\n".join((*mistakes.values(), str(error)))) from error
     if not (is_agreed or mistakes) and (changes := private_user_settings(config)):
         return from_mapping({**given, "course": {**course, **changes}}, check=check)
-    clips_updates = config.privacy.mode in COORDINATED and not config.privacy.in_steps
-    if clips_updates and "weights" not in course and isinstance(config.course, FedAvgSettings):
-        config = dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
+    config = config if "weights" in course else _with_default_weights(config)
     found = _conflicts(config) if check or mistakes else []
     found = [each for each in found if not any(map(each.is_about, mistakes))]
     said = [
@@ -282,6 +280,14 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: boo
     if found or mistakes:
         raise CourseRefused(found, mistakes)
     return config
+
+
+def _with_default_weights(config: Config[Any]) -> Config[Any]:
+    """Clients count equally where their updates are clipped."""
+    clips_updates = config.privacy.mode in COORDINATED and not config.privacy.in_steps
+    if not (clips_updates and isinstance(config.course, FedAvgSettings)):
+        return config
+    return dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
 
 
 def changed_fields(settings: Any) -> dict[str, Any]:

@@ -100,7 +100,7 @@ class LostRun:
         standing = await peer.ask(AskRun(run))
         if not standing.has_rounds:
             return None
-        course = await peer.ask(FetchCourse(placeholders=True, classes=True))
+        course = await peer.ask(FetchCourse(placeholders=True, classes=True, items=True))
         signer = self._node.transport.signer
         is_ours = (course.run, course.hub, course.hash) == (run, self._node.id, self._hash)
         if signer is None or not is_ours or not course.is_genuine(signer.verifies):

@@ -18,6 +18,7 @@ from p2pfl.app.inference.predictions import named_outputs, outputs_of
 from p2pfl.app.inference.probing import COLUMNS, ONNX, Predict, exporting, predicted_probes, require_equal
 from p2pfl.app.inference.raw_table import PROBES
 from p2pfl.app.inference.trained_model import TrainedModel
+from p2pfl.data.rating_ids import PAIR
 from p2pfl.data.site_table import Numbers
 from p2pfl.errors import require
 
@@ -34,7 +35,9 @@ def network_files(trained: TrainedModel, formats: Collection[str], predict: Pred
     table, x = model.table, model.examples(5)
     cells = table.probes(*_of_network(model)) if table.columns else {"x": x.numpy()}
     x = torch.from_numpy(table.matrix(cells)) if table.columns else x
-    described = {"columns": table.inputs, "classes": model.classes, "shape": x.shape[1:]}
+    described: dict[str, object] = {"columns": table.inputs, "classes": model.classes, "shape": x.shape[1:]}
+    if trained.kind.sizes and (ids := trained.inputs.ids):  # x has the places of a user and an item in these lists
+        described["ids"] = {kind: ids[kind].names for kind in PAIR}
     description = orjson.dumps(described, default=list, option=orjson.OPT_INDENT_2).decode()
     files, found = {COLUMNS: description.encode()}, {}
     if "torch" in formats:

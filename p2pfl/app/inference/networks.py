@@ -12,19 +12,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.app.course.building.new_rows import numbers_of
+from p2pfl.app.course.building.new_rows import NewRows, numbers_of
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.model_inputs import WHOLE, read_inputs
 from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
-from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_links, new_molecules, stored_examples
-from p2pfl.app.inference.new_graphs import node_column
+from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_links, new_molecules, ratings_of, stored_examples
 from p2pfl.app.inference.offsite import put_into
-from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
+from p2pfl.app.inference.predicted_rows import PredictedRows, number_columns, tell_notes
 from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions
 from p2pfl.app.inference.predictor import Measured, Predictor, Scoring
+from p2pfl.app.inference.rated_pairs import unknown_notes
 from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.app.inference.trained_model import (
     TrainedModel,
@@ -38,8 +39,11 @@ from p2pfl.app.inference.trained_model import (
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.ids import UNKNOWN
+from p2pfl.data.rating_ids import PAIR, roles_of_columns
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.host.status.words import counted
 from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.learn.evaluation.answers import check_language_metrics
 from p2pfl.learn.evaluation.evaluate import evaluate
@@ -59,7 +63,8 @@ _BY_PIXEL = ("segmentation", "masks")
 def trained_predictor(folder: Path, code: Collection[str], seat: int | None, dates: str | None) -> Predictor:
     """The predictor of a run with weights; see `open_model`."""
     if not is_joint(folder, code):
-        return _NetworkPredictor(folder, code, seat, dates)
+        by_site = seat is None and not is_of_hosts(folder) and _rating_sites(folder)
+        return (_SitesPredictor if by_site else _NetworkPredictor)(folder, code, seat, dates)
     require(not dates, "--data.dates is not for vertical runs; write dates like 2024-01-31")
     return _JointPredictor(folder, code, seat, dates)
 
@@ -140,6 +145,8 @@ class _NetworkPredictor(Predictor):
         if trained.kind.fields:
             return _of_store(source, trained)
         examples = new_examples(source, trained)
+        if trained.kind.sizes and not examples.whole.any():
+            return PredictedRows(examples.cells, {"predicted": []}, examples.whole, examples.notes)
         outputs = (outputs_by_user if self._by_user else outputs_of)(trained, examples.x[examples.whole])
         return PredictedRows(examples.cells, named_outputs(outputs, trained), examples.whole, examples.notes)
 
@@ -183,6 +190,66 @@ class _NetworkPredictor(Predictor):
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
         trained = _with_known_means(open_run(self.folder, self.code, self.seat))
         return network_files(trained, formats, replace(self, probing=True).predict)
+
+
+class _SitesPredictor(_NetworkPredictor):
+    """The models of simulated sites with their own ratings. A pair goes to the site that knows its user and item."""
+
+    @cached_property
+    def _sites(self) -> dict[int, TrainedModel]:
+        return {seat: open_run(self.folder, self.code, seat) for seat in _rating_sites(self.folder)}
+
+    def predict(self, source: str) -> PredictedRows:
+        rows, outputs = self._predicted(source)
+        found = number_columns(outputs.double().numpy()) if len(outputs) else {"predicted": []}
+        return PredictedRows(rows.cells, found, rows.whole, rows.notes)
+
+    def evaluate(self, asked: Scoring) -> Measured:
+        self._refuse_into(asked)
+        self._require_single(asked)
+        first = next(iter(self._sites.values()))
+        if asked.data:
+            rows, outputs = self._predicted(asked.data)
+            tell_notes(rows.notes)
+            require(len(outputs) > 0, "the data have no row that the model can be applied to")
+            x, y = rows.x[rows.whole], ratings_of(Path(asked.data), rows)[rows.whole]
+        else:
+            setup, parts = self._setup(first.config), []
+            for seat, trained in self._sites.items():
+                shard = _held_out(setup.at(seat), seat)[0]
+                x, y = shard.dataset.batch(shard.indices)
+                parts.append((outputs_of(trained, x), self._of_all(seat, x), y))
+            outputs, x, y = (torch.cat(each) for each in zip(*parts, strict=True))
+        own = measure([*dict.fromkeys(("rmse", *first.config.metrics.own))], outputs, y, x[:, 0])
+        return len(y), {"loss": float(first.model.loss(outputs, y)), **own}
+
+    def _predicted(self, source: str) -> tuple[NewRows, Tensor]:
+        """The lines of a file, and the outputs for those whose pair exactly one site knows."""
+        read = {seat: new_examples(source, trained) for seat, trained in self._sites.items()}
+        first, homes = next(iter(read.values())), np.sum([rows.whole for rows in read.values()], 0)
+        x, outputs = torch.stack([rows.x for rows in read.values()]).amax(0), torch.zeros(len(homes))
+        roles = roles_of_columns(first.cells)
+        notes = [*unknown_notes({kind: first.cells[roles[kind]] for kind in PAIR}, x)]
+        if apart := int(((homes == 0) & (x != UNKNOWN).all(1).numpy()).sum()):
+            notes.append(f"no site knows both the user and the item of {counted(apart, 'row')}, so none predicts them")
+        if shared := int((homes > 1).sum()):
+            notes.append(
+                f"several sites know the user and the item of {counted(shared, 'row')}; choose one with --seat"
+            )
+        for seat, rows in read.items():
+            if (own := rows.whole & (homes == 1)).any():
+                outputs[own] = outputs_of(self._sites[seat], rows.x[own]).flatten()
+                x[own] = self._of_all(seat, rows.x[own])
+        return replace(first, x=x, whole=homes == 1, notes=tuple(notes)), outputs[homes == 1]
+
+    def _of_all(self, seat: int, x: Tensor) -> Tensor:
+        """The pairs of a site, with numbers for its users that no other site has."""
+        return x + x.new_tensor([sum(each.kind.sizes[0] for at, each in self._sites.items() if at < seat), 0])
+
+
+def _rating_sites(folder: Path) -> list[int]:
+    """The seats that have a model for their own users and items."""
+    return [int(name) for name, part in read_inputs(folder).items() if name != WHOLE and part.kind.items is not None]
 
 
 def _held_out(setup: Setup, seat: int | None) -> tuple[Shard, ...]:

@@ -17,6 +17,7 @@ from p2pfl.app.course.building.as_given import as_in_run
 from p2pfl.app.course.building.new_rows import NewRows, numbers_of, read_rows
 from p2pfl.app.course.building.own_data import given_by, load_examples
 from p2pfl.app.inference.new_graphs import as_in_graph_run, asked_links
+from p2pfl.app.inference.rated_pairs import unknown_notes
 from p2pfl.app.inference.trained_model import TrainedModel
 from p2pfl.data.arrays.arrays import is_channels_last, with_usual_names
 from p2pfl.data.arrays.field_rows import FieldRows
@@ -32,8 +33,10 @@ from p2pfl.data.files import read_npz
 from p2pfl.data.graphs.edges import read_border, read_edges
 from p2pfl.data.graphs.linked import propagated
 from p2pfl.data.graphs.subgraphs import linked
+from p2pfl.data.ids import UNKNOWN
 from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
+from p2pfl.data.rating_ids import PAIR
 from p2pfl.data.schema import FieldKind, level_of
 from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, is_table, names_function
 from p2pfl.data.stores.fields import Fields, Uneven, field_kind
@@ -46,7 +49,7 @@ from p2pfl.data.tokens import token_rows
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.seeded import seeded
 
-__all__ = ["labelled_examples", "new_examples", "new_links", "new_molecules", "stored_examples"]
+__all__ = ["labelled_examples", "new_examples", "new_links", "new_molecules", "ratings_of", "stored_examples"]
 
 
 def new_examples(source: str, trained: TrainedModel) -> NewRows:
@@ -78,8 +81,7 @@ def _read(path: Path, trained: TrainedModel) -> NewRows:
     """The examples of a file or folder, not scaled."""
     kind, spec = trained.kind, trained.config.data
     if kind.sizes:
-        x, columns = _pairs(path, trained)
-        return NewRows(x, {each.name: each.raw.to_list() for each in columns.values()}, np.ones(len(x), np.bool_))
+        return _pairs(path, trained)
     if is_table(path) and spec.text:
         return _texts(path, trained)
     if is_table(path):
@@ -172,9 +174,8 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
     """
     kind, path = trained.kind, Path(source).expanduser()
     if kind.sizes:
-        x, columns = _pairs(path, trained)
-        require("rating" in columns, f"{path} has no column 'rating', which tells how good the predictions are")
-        return _tested(trained, x, _labels(columns["rating"])), ()
+        rows = _pairs(path, trained)
+        return _tested(trained, rows.x[rows.whole], ratings_of(path, rows)[rows.whole]), rows.notes
     if is_table(path) and kind.features:
         with within_memory(path):
             found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
@@ -334,22 +335,32 @@ def _labels(column: Column | None, classes: Sequence[str] = ()) -> Tensor:
 # -- ratings -----------------------------------------------------------------------------------------------------------
 
 
-def _pairs(path: Path, trained: TrainedModel) -> tuple[Tensor, dict[str, Column]]:
-    """The numbers of user and item in each row, and the columns by role."""
+def _pairs(path: Path, trained: TrainedModel) -> NewRows:
+    """The model's rows for the user and the item of each line, or UNKNOWN. A line with an unknown id is not whole."""
     columns = columns_by_role(find_ratings(path, trained.config.data) or path, trained.config.data)
     codes = []
     for role, names in _raters(trained, columns).items():
         columns[role].require()
-        codes.append(columns[role].codes(names, "the data of the run"))
-    return torch.from_numpy(np.stack(codes, 1)), columns
+        codes.append(columns[role].codes(names))
+    x, cells = torch.from_numpy(np.stack(codes, 1)), {role: each.raw.to_list() for role, each in columns.items()}
+    named = {columns[role].name: each for role, each in cells.items()}
+    return NewRows(x, named, (x != UNKNOWN).all(1).numpy(), columns.get("rating"), unknown_notes(cells, x))
+
+
+def ratings_of(path: Path, rows: NewRows) -> Tensor:
+    """The ratings in the lines that `new_examples` has read. Raises ConfigError if there are none."""
+    require(rows.labels is not None, f"{path} has no column 'rating', which tells how good the predictions are")
+    return _labels(rows.labels)
 
 
 def _raters(trained: TrainedModel, new: Mapping[str, Column]) -> Mapping[str, Sequence[str]]:
     """The names of users and items, in the order of their numbers in the model.
 
-    The run folder has them only if `data.categories` lists them, because names of users are not for everybody who gets
-    a model. `new`: the columns of the new rows, by role.
+    The folders of earlier releases, and those that a study publishes, have them only if `data.categories` lists them.
+    `new`: the columns of the new rows, by role.
     """
+    if ids := trained.inputs.ids:
+        return {kind: ids[kind].names for kind in PAIR}
     spec = trained.config.data
     declared = {role: spec.categories.get(new[role].name, ()) for role in ("user", "item")}
     if tuple(map(len, declared.values())) == trained.kind.sizes:

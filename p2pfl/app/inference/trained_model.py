@@ -27,6 +27,7 @@ from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_input
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import advice_for_programs
 from p2pfl.app.course.run_files import MODEL, SEATS
+from p2pfl.app.inference.rated_pairs import PairsByName, with_pairs_by_name
 from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.app.inference.table_module import TableModule
 from p2pfl.app.inference.table_run import has_table_result, open_table_run
@@ -357,7 +358,8 @@ def load_run(
         if has_table_result(Path(folder)):
             return TableModule(open_table_run(Path(folder), seat)).eval()
         found = open_run(Path(folder), code, seat)
-    return with_scaling(with_tokenizer_padding(found.module(), found.config.data), found.config.data, found.inputs)
+    module = with_pairs_by_name(with_tokenizer_padding(found.module(), found.config.data), found.inputs.ids)
+    return with_scaling(module, found.config.data, found.inputs)
 
 
 def _state_dict_of_group(path: Path, round: int | None, loop: int | None) -> dict[str, Tensor]:
@@ -406,7 +408,7 @@ def without_scaling(module: nn.Module) -> nn.Module:
     for hooks in (internal(twin, "_forward_pre_hooks"), internal(twin, "_forward_hooks")):
         for key, hook in [*hooks.items()]:
             scales = isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back)
-            if scales or isinstance(hook, TokenizerBatches):
+            if scales or isinstance(getattr(hook, "__self__", hook), TokenizerBatches | PairsByName):
                 del hooks[key]
     return twin.cpu()
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.model_inputs import WHOLE
+from p2pfl.app.inference.rated_pairs import with_pairs_by_name
 from p2pfl.app.inference.tokenizer_batches import with_tokenizer_padding
 from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
 from p2pfl.compute.modes import default_modes
@@ -44,7 +45,7 @@ class ModuleMaker:
         module, flat = model.copy().module, params if seat is None else own.get(seat, params)
         for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
             attach(tensor, view.clone(memory_format=torch.contiguous_format))
-        hooks = _hooks(with_tokenizer_padding(module, data))
+        hooks = _hooks(with_pairs_by_name(with_tokenizer_padding(module, data), self._inputs[name].ids))
         if _hooks(module := with_scaling(module.eval(), data, self._inputs[name])) > hooks:
             module.register_state_dict_pre_hook(_warn_of_scaling)  # type: ignore[no-untyped-call]  # torch has no types
         return module

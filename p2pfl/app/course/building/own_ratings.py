@@ -27,6 +27,10 @@ from p2pfl.privacy.policy import MIN_ROWS
 __all__ = ["as_stored", "has_private_items", "with_agreed_rows"]
 
 _FIXED = "the model of the run has no rows for them"
+_FORMER = (
+    "an earlier release began this run, so each site numbers the users and items that data.categories does not list; "
+    "upgrade all hosts and begin a new run, in which they agree on them"
+)
 
 
 def with_agreed_rows(
@@ -37,8 +41,10 @@ def with_agreed_rows(
         return dict(datasets)
     if like is None and not is_host:
         like = ExpectedSchema(_simulated(config, list(datasets.values())), "the course")
-    if like is None or like.outline or like.kind.items is None:  # without items, an earlier release began the run
+    if like is None or like.outline:
         return dict(datasets)
+    if like.kind.items is None:
+        return {seat: replace(dataset, notes=(*dataset.notes, _FORMER)) for seat, dataset in datasets.items()}
     return {seat: _of_site(config, seat, dataset, like) for seat, dataset in datasets.items()}
 
 
@@ -84,4 +90,4 @@ def _stored(config: Config[Any], seat: int | None) -> Vocabulary:
     if not isinstance(config.data, SiteSpec) or not config.data.run_folder:
         return {}
     folder = Path(config.data.run_folder)
-    return stored_ids(folder) if seat is None else stored_ids(folder, str(seat))
+    return stored_ids(folder, str(seat)) or stored_ids(folder)

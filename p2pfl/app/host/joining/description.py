@@ -45,7 +45,7 @@ class DraftServer:
 
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes)
+        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes, items=request.items)
 
     @DescribeData.handler
     async def describe(self, request: DescribeData, peer: Peer) -> CourseText:

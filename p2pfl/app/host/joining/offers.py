@@ -123,8 +123,10 @@ class CourseText(Message, reveals=Reveals.COURSE):
         """Whether this is the course and the run of that draft."""
         return (self.run, self.hash) == (draft.run, draft.hash)
 
-    def for_peer(self, *, placeholders: bool, classes: bool = False) -> CourseText:
+    def for_peer(self, *, placeholders: bool, classes: bool = False, items: bool = False) -> CourseText:
         """This course. Raises CourseError if the peer is too old for it; see FetchCourse."""
+        if self.kind.items is not None and not items:
+            raise CourseError("the sites agree on their items, which needs a newer p2pfl; upgrade the asking host")
         if (self.only_classes or self.kind.image_scale) and not classes:
             mend = "upgrade the asking host, or start the hub with --data.prepare alone"
             agreed = "their classes" if self.only_classes else "the scale of their images"
@@ -173,6 +175,8 @@ class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING, task="send the c
     placeholders: bool = False
     classes: bool = False
     """I can agree on the classes of data that are no table, and on the scale of images."""
+    items: bool = False
+    """I can agree on the items of ratings."""
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
@@ -180,6 +184,7 @@ class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
 
     placeholders: bool = False
     classes: bool = False
+    items: bool = False
 
 
 class CourseServer:
@@ -190,7 +195,7 @@ class CourseServer:
 
     @FetchCourse.handler
     async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes)
+        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes, items=request.items)
 
 
 async def fetch_offer(
@@ -303,11 +308,11 @@ def _refusal(peer: Peer, error: Exception) -> str:
 
 async def _asked(peer: Peer, *, drafts: bool) -> CourseText:
     try:
-        return await peer.ask(FetchCourse(placeholders=True, classes=True))
+        return await peer.ask(FetchCourse(placeholders=True, classes=True, items=True))
     except RemoteUnready as unready:
         if drafts:
             with suppress(RemoteError):
-                return await peer.ask(FetchDraft(placeholders=True, classes=True))
+                return await peer.ask(FetchDraft(placeholders=True, classes=True, items=True))
         raise unready from None
 
 

@@ -191,7 +191,7 @@ class ModelRun(SeatRun):
 
     def _local_learner(self) -> Learner | None:
         config = self.setup.config
-        if config.shape.has_personal_models:
+        if config.shape.has_personal_models or self.setup.variants is not None:
             return None
         learner = self.setup.learner(self.seat, self.compute)
         if config.privacy.per_example:  # only DP-SGD reads these rows

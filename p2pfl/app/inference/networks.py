@@ -20,7 +20,14 @@ from p2pfl.app.course.run_files import SEATS, is_of_hosts
 from p2pfl.app.inference.by_place import pixel_predictions, token_predictions
 from p2pfl.app.inference.export_files import network_files
 from p2pfl.app.inference.joint_model import is_joint, joint_examples, open_joined, open_parts, own_tests
-from p2pfl.app.inference.new_examples import labelled_examples, new_examples, new_links, new_molecules, ratings_of, stored_examples
+from p2pfl.app.inference.new_examples import (
+    labelled_examples,
+    new_examples,
+    new_links,
+    new_molecules,
+    ratings_of,
+    stored_examples,
+)
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predicted_rows import PredictedRows, number_columns, tell_notes
 from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.course_tests import is_same
+from p2pfl.app.course.config import seat_tables
 from p2pfl.app.verdict.alone import in_one_place, steps_of, trained_alone
 from p2pfl.app.verdict.choices import choice_predictions, is_of_choices, only_ranking
 from p2pfl.app.verdict.findings import FEW_ROWS, FORCE, MAX_SITES, Comparison, SiteGain, Verdict, split_of
@@ -31,6 +32,7 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.evaluation.outputs import predictions_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import Quality, quality_of
+from p2pfl.learn.model import Model
 from p2pfl.learn.training.flops import longest_flops
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.rounds.learner import Learner
@@ -109,7 +111,12 @@ class Judge:
 
     def _predicted(self, params: Tensor, rows: Shard) -> Predictions:
         predict = choice_predictions if is_of_choices(self.setup) else predictions_of
-        return predict(params, self.setup.model, rows)
+        return predict(params, self._model_for(rows), rows)
+
+    def _model_for(self, rows: Shard) -> Model:
+        """Simulated sites with their own ratings each have a model with rows for their own users."""
+        variants = () if self.setup.variants is None else self.setup.variants.different
+        return next((each.model for each in variants if each.dataset is rows.dataset), self.setup.model)
 
     # -- the rows ------------------------------------------------------------------------------------------------------
 
@@ -196,7 +203,8 @@ class Judge:
         model = self.setup.model
         if model.layout.numel > _MAX_NUMBERS:
             return math.inf
-        if self.setup.config.train.function or not len(self.setup.dataset.train_indices):
+        has_other_models = self.setup.variants is not None and self.seat is None
+        if self.setup.config.train.function or not len(self.setup.dataset.train_indices) or has_other_models:
             return (6.0 if backward else 2.0) * model.layout.numel  # as in linear layers
         datasets = [self.setup.dataset, *(rows.dataset for rows in self._trained)]
         return longest_flops(model, [*dict.fromkeys(datasets)], backward=backward)
@@ -208,7 +216,7 @@ class Judge:
             return "only the sites' own code has the data, so p2pfl has no held-out rows to measure the model on"
         if setup.parts:
             return "the party with the labels measures the model, if course.min_rows test rows are common"
-        if setup.variants is not None and self.seat is None:
+        if seat_tables(setup.config).varied and self.seat is None:
             return "the seats have different data or models; see the metrics of each table of [nodes]"
         if setup.dataset.task == "contrastive":
             return "it gives features and no predictions, and the metric probe measures those"
@@ -262,7 +270,7 @@ class Judge:
         config, notes = self.setup.config, []
         if isinstance(self.predictions, Predictions) and len(self.setup.course_tests) > 1 and "loss" in self.metrics:
             notes.append("the verdict pools the rows, but the metrics of the rounds are means over the sites")
-        if pooled.reason and self._has_own_files and not self.setup.parts and self.setup.variants is None:
+        if pooled.reason and self._has_own_files and not self.setup.parts and not seat_tables(config).varied:
             notes.append(f"the metrics are not pooled over the sites: {pooled.reason}")
         tested = len(self.setup.dataset.test_indices) if "loss" in self.metrics and self._has_own_files else 0
         has_all_rows = bool(self.setup.course_tests) or config.shape.is_judged_by_clients
@@ -350,7 +358,8 @@ class Judge:
         if not self._affords():
             return Comparison(skipped=f"that may take long; {FORCE}")
         stores = {id(site.shard.dataset.store) for site in self._sites if site.shard is not None}
-        pooled = [in_one_place(self._sites)] if len(self._sites) > 1 and len(stores) == 1 else []
+        can_pool = len(self._sites) > 1 and len(stores) == 1 and setup.variants is None
+        pooled = [in_one_place(self._sites)] if can_pool else []
         try:
             models = await trained_alone([*self._sites, *pooled], self.rounds or config.course.rounds)
         except P2pflError as error:
@@ -430,7 +439,8 @@ class Judge:
         """The quality on some training rows, and whether their loss is far above that before the training."""
         if isinstance(self.predictions, str) or not self._trained:
             return None, False
-        model, params, rows = self.setup.model, self._measured[-1][0], self._trained[-1]
+        params, rows = self._measured[-1][0], self._trained[-1]
+        model = self._model_for(rows)
         flops = 0.0 if self.compare == "always" else 3 * self._forward_flops  # for a row, in the three passes below
         sample = _SAMPLE if flops * _SAMPLE <= _MAX_FLOPS else int(_MAX_FLOPS / flops)
         if sample < min(len(rows), _LEAST_SAMPLE):

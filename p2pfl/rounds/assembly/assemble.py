@@ -11,13 +11,14 @@ from p2pfl.aggregators.spec import COORDINATED_RULES
 from p2pfl.errors import require
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model
+from p2pfl.learn.subset import Pieces
 from p2pfl.privacy.spec import COORDINATED
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility import check_seat, checks_itself
 from p2pfl.rounds.election.seat_parts import SeatParts
 from p2pfl.rounds.layers import Layer, layered
-from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.learner import Learner, Variety
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
@@ -110,8 +111,11 @@ WRAPPERS: dict[Layer, Callable[[Strategy, SeatContext], Strategy]] = {
 }
 
 
-def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tuple[object, ...]:
+def _cast(
+    context: SeatContext, strategy_in: Callable[[SeatContext], Strategy], server: type[Server]
+) -> tuple[object, ...]:
     """The server, or a client; with an elected leader, a seat is both."""
+    strategy = strategy_in(context)
     settings, parts = context.settings, _parts(context, strategy, server)
     if clients_keep_best(settings, context.learner, strategy):
         parts = replace(parts, announcer=BestAnnouncer())
@@ -119,7 +123,11 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
         from p2pfl.rounds.election.training_peer import TrainingPeer  # noqa: PLC0415 - loads what few courses need
 
         client = parts.client() if context.seat or settings.server_trains else None
-        return (*TrainingPeer(context, parts, client).roles, *_client_roles(context, parts, client))
+        leading, led = context, parts
+        if (variety := context.learner.variety) is not None:  # all peers commit one model, without their own rows
+            leading = replace(context, learner=_with_general_model(context.learner, variety))
+            led = replace(parts, strategy=_parts(leading, strategy_in(leading), server).strategy)
+        return (*TrainingPeer(leading, led, client).roles, *_client_roles(context, parts, client))
     if context.seat:
         return _client_roles(context, parts, parts.client())
     clients = parts.opening or context.topology.union.neighbors(0)
@@ -132,6 +140,11 @@ def _cast(context: SeatContext, strategy: Strategy, server: type[Server]) -> tup
         role.ask_clients(parts.profiles)
     role.announcer = parts.announcer
     return (role,)
+
+
+def _with_general_model(learner: Learner, variety: Variety) -> Learner:
+    general = replace(variety, shared=Pieces(variety.general.layout, variety.shared.names))
+    return replace(learner, model=variety.general, variety=general, test=None)
 
 
 def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> SeatParts:
@@ -255,7 +268,7 @@ def server_algorithm(
         return _strategy(context, algorithm, found if isinstance(found, Strategy) else found(context.topology.n - 1))
 
     def roles_of(context: SeatContext) -> tuple[object, ...]:
-        return _cast(context, checked(context), server)
+        return _cast(context, checked, server)
 
     def check(context: SeatContext) -> None:
         found = checked(context)

@@ -340,7 +340,8 @@ class TrainingPeer:
         self.consensus.end_course()
         last.require_updates()
         if self._client is not None:
-            self._client.params = self.common
+            if len(self.common) == len(self._client.params):  # else the site's model has rows of its own
+                self._client.params = self.common
             await self._client.conclude(Finish(self.rounds, served))
         self._reason = last.reason
         node.emit(last.ending())

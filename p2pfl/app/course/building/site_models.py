@@ -43,7 +43,7 @@ def site_models(
     datasets = {at: _with_note(config, shard.dataset) for at, shard in found.shards.items()}
     variants = variants_of(keeping, build, general, datasets)
     shards = {at: dataset.train for at, dataset in datasets.items()}
-    return variants, SeatData(variants.of(seat).dataset, shards, found.tests)
+    return variants, SeatData(variants.of(seat).dataset, shards, {at: datasets[at].test for at in found.tests})
 
 
 def refuse_mixed_rows(config: Config[Any], variants: SeatVariants) -> None:

@@ -17,7 +17,7 @@ from p2pfl.app.course.formula_settings import with_formula, written_where
 from p2pfl.app.course.identity import agreed_hash, has_former_words, own_table, with_named_reading, with_named_words
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.newer_settings import without_unused
-from p2pfl.app.course.private_users import private_user_settings
+from p2pfl.app.course.private_users import FACTORIZATION, private_user_settings
 from p2pfl.app.course.references import (
     advice_for_programs,
     references,
@@ -266,7 +266,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: boo
         _check_nodes(config)
     except ConfigError as error:
         raise ConfigError("\n".join((*mistakes.values(), str(error)))) from error
-    if not (is_agreed or mistakes) and (changes := private_user_settings(config)):
+    if not (is_agreed or mistakes) and (changes := _private_user_settings(config)):
         return from_mapping({**given, "course": {**course, **changes}}, check=check)
     config = config if "weights" in course else _with_default_weights(config)
     found = _conflicts(config) if check or mistakes else []
@@ -280,6 +280,12 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: boo
     if found or mistakes:
         raise CourseRefused(found, mistakes)
     return config
+
+
+def _private_user_settings(config: Config[Any]) -> dict[str, Any]:
+    if config.model.name != FACTORIZATION or config.partition.scheme != "own":
+        return {}
+    return private_user_settings(config.shape, config.data, config.privacy)
 
 
 def _with_default_weights(config: Config[Any]) -> Config[Any]:

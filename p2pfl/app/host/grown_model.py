@@ -58,7 +58,7 @@ class _Growth:
         for shapes in self.earlier:
             sizes = [math.prod(shapes[each]) for each in names]
             if sum(sizes) == len(vector):
-                pieces = zip(names, vector.split(sizes), strict=True)
+                pieces = zip(names, torch.split(vector, sizes), strict=True)
                 return torch.cat([_padded(piece.view(shapes[each]), self.now[each]) for each, piece in pieces])
         return None
 

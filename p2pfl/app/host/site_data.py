@@ -230,7 +230,7 @@ class SiteData:
         """The description with the items that this site may name, if the sites have yet to agree on theirs."""
         if not _numbers_own_items(setup):
             return kind
-        policy, is_wanted = self.options, shares_items(setup.config)
+        policy, is_wanted = self.options, shares_items(setup.config.shape)
         least = math.inf if self._hides_values(setup, seat) else policy.rows
 
         def may_leave(item: str, users: int) -> bool:

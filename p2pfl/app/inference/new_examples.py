@@ -174,8 +174,8 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
     """
     kind, path = trained.kind, Path(source).expanduser()
     if kind.sizes:
-        rows = _pairs(path, trained)
-        return _tested(trained, rows.x[rows.whole], ratings_of(path, rows)[rows.whole]), rows.notes
+        pairs = _pairs(path, trained)
+        return _tested(trained, pairs.x[pairs.whole], ratings_of(path, pairs)[pairs.whole]), pairs.notes
     if is_table(path) and kind.features:
         with within_memory(path):
             found = read_rows(path, trained.config.data, trained.inputs, labelled=True)

@@ -47,7 +47,7 @@ class PairsByName:
             return given
         roles = roles_of_columns(name for name in given[0].columns if isinstance(name, str))
         require(roles.keys() >= set(PAIR), "the data frame lacks the column 'user' or 'item'; give it both")
-        cells = {kind: [str(cell) for cell in given[0][roles[kind]]] for kind in PAIR}
+        cells: dict[str, list[str]] = {kind: [str(cell) for cell in given[0][roles[kind]]] for kind in PAIR}
         rows = torch.from_numpy(np.stack([self.ids[kind].rows_of(cells[kind]) for kind in PAIR], 1))
         for note in unknown_notes(cells, rows):
             log.warning("%s", note)

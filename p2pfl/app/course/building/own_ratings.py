@@ -57,7 +57,7 @@ def as_stored(config: Config[Any], dataset: Dataset, like: ExpectedSchema | None
 def _simulated(config: Config[Any], sites: list[Dataset]) -> DataSchema:
     """The description on which hosts with the default policy would agree."""
     naming = sites if may_pool(config, len(sites)) else sites[:1]
-    may_name = config.privacy.plain and shares_items(config)
+    may_name = config.privacy.plain and shares_items(config.shape)
     items = (name for site in naming for name in nameable_items(site, lambda _, users: may_name and users >= MIN_ROWS))
     return with_items(told_kind(config, sites[0]), config.data, items)
 
@@ -82,7 +82,7 @@ def has_private_items(config: Config[Any], agreed: Sequence[str]) -> bool:
     """Whether a site's model has rows for further items. Only the built-in one has a second table for them."""
     if listed_ids(config.data, "item"):
         return False
-    return not agreed or (config.model.name == FACTORIZATION and keeps_tensors(config))
+    return not agreed or (config.model.name == FACTORIZATION and keeps_tensors(config.shape))
 
 
 def _stored(config: Config[Any], seat: int | None) -> Vocabulary:

@@ -30,10 +30,10 @@ def site_models(
     `kind`: the description on which the sites have agreed; `seat`: that of this host, or None in a simulation.
     """
     general = replace(blank_of(kind), name=found.dataset.name, ids=shared_ids(config.data, kind.items or ()))
-    if not keeps_tensors(config) and kind.items and listed_ids(config.data, "user"):
+    if not keeps_tensors(config.shape) and kind.items and listed_ids(config.data, "user"):
         return None, found
     private = _private_tensors(config, general, build)
-    if not keeps_tensors(config):
+    if not keeps_tensors(config.shape):
         if private:
             raise ConfigError(_advice(config, private))
         unseen = "no tensor of the model depends on `sizes`, and all are averaged; if some have a row for each user"
@@ -84,6 +84,6 @@ def _with_note(config: Config[Any], dataset: Dataset) -> Dataset:
     users, items = dataset.ids["user"], dataset.ids["item"]
     note = f"the sites share {len(items.shared):,} items; {len(users.private):,} users and {len(items.private):,} items"
     note += " are this site's own, and their ids and vectors stay here"
-    if items.private and shares_items(config):
+    if items.private and shares_items(config.shape):
         note += "; to share items that too few users have rated (see min_rows), list all items in data.categories"
     return replace(dataset, notes=(*dataset.notes, note))

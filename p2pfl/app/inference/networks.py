@@ -28,6 +28,7 @@ from p2pfl.app.inference.new_examples import (
     ratings_of,
     stored_examples,
 )
+from p2pfl.app.inference.new_graphs import node_column
 from p2pfl.app.inference.offsite import put_into
 from p2pfl.app.inference.predicted_rows import PredictedRows, number_columns, tell_notes
 from p2pfl.app.inference.predictions import named_outputs, outputs_of, predictions

@@ -3,6 +3,10 @@
     python -m tests.benchmarks.vertical_speed --release FOLDER
 
 FOLDER is a checkout of the release to compare with. Each variant runs in a process of its own.
+
+    python -m tests.benchmarks.vertical_speed --ids 10000 100000
+
+This gives the CPU time of matching ids instead: two parties have so many each, and nine tenths of them in common.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import numpy as np
 from p2pfl import load_config, prepare, simulate
 
 ROWS, COLUMNS, TREES = 5000, 30, 2
+WITHOUT_PAILLIER = 'send = "bins"\nkey_bits = 256\ninsecure_keys = true'
 COURSE = """
 topology = {{n = 2}}
 data = {{source = '{source}'}}
@@ -43,12 +48,41 @@ def measure(source: str, *, short: bool) -> dict[str, object]:
     return {"cpu": cpu, "virtual": outcome.virtual_seconds / TREES, "loss": outcome.rounds[-1].metrics["loss"]}
 
 
+def matching_seconds(ids: int) -> float:
+    """The CPU time of both parties, from their start until the passive one knows the common rows."""
+    from p2pfl.tables.vertical.matching import RowsMatched  # the release to compare with lacks this module
+
+    times = []
+
+    def told(seconds: float, seat: int, event: object) -> None:
+        if isinstance(event, RowsMatched):
+            assert event.common == ids - ids // 10
+            times.append(time.process_time())
+
+    with tempfile.TemporaryDirectory() as folder:
+        for seat in (0, 1):
+            rows = (f"p{at + seat * (ids // 10)},{at % 97}" + f",{at % 2}" * (not seat) for at in range(ids))
+            Path(folder, f"{seat}.csv").write_text("\n".join(["id,x" + ",label" * (not seat), *rows]))
+        text = COURSE.format(trees=1, source=f"{folder}/{{seat}}.csv", more=WITHOUT_PAILLIER)
+        (course := Path(folder, "course.toml")).write_text(text.replace("{source", "{group = 'id', source"))
+        setup = prepare(load_config(course))
+    begun = time.process_time()
+    simulate(setup, told=told)
+    return times[-1] - begun
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--release", type=Path)
     parser.add_argument("--measure", help="measure one variant on this file")
     parser.add_argument("--short", action="store_true")
+    parser.add_argument("--ids", type=int, nargs="+", help="measure the matching of so many ids")
     options = parser.parse_args()
+    if options.ids:
+        for ids in options.ids:
+            seconds = matching_seconds(ids)
+            print(f"{ids} ids: {seconds:.1f} CPU seconds, {seconds / ids * 1000:.2f} ms for each", flush=True)
+        return
     if options.measure:
         print(json.dumps(measure(options.measure, short=options.short)))
         return

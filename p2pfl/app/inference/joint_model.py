@@ -165,6 +165,8 @@ def _matched(source: str, model: JointModel, labelled: bool) -> _JointRows:
 
 def unmatched_notes(names: Sequence[str]) -> tuple[str, ...]:
     """A note on these ids, which another party lacks, if there are any."""
+    if len(names) == 1:
+        return (f"the row {names[0]!r} is not in all tables, and gets no prediction",)
     return (f"{len(names)} rows are not in all tables, and get no prediction: {listed(names)}",) if names else ()
 
 

@@ -89,7 +89,7 @@ class CategoriesRare(Event):
     features: tuple[str, ...]
 
     def __str__(self) -> str:
-        return f'note: {listed(self.features)} count as "other", so that no sum is over fewer rows than course.min_rows'
+        return f'note: rare categories count as "other", as course.min_rows needs: {listed(self.features)}'
 
 
 @dataclass(frozen=True, slots=True)

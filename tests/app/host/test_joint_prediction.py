@@ -5,14 +5,21 @@ from __future__ import annotations
 import csv
 import math
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import orjson
 import pytest
 
 from p2pfl import Reveals
+from p2pfl.app.host.joint_prediction import _as_in_training
+from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, new_invitation
+from p2pfl.app.host.service.process_options import ProcessOptions
+from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.sent import read_sent
+from p2pfl.crypto.identity import Identity
 from tests.end_to_end.process import Forked, Running, free_port, node, places
 
 pytestmark = pytest.mark.slow
@@ -66,11 +73,13 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
             joining = ("--peers", address, "--seat", seat, "--data.source", str(tmp_path / f"t{seat}.csv"))
             parties.append(await held.enter_async_context(node(tmp_path / seat, *joining)))
         assert [await party.end() for party in parties] == [0, 0, 0], parties[0].stderr
+    with (tmp_path / "t0.csv").open() as lines:
+        (tmp_path / "new0.csv").write_text(f"{lines.read()}stranger,0.5,no\n")
     started = []
     for seat in range(3):
         more = ("--to", str(tmp_path / "hosts.csv"), "--listen", address) if seat == 0 else ()
         identity = places(tmp_path / str(seat))[:2]
-        run, data = tmp_path / str(seat) / "runs" / "run", tmp_path / f"t{seat}.csv"
+        run, data = tmp_path / str(seat) / "runs" / "run", tmp_path / (f"t{seat}.csv" if seat else "new0.csv")
         command = ("predict", str(run), str(data), *more, *identity, "--json")
         started.append(Running(await Forked.born(*command, dev=False)))
     assert [await party.end() for party in started] == [0, 0, 0], [party.stderr for party in started]
@@ -89,9 +98,23 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
     assert await Running(await Forked.born("predict", *new, dev=False)).end() == 0
     found = predicted(tmp_path / "hosts.csv")
     is_noisy = "logistic" in algorithm and "columns_per_score" not in algorithm
+    assert found.pop("stranger") == "" and "'stranger' is not in all tables" in str(started[0].stderr)
     assert (found == predicted(tmp_path / "simulated.csv")) != is_noisy
     assert len(found) == 60
     if is_noisy:  # the scores have the noise of the training, so they give its losses
         last = orjson.loads((tmp_path / "0/runs/run/report.json").read_bytes())["metrics"]
         chances = [float(each) if int(name[1:]) % 7 > 3 else 1 - float(each) for name, each in found.items()]
         assert -sum(map(math.log, chances)) == pytest.approx(48 * last["train_loss"] + 12 * last["loss"], rel=1e-4)
+
+
+def test_a_hub_and_its_guest_find_the_keys_of_their_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    invitation, guest = new_invitation("127.0.0.1:7700"), Path(".p2pfl/identity-2.key")
+    Identity.load_or_create(Path(".p2pfl/identity.key"))
+    found = _as_in_training(ProcessOptions(), RunMark("run", "course", invitation.hub, 0))
+    assert (found.identity, found.network_key) == (HUB_IDENTITY, HUB_KEY) and found.listen
+    joined = accept(invitation)
+    mark = RunMark("run", "course", Identity.load_or_create(guest).peer_id, 1, grant=Mock(registrar=invitation.hub))
+    found = _as_in_training(ProcessOptions(), mark)
+    assert (found.identity, found.network_key, found.peers) == (guest, joined["network_key"], joined["peers"])
+    assert _as_in_training(ProcessOptions(), replace(mark, grant=Mock(registrar="another hub"))).network_key is None

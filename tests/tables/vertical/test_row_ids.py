@@ -15,8 +15,10 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.party_tables import begun_with
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.model_inputs import INPUTS
+from p2pfl.app.host.course_text import text_of
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.compute.inline import Inline
+from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import ConfigError
 from p2pfl.journal.disk import Folder
@@ -115,3 +117,9 @@ def test_a_run_of_an_earlier_release_knows_no_ids(tmp_path: Path) -> None:
     parties.train(exported, stop=1)
     table = parties.read(0, exported_again(0)).dataset
     assert not table.ids and len(table.x) == 95
+
+
+def test_a_passive_party_can_offer_the_course_and_tells_nothing_of_its_table(tmp_path: Path) -> None:
+    setup = Parties(tmp_path, "vertical-boost").read(1, exported(1))
+    offer = text_of(setup, "hub", "run", kind_of(setup.dataset))
+    assert not offer.draft and "ward" not in repr(offer) and "p42" not in repr(offer)

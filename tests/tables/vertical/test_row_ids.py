@@ -25,6 +25,7 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
+from p2pfl.tables.vertical.column_noise import noise_sizes
 
 Rows = list[dict[str, Any]]
 
@@ -123,3 +124,10 @@ def test_a_passive_party_can_offer_the_course_and_tells_nothing_of_its_table(tmp
     setup = Parties(tmp_path, "vertical-boost").read(1, exported(1))
     offer = text_of(setup, "hub", "run", kind_of(setup.dataset))
     assert not offer.draft and "ward" not in repr(offer) and "p42" not in repr(offer)
+
+
+def test_the_noise_on_columns_is_not_drawn_anew_if_rows_have_gone(tmp_path: Path) -> None:
+    parties = Parties(tmp_path, "vertical-logistic")
+    before = noise_sizes(parties.read(1, exported(1)).dataset, 4)
+    parties.train(exported, stop=1)
+    assert noise_sizes(parties.read(1, without("p91", "p95")(1)).dataset, 4) == before

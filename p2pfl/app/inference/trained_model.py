@@ -13,7 +13,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
@@ -37,6 +37,7 @@ from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.compute.modes import default_modes
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
+from p2pfl.data.ids import IdKind
 from p2pfl.data.names import columns_of
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
@@ -384,11 +385,13 @@ def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.M
 
 
 def _with_ids(module: nn.Module, inputs: ModelInputs) -> nn.Module:
-    """Give a module the attribute `ids`, unless it has one: for each kind of id, a dict from the ids to their rows."""
+    """Give a module the attribute `ids`, unless it has its own: for each kind of id, a dict of ids and rows."""
     names = {kind: ids.names for kind, ids in inputs.ids.items()}
     if inputs.kind.task == "links":
         names["relation"] = inputs.kind.classes
-    if names and not hasattr(module, "ids"):
+    present = getattr(module, "ids", {})
+    is_ours = isinstance(present, dict) and present.keys() <= {*get_args(IdKind)}  # of a module that was trained again
+    if names and is_ours:
         vars(module)["ids"] = {kind: {name: row for row, name in enumerate(each)} for kind, each in names.items()}
     return module
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl import load_run
+from p2pfl import load_run, simulate
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.notes import data_notes
@@ -150,6 +150,11 @@ def test_a_hub_without_the_names_takes_only_the_same_nodes(run, tmp_path, capsys
     for lines, code in ((NAMED, 0), (renamed(NAMED), 2)):
         assert main(["predict", str(hub), written(tmp_path / "data", lines), *CODE]) == code
     assert "run folder of a site" in capsys.readouterr().err
+
+
+def test_a_module_that_is_trained_again_lists_its_new_ids(run, tmp_path):
+    settings = {"data.source": written(tmp_path, renamed(NAMED)), "data.task": "links", "topology.n": 2}
+    assert simulate(model=load_run(run), rounds=1, settings=settings).module().ids["node"]["a"] == 0
 
 
 def test_a_resumed_run_keeps_the_rows_of_its_nodes(run, tmp_path):

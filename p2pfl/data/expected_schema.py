@@ -290,8 +290,7 @@ def kind_of(dataset: Dataset) -> DataSchema:
         dataset.task,
         codebook=next((column.codebook for column in dataset.columns if column.codebook), ""),
         node_hash=getattr(dataset.store, "node_hash", ""),
-        items=dataset.items,
-    )
+    ).with_items(dataset.items)
 
 
 def outline_of(dataset: Dataset) -> DataSchema:

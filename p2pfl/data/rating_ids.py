@@ -68,7 +68,7 @@ def nameable_items(dataset: Dataset, may_leave: Callable[[str, int], bool]) -> t
 def with_items(kind: DataSchema, spec: DataSpec, items: Iterable[str]) -> DataSchema:
     """The description of ratings for all sites. It has the shared items, and does not count a site's own ids."""
     agreed = tuple(in_order(set(items)))
-    return replace(kind, items=agreed, sizes=_sizes(shared_ids(spec, agreed)))
+    return replace(kind.with_items(agreed), sizes=_sizes(shared_ids(spec, agreed)))
 
 
 def renumbered(dataset: Dataset, ids: Vocabulary, why: str) -> Dataset:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
+
+import msgspec
 
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.scaling import Scaling
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "EDGES", "EDGE_VALUES", "NO_LINK", "PAIRS", "DataSchema", "FieldKind", "ImageScale", "is_withheld", "level_of",
@@ -106,9 +108,23 @@ class DataSchema:
     """Only in an outline: whether the classes are numbers in an array, and not names that may look like numbers."""
     image_scale: ImageScale = field(default="", repr=False, kw_only=True)
     """Only in an outline: the scale that the sum of all sites gives to images of more than 8 bits."""
-    items: tuple[str, ...] | None = field(default=None, repr=False, kw_only=True)
-    """For sites with their own ratings: the items that they have named, in the order of their rows. None: the sites
-    agree on no ids, because they have the same file or lists of all."""
+    item_list: str = field(default="", repr=False, kw_only=True)
+    """`items` as JSON. A message takes one long text, but no list with a large catalogue."""
+
+    @property
+    def items(self) -> tuple[str, ...] | None:
+        """For sites with their own ratings: the items that they have named, in the order of their rows.
+
+        None: the sites agree on no ids, because they have the same file or lists of all. Raises ConfigError.
+        """
+        try:
+            return msgspec.json.decode(self.item_list, type=tuple[str, ...]) if self.item_list else None
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"the names of items cannot be read: {error}") from error
+
+    def with_items(self, items: Sequence[str] | None) -> DataSchema:
+        """The description with these `items`."""
+        return replace(self, item_list="" if items is None else msgspec.json.encode(items).decode())
 
     @property
     def is_one_tensor(self) -> bool:

@@ -210,7 +210,7 @@ def stored_course(folder: Path, code: Collection[str] = ()) -> Config[Any]:
     """
     given = read_tables(folder / "course.json")
     refuse_algorithm_of(folder, given, code)
-    return from_mapping(given, check=False)
+    return from_mapping(given, check=False, is_agreed=True)
 
 
 def with_topology(config: Config[Any], folder: Path = Path()) -> Config[Any]:

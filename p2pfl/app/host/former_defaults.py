@@ -17,6 +17,7 @@ from p2pfl.app.course.identity import (
     has_bounds,
     has_former_words,
 )
+from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
@@ -66,8 +67,8 @@ def with_stored_defaults(
 
 def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[Any]:
     """The course with a former default wherever the stored course has it and this one has the new default."""
-    if stored.data.former_ids and _as_read_now(stored).course == config.course:
-        return replace(config, course=stored.course)  # a new run would keep the vectors of users private
+    if stored.course != config.course and _as_new_run(stored).course == config.course:
+        config = replace(config, course=stored.course)
     name = config.course.name
     if stored.course.name != name:
         return config
@@ -77,7 +78,10 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
     return replace(config, course=_restored(config.course, stored.course, usual, FORMER.get(name, {})))
 
 
-def _as_read_now(stored: Config[Any]) -> Config[Any]:
+def _as_new_run(stored: Config[Any]) -> Config[Any]:
+    """The course as its file is read for a new run, which may keep the vectors of users private."""
+    if stored.model.name != FACTORIZATION:
+        return stored
     return from_mapping(to_mapping(replace(stored, data=replace(stored.data, former_ids=False))), check=False)
 
 

@@ -138,7 +138,7 @@ class _DataHost(_Host):
             await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))
             kind = self.site.description(raw, seat)
             if draft.only_classes:  # the rest of its description stays here
-                kind = replace(draft.kind, classes=kind.classes, items=kind.items, sizes=kind.sizes)
+                kind = replace(draft.kind, classes=kind.classes, item_list=kind.item_list, sizes=kind.sizes)
         self.opener.display.line("waiting for the other sites, to prepare the data together")
         with remembering(self.node, kept.mark, kept.folder):
             return await offer_data(self.node, draft, kind)

@@ -37,8 +37,8 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
 
 
 def simulated_again(folder: Path, config: Config[Any]) -> Setup:
-    """Prepare the course of a stored simulation. The nodes of its triples keep their rows."""
-    if "node" not in stored_ids(folder) or seat_tables(config).with_data:
+    """Prepare the course of a stored simulation. The nodes of triples, and users and items, keep their rows."""
+    if stored_ids(folder).keys().isdisjoint(("node", "user")) or seat_tables(config).with_data:
         return prepare(config)
     spec = replace(SiteSpec.of(config.data), run_folder=str(folder))
     return replace(prepare(replace(config, data=spec)), config=config)

@@ -20,11 +20,17 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.course.model_inputs import stored_ids
 from p2pfl.app.host.course_text import draft_of, read_course
+from p2pfl.app.host.former_defaults import _with_former_defaults
 from p2pfl.app.host.grown_model import follow_growth
+from p2pfl.app.host.joining.pooled_statistics import OfferData
+from p2pfl.app.inference.run_setup import simulated_again
 from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.models.builtin import MatrixFactorization
+from p2pfl.wire.codec import decode, encode
 from tests.app.host.joining.test_pooled_statistics import enrol
 from tests.app.host.kit import Sites, played
 
@@ -171,6 +177,16 @@ async def test_an_older_host_is_told_to_upgrade(tmp_path):
         hosts["hub"].courier.course.for_peer(placeholders=True, classes=True)
 
 
+def test_a_large_catalogue_fits_into_a_message_and_a_wrong_one_is_refused():
+    names = tuple(f"film{item}" for item in range(50_000))
+    kind = DataSchema(shape=(2,), sizes=(1, len(names))).with_items(names)
+    assert len((body := encode(OfferData(kind))).json) < 1000
+    assert decode(OfferData, body.content).kind.items == names
+    for wrong in (replace(kind, item_list="[1]"), kind.with_items(["a", "a"]), replace(kind, sizes=(1, 2))):
+        with pytest.raises(ConfigError, match="names of items"):
+            wrong.check()
+
+
 def test_only_new_runs_get_private_users_by_default(tmp_path):
     course = ratings(tmp_path)[0].course
     assert (course.name, course.private, course.evaluate) == ("fedper", ("user.*",), "clients")
@@ -179,6 +195,7 @@ def test_only_new_runs_get_private_users_by_default(tmp_path):
     assert former.course.name == "fedavg" and not prepare(former).dataset.ids
     of_older_hub = draft_of(replace(former, data=replace(former.data, former_ids=False)), "hub", "run")
     assert read_course(of_older_hub, ()).course.name == "fedavg"
+    assert _with_former_defaults(ratings(tmp_path)[0], former).course == former.course
 
 
 def test_a_course_that_cannot_keep_users_is_told_which_tensors_have_them(tmp_path):
@@ -203,6 +220,8 @@ def test_predictions_and_exports_use_the_ids_of_the_run(tmp_path, capsys):
     found = json.loads(capsys.readouterr().out)["metrics"]
     assert found["rmse"] == pytest.approx(report["verdict"]["quality"]["metrics"]["rmse"], rel=1e-4)
     assert found["loss"] == pytest.approx(report["metrics"]["client_loss"], rel=1e-4)
+    write(Path(files[1]), ["aaa,film01,2", *lines(1)[::-1]])
+    assert simulated_again(run, config).at(1).dataset.ids == stored_ids(run, "1")
     for file in files.values():
         Path(file).unlink()
     asked = write(tmp_path / "asked.csv", ["nobody,film03,1", "zebra3-16,okapi3,1", "zebra1-0,okapi3,1"])

@@ -40,6 +40,9 @@ def with_agreed_rows(
     if not awaits_items(next(iter(datasets.values()))) or seat_tables(config).varied:
         return dict(datasets)
     if like is None and not is_host:
+        if stored := _stored(config, None):  # the models in its checkpoint cannot gain rows
+            items = () if listed_ids(config.data, "item") else stored["item"].shared
+            return {at: _numbered(each, _stored(config, at), items, _FIXED) for at, each in datasets.items()}
         like = ExpectedSchema(_simulated(config, list(datasets.values())), "the course")
     if like is None or like.outline:
         return dict(datasets)
@@ -72,6 +75,10 @@ def _of_site(config: Config[Any], seat: int, dataset: Dataset, like: ExpectedSch
         if items and not has_private_items(config, items):
             ids["item"] = Ids(items)
             why = "no site may name them (see min_rows); list all items in data.categories"
+    return _numbered(dataset, ids, items, why)
+
+
+def _numbered(dataset: Dataset, ids: Vocabulary, items: tuple[str, ...], why: str) -> Dataset:
     found = replace(renumbered(dataset, ids, why), items=items)
     is_enough = len(found.train_indices) > 1 and len(found.test_indices) > 0
     require(is_enough, f"too few ratings are left of {dataset.name}: {why}")

@@ -125,7 +125,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
 
     def for_peer(self, *, placeholders: bool, classes: bool = False, items: bool = False) -> CourseText:
         """This course. Raises CourseError if the peer is too old for it; see FetchCourse."""
-        if self.kind.items is not None and not items:
+        if self.kind.item_list and not items:
             raise CourseError("the sites agree on their items, which needs a newer p2pfl; upgrade the asking host")
         if (self.only_classes or self.kind.image_scale) and not classes:
             mend = "upgrade the asking host, or start the hub with --data.prepare alone"

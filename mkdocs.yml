@@ -91,6 +91,7 @@ nav:
       - Faults: explanation/faults.md
       - How long a run waits: explanation/waiting.md
       - Results: explanation/results.md
+      - Benchmarks: explanation/benchmarks.md
   - Reference:
       - Commands: reference/commands.md
       - Course files: reference/course-files.md

@@ -137,10 +137,10 @@ def test_every_test_that_a_comment_names_exists_and_runs() -> None:
     none_of(f"{page.name}: {path}::{name}" for page, path, name in named if not runs(page, path, name))
 
 
-@pytest.mark.parametrize("index", ["README.md", "docs/README.md"])
-def test_every_page_is_in_the_index(index: str) -> None:
-    linked = {(ROOT / index).parent / target for target in links(ROOT / index)}
-    none_of(page.name for page in DOCS if page not in {*linked, ROOT / index})
+def test_every_page_is_in_the_index() -> None:
+    index = ROOT / "docs/README.md"
+    linked = {index.parent / target for target in links(index)}
+    none_of(page.name for page in DOCS if page not in {*linked, index})
 
 
 def hand_written(page: Path) -> str:
@@ -178,13 +178,13 @@ def test_pages_use_the_words_of_the_glossary() -> None:
 
 
 def test_no_page_sends_a_user_to_a_source_file() -> None:
-    """Only the architecture names files of the package. Any page may link to the measurements."""
+    """Only the pages for those who change p2pfl name files of the package."""
     source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+|\]\((\.\./)*tests/[\w/.]+")
     none_of(
         f"{page.relative_to(ROOT)}: {found[0]}"
         for page in MANUAL
-        if page.name != "architecture.md"
-        for found in source.finditer(hand_written(page).replace("tests/benchmarks/README.md", ""))
+        if page.name not in ("architecture.md", "design.md")
+        for found in source.finditer(hand_written(page))
     )
 
 

@@ -180,6 +180,11 @@ class Dataset:
         return next((each for each in fields if each.name == "x"), fields[0]).shape
 
     @property
+    def own_users(self) -> tuple[str, ...]:
+        """Of a site with its own ratings: the users whose numbers mean others at other sites."""
+        return self.ids["user"].private if self.items is not None and "user" in self.ids else ()
+
+    @property
     def row_classes(self) -> int:
         """The number of classes if each row has one; else 0."""
         return len(self.classes) if self.y.dim() == 1 else 0

@@ -46,7 +46,8 @@ def _hashes(shards: Sequence[Shard]) -> npt.NDArray[np.uint64]:
         width = shard.dataset.x[:1].numel() + shard.dataset.y[:1].numel()
         factors = np.random.default_rng(0).integers(1 << 64, size=width, dtype=np.uint64)
         blocks = (_cells(shard.dataset, rows) for rows in torch.split(shard.indices, max(1, _AT_ONCE // width)))
-        hashes += [block.view(np.uint32).astype(np.uint64) @ factors for block in blocks]
+        site = np.uint64(hash(shard.dataset.own_users) % (1 << 64))  # another site's user may have the same number
+        hashes += [(block.view(np.uint32).astype(np.uint64) @ factors) ^ site for block in blocks]
     return np.concatenate(hashes)
 
 

@@ -219,6 +219,7 @@ def test_predictions_and_exports_use_the_ids_of_the_run(tmp_path, capsys):
     assert main(["evaluate", str(run), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)["metrics"]
     assert found["rmse"] == pytest.approx(report["verdict"]["quality"]["metrics"]["rmse"], rel=1e-4)
+    assert report["verdict"]["repeated_share"] == 0  # users of different sites have the same numbers and ratings
     assert found["loss"] == pytest.approx(report["metrics"]["client_loss"], rel=1e-4)
     write(Path(files[1]), ["aaa,film01,2", *lines(1)[::-1]])
     assert simulated_again(run, config).at(1).dataset.ids == stored_ids(run, "1")

@@ -27,7 +27,7 @@ def joined_tests(datasets: Iterable[Dataset]) -> tuple[Shard, ...]:
 
 def is_same(one: Shard, other: Shard) -> bool:
     """Whether two shards have equal examples."""
-    if not torch.equal(one.labels, other.labels):
+    if one.dataset.own_users != other.dataset.own_users or not torch.equal(one.labels, other.labels):
         return False
     count = len(one) if one.dataset.store is None else _COMPARED
     first, second = (tree_leaves(each.batch(each.indices[:count]).inputs) for each in (one, other))

@@ -23,17 +23,17 @@ nav:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
       - Simulate, launch and deploy a script: how-to/one-script.md
-      - Train in rounds: how-to/rounds.md
-      - Optimizers and personal layers: how-to/local-state.md
+      - Train in rounds (FedAvg, DiLoCo): how-to/rounds.md
+      - Optimizers and personalized layers: how-to/local-state.md
       - Curves: how-to/curves.md
-      - Get the model: how-to/get-the-model.md
-      - One site's accident: how-to/outliers.md
-      - An epsilon for each record: how-to/record-noise.md
+      - Export the model: how-to/get-the-model.md
+      - Outliers and diverged updates: how-to/outliers.md
+      - DP-SGD in a script: how-to/record-noise.md
       - First weights: how-to/first-weights.md
       - Pre-empted jobs: how-to/preemption.md
       - Train among peers: how-to/peers.md
   - Next steps:
-      - A group over slow links: how-to/slow-links.md
+      - Quantization and overlap in a script: how-to/slow-links.md
       - Hugging Face and Lightning: how-to/trainers.md
       - Several GPUs at a site: how-to/several-gpus.md
       - Workers that fork: how-to/forking.md
@@ -94,6 +94,7 @@ nav:
       - Benchmarks: explanation/benchmarks.md
   - Reference:
       - Commands: reference/commands.md
+      - Groups and scripts: reference/groups.md
       - Course files: reference/course-files.md
       - Algorithms: reference/algorithms.md
       - Settings of methods on tables: reference/table-methods.md

@@ -2,7 +2,7 @@
 
 A member's change is compared with the others' in the same round, since a comparison with the round before would stop
 everybody in a warm-up. Parameters and float buffers have a norm each, so that neither hides the other.
-docs/how-to/outliers.md has the limits as a table.
+docs/reference/groups.md has the limits as a table.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ async def test_a_result_is_as_exact_as_a_double():
         return await group.average(values[number], weight=number + 0.5)
 
     exact = sum(Fraction(value) * Fraction(number + 0.5) for number, value in enumerate(values)) / Fraction(4.5)
-    errors = []  # in the units of "Precision" in docs/how-to/group.md; each member adds secret noise of that size
+    errors = []  # in the units of "Precision" in docs/reference/groups.md; each member adds secret noise of that size
     for seed in range(5):
         (result,) = set(await Hosts(3, seed=seed).run(program))
         errors.append(float(abs(Fraction(result) - exact)) / np.spacing(max(map(abs, values))))

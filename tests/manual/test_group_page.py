@@ -97,7 +97,7 @@ def test_the_loops_for_slow_links_train(monkeypatch: pytest.MonkeyPatch) -> None
     def script(number: int) -> Any:
         narrow, overlapped = tied_model(), tied_model()
         with p2pfl.Group() as group:
-            page()["train_narrow"](group, narrow, adding(1.0))
+            page()["train_quantized"](group, narrow, adding(1.0))
             page()["train_overlapped"](group, overlapped, adding(1.0))
         return narrow[0].weight[0, 0].item(), overlapped[0].weight[0, 0].item()
 

@@ -5,20 +5,24 @@ BIN := .venv/bin
 # Tests start hundreds of processes, each of which would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow test-all lint types docs bench clean
+.PHONY: demo test test-quick test-slow test-all lint types docs bench clean
 
 demo: .venv/package
 	$(BIN)/python examples/demo.py
 
 PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15 $(TEST_OPTIONS)
 
-test: .venv/quick lint # one of the tests is `make types`
+# mypy needs one core for minutes, so it runs beside the tests.
+test:
+	$(MAKE) --no-print-directory --jobs 2 lint types test-quick
+
+test-quick: .venv/quick
 	$(PYTEST) --part quick
 
 test-slow: .venv/installed # one of the tests is `make docs`
 	$(PYTEST) --part slow $(SLOW_OPTIONS)
 
-test-all: .venv/installed lint
+test-all: .venv/installed lint types
 	$(PYTEST) -m "" --hypothesis-profile thorough
 
 lint: .venv/quick
@@ -26,7 +30,7 @@ lint: .venv/quick
 	$(BIN)/ruff format --check .
 
 types: .venv/quick
-	$(BIN)/mypy
+	$(BIN)/python -m tests.project.static_types
 
 docs: .venv/installed
 	$(BIN)/mkdocs build --strict

@@ -13,8 +13,13 @@ SOCKETS = "sockets"
 _UNREACHED = ("unreached", True)  # among the properties of a report, which xdist sends on from its workers
 
 
+def checks_compatibility(item: pytest.Item) -> bool:
+    """Whether a test lies in `tests/releases`, or has the mark of those that use a release's data or code elsewhere."""
+    return item.path.parent.name == "releases" or item.get_closest_marker("compatibility") is not None
+
+
 class Deadline:
-    """Skips the tests that have not started by a given time, and counts them."""
+    """Skips the tests that have not started by a given time, and counts them. It spares the checks of compatibility."""
 
     def __init__(self, unix_time: float) -> None:
         self._unix_time = unix_time
@@ -23,7 +28,7 @@ class Deadline:
 
     @pytest.hookimpl(tryfirst=True)  # before the fixtures are set up
     def pytest_runtest_setup(self, item: pytest.Item) -> None:
-        if time() >= self._unix_time:
+        if time() >= self._unix_time and not checks_compatibility(item):
             item.user_properties.append(_UNREACHED)
             pytest.skip("not reached before the deadline")
 
@@ -42,7 +47,10 @@ class Deadline:
 
 
 class Shuffle:
-    """Orders the groups of xdist, and the files in each group, by a seed. The tests of a file keep their order."""
+    """Orders the groups of xdist, and the files in each group, by a seed. The tests of a file keep their order.
+
+    Files with checks of compatibility come first, also within the group with the real sockets.
+    """
 
     def __init__(self, seed: str) -> None:
         self._seed = seed
@@ -55,7 +63,8 @@ class Shuffle:
 
     @pytest.hookimpl(trylast=True)  # after the tests have got their groups
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        items.sort(key=self._place)
+        first = {item.path for item in items if checks_compatibility(item)}
+        items.sort(key=lambda item: (item.path not in first, self._place(item)))
 
     def _place(self, item: pytest.Item) -> tuple[bool, bytes, bytes]:
         groups = sorted({mark.args[0] for mark in item.iter_markers("xdist_group")})

@@ -215,6 +215,7 @@ def released(tmp_path: Path) -> Start:
 
 @pytest.mark.sockets
 @pytest.mark.preloaded
+@pytest.mark.compatibility
 async def test_hosts_are_upgraded_one_by_one_during_a_course(released: Start, tmp_path: Path) -> None:
     """A client, then the hub, then the other client, which is first restarted in its old version."""
     leads, joins = hosting(tmp_path, 3, "--course.min-clients", "2")
@@ -240,6 +241,7 @@ async def test_hosts_are_upgraded_one_by_one_during_a_course(released: Start, tm
 
 @pytest.mark.sockets
 @pytest.mark.preloaded
+@pytest.mark.compatibility
 async def test_gossip_nodes_are_upgraded_one_by_one(released: Start, tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, name="dpsgd")
     options = {"a": joins, "first": leads, "b": joins}

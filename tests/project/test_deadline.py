@@ -99,6 +99,33 @@ def test_the_order_follows_the_seed_keeps_files_together_and_begins_with_the_soc
     assert first[4:] != second[4:]
 
 
+def write_checks_of_compatibility(folder):
+    (folder / "releases").mkdir()
+    write(folder / "releases", "x", 1, mark="sockets")
+    write(folder / "releases", "y", 1)
+    write(folder, "z", 1, mark="compatibility")
+    write(folder, "a", 2, mark="sockets")
+    for name in "bcde":
+        write(folder, name, 2)
+
+
+@pytest.mark.parametrize("seed", ["one", "two"])
+def test_the_checks_of_compatibility_run_first(tmp_path, seed):
+    write_checks_of_compatibility(tmp_path)
+    done = run(tmp_path, f"--shuffle={seed}")
+    assert done.returncode == 0, done.stdout + done.stderr
+    ran = noted(tmp_path, "ran")
+    assert (ran[0], sorted(ran[1:3]), ran[3]) == ("x", ["y", "z"], "a")
+
+
+def test_the_deadline_skips_no_check_of_compatibility(tmp_path):
+    write_checks_of_compatibility(tmp_path)
+    done = run(tmp_path, "--deadline=0", "--shuffle=one", *XDIST, "-n2")
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert sorted(noted(tmp_path, "ran")) == list("xyz")
+    assert "10 of 13 tests were not reached" in done.stdout
+
+
 def test_ci_counts_from_its_start_and_only_ci_has_a_deadline(tmp_path):
     """A copy of the script runs among stand-ins. `make test` takes ten minutes on their clock."""
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
@@ -116,9 +143,10 @@ def test_ci_counts_from_its_start_and_only_ci_has_a_deadline(tmp_path):
         (tmp_path / name).chmod(0o755)
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
 
-    def parts(*command):
+    def steps(*command):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
-        return re.findall(r"--part (.*?) *$", done.stdout, re.MULTILINE)
+        return re.findall(r"(ruff check|static_types|(?<=--part ).*\S)", done.stdout)
 
-    assert parts(tmp_path / ".ci/run") == ["quick", f"slow --deadline={1000 + 70 * 60} --shuffle=abc123"]
-    assert parts(tmp_path / "make", "test-slow") == ["slow"]
+    slow = f"slow --deadline={1000 + 70 * 60} --shuffle=abc123"
+    assert steps(tmp_path / ".ci/run") == ["ruff check", "static_types", "quick", slow]
+    assert steps(tmp_path / "make", "test-slow") == ["slow"]

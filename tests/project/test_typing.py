@@ -1,70 +1,53 @@
-"""The package has no static errors, and mistakes in a course are some.
-
-Each file in `typing/` makes a few, and marks the lines `# E: code`. The codes are those of mypy. Pyright finds errors
-on the same lines.
-"""
+"""`make types` compares mypy's errors with the marks in `tests/typing/`. Pyright finds errors on the same lines."""
 
 import json
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-FILES = sorted((ROOT / "tests" / "typing").glob("*.py"))
-ERROR = re.compile(r"^(?P<path>.+?):(?P<line>\d+): error: .*\[(?P<code>[a-z-]+)\]$", re.MULTILINE)
-MARK = re.compile(r"# E: (?P<codes>[a-z-]+(, [a-z-]+)*)$")
+from tests.project import static_types
+from tests.project.static_types import FILES, ROOT, marked
 
-pytestmark = pytest.mark.xdist_group("typing")  # mypy needs minutes for the package: once, and not as the last
+MARKED = "{path}:2: error: No such name  [name-defined]\n{path}:2: note: Did you mean another?\n"
 
 
-def marked(path: Path) -> set[tuple[int, str]]:
-    """The errors that a file says it has: pairs of line and code."""
-    return {
-        (number, code)
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if (mark := MARK.search(line))
-        for code in mark["codes"].split(", ")
-    }
+def test_each_program_has_marks_unless_it_is_correct() -> None:
+    assert {path.stem for path in FILES if not marked(path)} == {"correct", "correct_streams"}
 
 
-@pytest.fixture(scope="session")
-def found() -> dict[str, set[tuple[int, str]]]:
-    """What mypy says of the package and of all files, by file: pairs of line and code."""
-    command = [sys.executable, "-m", "mypy", "--no-error-summary", "p2pfl", *FILES]
-    run = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
-    assert run.returncode == 1, run.stdout + run.stderr
-    errors: dict[str, set[tuple[int, str]]] = {str(path): set() for path in FILES}
-    for match in ERROR.finditer(run.stdout):
-        errors.setdefault(str(ROOT / match["path"]), set()).add((int(match["line"]), match["code"]))
-    return errors
-
-
-@pytest.fixture(scope="session")
-def found_by_pyright() -> dict[str, set[int]]:
-    """The lines of all files in which pyright finds errors, by file."""
-    command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--outputjson", *FILES]
-    run = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
-    assert run.returncode == 1, run.stdout + run.stderr
-    errors: dict[str, set[int]] = {str(path): set() for path in FILES}
-    for problem in json.loads(run.stdout)["generalDiagnostics"]:
-        errors[problem["file"]].add(problem["range"]["start"]["line"] + 1)
-    return errors
-
-
-def test_the_package_has_none(found) -> None:
-    assert found.keys() <= set(map(str, FILES))
-
-
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_errors_are_just_where_they_are_marked(path, found) -> None:
-    assert found[str(path)] == marked(path)
-    assert bool(marked(path)) == (not path.stem.startswith("correct"))
+@pytest.mark.parametrize(
+    ("code", "output", "complaint"),
+    [
+        (1, MARKED, None),
+        (1, MARKED + "p2pfl/text.py:2: error: No such name  [name-defined]\n", r"^p2pfl/text\.py:2: "),
+        (1, MARKED + "p2pfl/text.py: error: Without a line\n", r"^p2pfl/text\.py: "),
+        (1, MARKED.replace("name-defined", "misc"), r"(?s)\[misc\].*missed.*\[name-defined\]"),
+        (1, MARKED.replace(":2:", ":1:"), r"(?s):1: error.*:2: mypy has missed"),
+        (0, "", "code 0"),
+        (1, "", "code 1"),
+        (2, MARKED, "code 2"),
+    ],
+    ids=["as marked", "in the package", "no line", "other code", "other line", "none", "no mypy", "crash"],
+)
+def test_make_types_passes_only_with_just_the_marked_errors(code, output, complaint, tmp_path, monkeypatch) -> None:
+    path = tmp_path / "program.py"
+    path.write_text("known = 1\nunknown  # E: name-defined\n")
+    run = subprocess.CompletedProcess([], code, output.format(path=path), "")
+    monkeypatch.setattr(static_types, "FILES", [path])
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: run)
+    if complaint is None:
+        static_types.main()
+    else:
+        with pytest.raises(SystemExit, match=complaint):
+            static_types.main()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_pyright_finds_them_too(path, found_by_pyright) -> None:
-    assert found_by_pyright[str(path)] == {line for line, _ in marked(path)}
+def test_pyright_finds_errors_on_just_the_marked_lines() -> None:
+    command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--outputjson", *FILES]
+    run = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
+    assert run.returncode == 1, run.stdout + run.stderr
+    problems = json.loads(run.stdout)["generalDiagnostics"]
+    found = {(problem["file"], problem["range"]["start"]["line"] + 1) for problem in problems}
+    assert found == {(str(path), line) for path in FILES for line, _ in marked(path)}

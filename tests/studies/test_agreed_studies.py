@@ -251,6 +251,7 @@ async def test_only_a_site_itself_approves_a_study(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.compatibility
 async def test_an_upgrade_answers_nothing_that_was_held(tmp_path: Path) -> None:
     """Release 0.4.0 has stored a glm that failed over rare values, then a Table 1 and a training that south holds."""
     shutil.unpack_archive(Path(__file__).with_name("held-jobs.zip"), tmp_path)

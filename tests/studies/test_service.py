@@ -367,6 +367,7 @@ async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.compatibility
 async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
     """The sample has a finished glm, and a Table 1 that north has approved and south has not."""
     shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)

@@ -66,6 +66,7 @@ def releases() -> list[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.compatibility
 @pytest.mark.parametrize("stored", releases())
 def test_a_run_of_a_release_is_found_with_all_the_defaults_that_it_began_with(stored: Any, tmp_path: Path) -> None:
     options = ProcessOptions(runs=tmp_path)

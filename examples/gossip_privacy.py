@@ -16,7 +16,7 @@ from p2pfl import Setup, from_mapping, prepare
 from p2pfl.attacks.reconstruction import solve, view
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.privacy.recorded_sums import mean_of_labelled
 from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.sim.loop import run_virtual

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     )
     from p2pfl.group.group import BlockingGroup, Group
     from p2pfl.learn.noise.records import RecordNoise
-    from p2pfl.link.memory import MemoryNetwork
+    from p2pfl.link.memory.network import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
         CourseEnded,
@@ -112,7 +112,7 @@ _HOMES = {
     ),
     "group.group": "BlockingGroup Group",
     "learn.noise.records": "RecordNoise",
-    "link.memory": "MemoryNetwork",
+    "link.memory.network": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",
     "node.events": (
         "CourseEnded Event HandlerFailed Listening MessageIgnored PeerJoined PeerLost PeerMisbehaved PeerRefused "

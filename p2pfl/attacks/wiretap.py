@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet

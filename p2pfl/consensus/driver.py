@@ -53,12 +53,12 @@ from p2pfl.consensus.voter_chain import VoterChain
 from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RemoteError, RequestOutdated
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.journal.journal import Journal
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
-from p2pfl.node.relinking import ask_across_links
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import OwnWork, missing_seats
+from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.wire.message import Message, Request
 
 __all__ = ["Ask", "ConsensusDriver", "Deposed", "Hold", "Keep"]

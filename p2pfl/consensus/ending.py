@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import peer_at, was_linked
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.node.node import Node
-from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
-from p2pfl.node.polling import PollTimer
+from p2pfl.node.waits.pace import LOOK_SECONDS, Pace
+from p2pfl.node.waits.polling import PollTimer
 from p2pfl.sums.sliced.slicer import Slicer
 
 __all__ = ["ProgressWatch"]

@@ -19,10 +19,10 @@ from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.quorums import majority
 from p2pfl.errors import LinkError, RemoteError
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

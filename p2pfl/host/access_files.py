@@ -18,7 +18,7 @@ from p2pfl.crypto.signing import verify_signed
 from p2pfl.errors import ImpossibleValue
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import AccessNews
-from p2pfl.node.statements import Removal
+from p2pfl.node.credentials.statements import Removal
 
 __all__ = ["ACCESS", "AccessFiles", "NodeCard"]
 

@@ -19,8 +19,8 @@ from p2pfl.host.rendezvous import Rendezvous
 from p2pfl.host.version_info import own_software
 from p2pfl.link.web.pages import Pages
 from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.node.credentials.security import LinkSecurity, TransportType
 from p2pfl.node.diagnostics.probe import Probed
-from p2pfl.node.security import LinkSecurity, TransportType
 from p2pfl.node.settings import OF_HOSTS
 
 __all__ = ["Host", "open_host"]

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import zip_longest
 
 from p2pfl.errors import JournalError
+from p2pfl.node.credentials.records import Member
 from p2pfl.node.node import Node
-from p2pfl.node.records import Member
 
 __all__ = ["addresses_to_keep", "dial_remembered", "keep_addresses"]
 

@@ -15,8 +15,8 @@ from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import IdentityError
 from p2pfl.link.trust import parse_trust
 from p2pfl.link.web.tls import TlsSettings
-from p2pfl.node.invitation import network_secret
-from p2pfl.node.security import LinkSecurity, TransportType, inviter_trust
+from p2pfl.node.credentials.invitation import network_secret
+from p2pfl.node.credentials.security import LinkSecurity, TransportType, inviter_trust
 
 if TYPE_CHECKING:
     from p2pfl.link.web.websocket import WebSocketTransport

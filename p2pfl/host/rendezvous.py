@@ -12,8 +12,8 @@ from p2pfl.errors import ConfigError, UserError, needs_package
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.link.address import parse_address
 from p2pfl.node.access.contacts import ContactFinder
+from p2pfl.node.credentials.security import LinkSecurity
 from p2pfl.node.node import Node
-from p2pfl.node.security import LinkSecurity
 
 if TYPE_CHECKING:
     from p2pfl.host.discovery import Discovery

@@ -24,7 +24,7 @@ from p2pfl.errors import (
     UnknownRequest,
 )
 from p2pfl.link.base import Finishing, Link
-from p2pfl.link.memory_link import MemoryLink
+from p2pfl.link.memory.link import MemoryLink
 from p2pfl.node.dispatch import Dispatch, HandlerError
 from p2pfl.node.flow.handling import Handling, begin, beyond
 from p2pfl.node.flow.home import Home

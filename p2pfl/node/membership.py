@@ -19,9 +19,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.node.credentials.records import MAX_ADDRESSES, MAX_CHARACTERS, MAX_RECORDS, Grant, Member, Roster
 from p2pfl.node.events import ClockWrong
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import MAX_ADDRESSES, MAX_CHARACTERS, MAX_RECORDS, Grant, Member, Roster
 
 if TYPE_CHECKING:
     from p2pfl.crypto.signing import Signer

@@ -52,7 +52,7 @@ from p2pfl.wire.message import Message, Request, Statement, statement
 from p2pfl.wire.tensor import Schema, TensorSpec, schema_bytes
 
 if TYPE_CHECKING:
-    from p2pfl.node.security import FolderIdentity
+    from p2pfl.node.credentials.security import FolderIdentity
 
 __all__ = ["Node", "Runs", "address_tuple"]
 
@@ -172,7 +172,7 @@ class Node:
 
     def _transport(self, given: Transport | None, **securing: Any) -> Transport:
         if given is None:
-            from p2pfl.node.security import FolderIdentity, LinkSecurity  # noqa: PLC0415 - loads nacl
+            from p2pfl.node.credentials.security import FolderIdentity, LinkSecurity  # noqa: PLC0415 - loads nacl
 
             security = LinkSecurity.of(**securing)
             self._identity = FolderIdentity(securing["folder"])

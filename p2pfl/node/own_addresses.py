@@ -18,9 +18,9 @@ from p2pfl.link.address import Address, parse_address
 from p2pfl.link.base import DialsBack, Link
 from p2pfl.link.tcp.endpoints import endpoints_of
 from p2pfl.link.tcp.interfaces import own_host
+from p2pfl.node.credentials.records import MAX_ADDRESSES, Member, Roster
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import MAX_ADDRESSES, Member, Roster
 from p2pfl.node.services import Services
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from p2pfl.errors import LinkClosed, LinkError, MessageError, P2pflError, RemoteError, RemoteProtocolError
-from p2pfl.link.memory import GOODBYE_SECONDS, MemoryLink, MemoryNetwork
+from p2pfl.link.memory.network import GOODBYE_SECONDS, MemoryLink, MemoryNetwork
 from p2pfl.node.connection import DUPLICATE, Connection
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.flow.statistics import summed

@@ -1,6 +1,6 @@
 """The network of a simulated course: draws each link's latency and each node's bandwidth from a seed.
 
-`link/memory_delays.py` says how packets share that bandwidth.
+`link/memory/delays.py` says how packets share that bandwidth.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from random import Random
 from weakref import ref
 
 from p2pfl.errors import require
-from p2pfl.link.memory_delays import Pipe, passing_seconds
-from p2pfl.link.memory_link import MemoryLink
+from p2pfl.link.memory.delays import Pipe, passing_seconds
+from p2pfl.link.memory.link import MemoryLink
 from p2pfl.sim.draws import lognormal, uniform
 
 __all__ = ["Losses", "Network", "NetworkSpec"]

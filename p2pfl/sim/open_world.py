@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from p2pfl.link.memory import MemoryTransport
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.node.events import Event, RoundStarted
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node

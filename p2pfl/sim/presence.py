@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator
 from itertools import islice
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.sim.availability import Availability, Spell
 from p2pfl.sim.network import Network
 

@@ -8,7 +8,7 @@ import re
 from dataclasses import dataclass, field
 from itertools import count
 
-from p2pfl.link.memory_secrets import seeded_bytes
+from p2pfl.link.memory.secrets import seeded_bytes
 
 __all__ = ["SimulatedSigner"]
 

@@ -12,7 +12,7 @@ from itertools import count
 from typing import TYPE_CHECKING, ClassVar
 
 from p2pfl.errors import is_mistake
-from p2pfl.link.memory import MemoryNetwork, MemoryTransport
+from p2pfl.link.memory.network import MemoryNetwork, MemoryTransport
 from p2pfl.moved import formerly
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.events import CourseEnded, Event, PeerLost

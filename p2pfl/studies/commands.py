@@ -18,8 +18,8 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, require
-from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import JobView, StudyView, local_time
+from p2pfl.studies.jobs.jobs import JobView, StudyView, local_time
+from p2pfl.studies.sites.control import SiteClient
 from p2pfl.text import one_line
 
 __all__ = ["jobs_command", "publish_command", "sites_command", "submit_command"]

@@ -50,8 +50,8 @@ def serve_command(arguments: list[str]) -> int:
         for folder in (SITE_STATE.parent, SITE_STATE):
             folder.mkdir(0o700, exist_ok=True)
     from p2pfl.app.host.service.process import run_program  # noqa: PLC0415 - loads the node, which --help does not need
-    from p2pfl.studies.serve import ServingSite  # noqa: PLC0415 - as above
-    from p2pfl.studies.site_file import add_data  # noqa: PLC0415 - as above
+    from p2pfl.studies.service.serve import ServingSite  # noqa: PLC0415 - as above
+    from p2pfl.studies.sites.site_file import add_data  # noqa: PLC0415 - as above
 
     try:
         add_data(Path.cwd(), options.data)

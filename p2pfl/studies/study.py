@@ -19,10 +19,10 @@ from p2pfl.data.expression_syntax import in_sequence, parse, quoted
 from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
-from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import DataOffer, JobView, SiteView
-from p2pfl.studies.proposing import StudyScope, scope_of
-from p2pfl.studies.submission import chosen_of
+from p2pfl.studies.jobs.jobs import DataOffer, JobView, SiteView
+from p2pfl.studies.sites.control import SiteClient
+from p2pfl.studies.sites.proposing import StudyScope, scope_of
+from p2pfl.studies.sites.submission import chosen_of
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import name_key
 

@@ -198,7 +198,7 @@ assert str(p2pfl.study(data=[pandas.read_csv("table.csv")] * 3).table_one(by="wa
 
 @pytest.mark.slow
 def test_no_command_on_a_run_on_tables_loads_torch(tmp_path: Path) -> None:
-    """Those of hosts are tested above, and those of standing sites in tests/studies/test_serve.py."""
+    """Those of hosts are tested above, and those of standing sites in tests/studies/service/test_serve.py."""
     tables = course(tmp_path, "boost", {"course": {"rounds": 2, "depth": 2}})
     (tmp_path / "course.toml").write_text(course_text(p2pfl.from_mapping(tables)))
     python(tmp_path, EVERY_COMMAND)

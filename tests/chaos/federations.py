@@ -22,7 +22,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import Compute
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.journal.journal import Journal
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.events import Event, PeerMisbehaved, RoundEnded
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.algorithm import HoldsModel

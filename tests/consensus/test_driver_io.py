@@ -12,7 +12,7 @@ from p2pfl.consensus.events import LeaderElected
 from p2pfl.consensus.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.consensus.voter import Voter
 from p2pfl.errors import ConfigError, CourseError, JournalError, P2pflError, RemoteError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.sim.signer import SimulatedSigner
 from tests.consensus.certificates import RUN, certificate, committed, named, peer, sign

@@ -13,7 +13,7 @@ import pytest
 from p2pfl.consensus.founding import Founding, SettingsDiffer
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.sim.disk import SimulatedDisk
 from tests.node.kit import SETTLED, Log, make

@@ -25,7 +25,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import ModelSpec, TrainSpec
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.gossip.settings import DpsgdSettings
 from p2pfl.topology.families import build

@@ -25,10 +25,10 @@ from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.host.status.progress import CourseProgress
 from p2pfl.host.status.prometheus import NodeMetrics
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.studies.serve_command import ServeOptions
-from p2pfl.studies.site_file import read_site_file
+from p2pfl.studies.sites.site_file import read_site_file
 from tests.node.kit import make
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from p2pfl import Group, Node
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.dispatch import Dispatch
 from tests.chaos.proxy import proxy
 from tests.group.members import Hosts

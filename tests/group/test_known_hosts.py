@@ -9,7 +9,7 @@ import pytest
 from p2pfl import Identity, InvalidTree, Policy, PolicyError
 from p2pfl.consensus.host_list import HostList
 from p2pfl.group.calls.call import CallVector
-from p2pfl.link.memory import MemoryTransport
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.link.trust import AllowList, Open, allowed_ids
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
 from p2pfl.sums.protocols.secagg_server import Aggregator

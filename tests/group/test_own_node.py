@@ -17,9 +17,9 @@ from p2pfl.errors import ListenFailed
 from p2pfl.group.member import quiet_log
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.node.access import contacts
-from p2pfl.node.invitation import RELAY_KEY, Invitation, Personal, relay_key
+from p2pfl.node.credentials.invitation import RELAY_KEY, Invitation, Personal, relay_key
+from p2pfl.node.credentials.statements import Voucher
 from p2pfl.node.settings import OF_HOSTS
-from p2pfl.node.statements import Voucher
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 
@@ -113,7 +113,7 @@ def test_a_personal_invitation_is_refused(key, monkeypatch):
     inviter = Identity.generate().peer_id
     personal = Personal(Voucher(inviter), bytes(32), inviter, inviter)
     invitation = Invitation("127.0.0.1:1", inviter, NetworkKey.load(key), personal=personal)
-    monkeypatch.setattr("p2pfl.node.security.network_secret", lambda path: (invitation.key, invitation))
+    monkeypatch.setattr("p2pfl.node.credentials.security.network_secret", lambda path: (invitation.key, invitation))
     with pytest.raises(ConfigError, match="network_key is a personal invitation"):
         GroupNetwork.of((), (), key, ())
 

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.errors import PeersLost
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.isolation_timeout import isolated
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundEnded
 from tests.node.kit import QUIET, make, until
 

@@ -12,7 +12,7 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.status.sent import SentRecord, read_sent
 from p2pfl.journal import sent_files
 from p2pfl.journal.sent_files import SentFile, newest_sent, sent_totals
-from p2pfl.studies.store import JobRecord
+from p2pfl.studies.jobs.store import JobRecord
 from tests.group.members import Hosts
 
 ENDLESS = {"course": {"name": "fedavg", "rounds": 10**12}}

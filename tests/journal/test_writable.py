@@ -11,7 +11,7 @@ from p2pfl.app.host.joining.resume import StoredRun, resume_run
 from p2pfl.app.runs.run_folder import RunFolder, RunMark, unfinished
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.journal import writable
-from p2pfl.studies.store import JobStore
+from p2pfl.studies.jobs.store import JobStore
 from tests.group.members import Hosts
 
 COURSE = {"course": {"name": "fedavg", "rounds": 3}}

@@ -161,7 +161,7 @@ REPLACED = {
     r"secure sums?": "masked sum, or secure aggregation",
     r"elected servers?": "leader",
     r"elected courses?": "course among peers",
-    r"global weights": "common weights",
+    r"common weights": "the global model, or global weights",
 }
 """Older words, and the words of the glossary that replace them."""
 

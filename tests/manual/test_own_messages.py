@@ -13,7 +13,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.compute.inline import Inline
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from tests.manual.test_docs import blocks
 

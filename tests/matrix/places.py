@@ -17,7 +17,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import to_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.learn.params import model_hash
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel, Resumes, RoleState

@@ -12,7 +12,7 @@ import orjson
 
 from p2pfl.errors import LinkError
 from p2pfl.link.base import Link
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

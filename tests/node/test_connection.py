@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.errors import LinkClosed, LinkError, LinkSilent, MessageError, RemoteError, RemoteProtocolError
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import HandlerFailed, PeerLost, PeerMisbehaved
 from p2pfl.node.peer import Peer
 from p2pfl.node.settings import NodeSettings

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pfl.errors import LinkRefused, PeerUnreachable
-from p2pfl.link.memory import MemoryLink, MemoryNetwork, MemoryTransport
+from p2pfl.link.memory.network import MemoryLink, MemoryNetwork, MemoryTransport
 from p2pfl.node.dialing import Backoff
 from p2pfl.node.events import PeerJoined, PeerLost, PeerUnreached
 from p2pfl.node.membership import Member

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from p2pfl.errors import ComputeError, LinkTruncated, RemoteError, RemoteProtocolError, UserError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node import events
 from p2pfl.node.events import EventStream, Listening, PeerJoined, RoundEnded, Waiting
 from tests.node.kit import make

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.errors import PeerUnreachable
 from p2pfl.link.address import Address
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.tcp.endpoints import Endpoints
 from p2pfl.link.tunnel import TunnelSocket
 from p2pfl.node import introductions

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from p2pfl.link.memory import MemoryLink, MemoryNetwork
+from p2pfl.link.memory.network import MemoryLink, MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.packet import Packet

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Waiting
 from p2pfl.node.membership import Member
 from p2pfl.node.waiting import missing_seats

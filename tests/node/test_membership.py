@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import RemoteProtocolError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import ClockWrong
 from p2pfl.node.membership import MAX_RECORDS, Grant, Member, Membership, Roster
 from p2pfl.node.peer import Peer

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.membership import MAX_RECORDS
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, Echo, Gated, Note, Stranger, linked, make, steps, until

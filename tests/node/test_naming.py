@@ -8,9 +8,9 @@ import pytest
 
 from p2pfl import MemoryNetwork, Node, PeerLost
 from p2pfl.consensus.events import LeaderElected
+from p2pfl.node.credentials.records import Member
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.naming import called, with_name, without_ids
-from p2pfl.node.records import Member
 from p2pfl.node.waiting import missing_seats
 
 ID = "abcdefghijklmnop"

@@ -21,7 +21,7 @@ from p2pfl.errors import (
     RemoteError,
     UserError,
 )
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Listening, PeerLost
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import VirtualLoop

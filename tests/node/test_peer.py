@@ -10,11 +10,11 @@ import pytest
 
 from p2pfl.errors import LinkClosed, LinkError, LinkRefused, LinkTruncated, MessageError, RemoteError
 from p2pfl.link.base import Link
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost, PeerMisbehaved, PeerRefused
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, tell_all
-from p2pfl.node.relinking import ask_across_links
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.sim.loop import run_virtual
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from tests.node.kit import QUIET, Echo, Note, Ping, Pong, Stranger, linked, make, steps
 
 

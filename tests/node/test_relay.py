@@ -13,7 +13,7 @@ import pytest
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import HandshakeFailed, LinkRefused, PeerUnreachable
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.trust import Open
 from p2pfl.link.tunnel import MAX_CARRIED, MESSAGE_COST, TunnelSocket
 from p2pfl.link.web.websocket import WebSocketTransport

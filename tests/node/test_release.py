@@ -8,7 +8,7 @@ from p2pfl import CourseError, Message, MessageError, Peer, RemoteError, Request
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ComputeError, JournalError, PrivacySpent
-from p2pfl.link.memory import MemoryTransport
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.privacy.policy import Policy
 from tests.node.kit import linked
 

@@ -18,7 +18,7 @@ from p2pfl.errors import (
     UnknownRequest,
     UserError,
 )
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies

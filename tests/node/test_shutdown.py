@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from p2pfl.errors import LinkClosed, LinkError, RemoteError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost, PeerRefused
 from p2pfl.node.peer import Peer
 from tests.node.kit import QUIET, Busy, Echo, Gated, Log, Note, Ping, linked, make, steps, until

@@ -16,7 +16,7 @@ from p2pfl.errors import (
     RemoteUnready,
     UnknownRequest,
 )
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import HandlerFailed, MessageIgnored, PeerLost, PeerMisbehaved, PeerRefused, PeerUnreached
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from p2pfl.errors import LinkClosed, UserError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Waiting
 from p2pfl.node.settings import NodeSettings
 from tests.node.kit import QUIET, Gated, Log, Ping, linked, make, steps

@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pfl.crypto.identity import Identity
 from p2pfl.link.encrypted.handshake import SecuritySettings, TunnelLink, greet, return_greeting
-from p2pfl.link.memory import MemoryNetwork, MemoryTransport
+from p2pfl.link.memory.network import MemoryNetwork, MemoryTransport
 from p2pfl.link.trust import Open
 from p2pfl.link.tunnel import cost
 from p2pfl.node.forwarding import Route

@@ -21,7 +21,7 @@ DESCRIPTION = {
     "app.course.files",
     "app.simulation.arguments",  # puts the arguments of a call into such tables
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
-    "studies.same_question",  # rewrites the stored tables of any release, and may import no algorithm
+    "studies.jobs.same_question",  # rewrites the stored tables of any release, and may import no algorithm
     "rounds.compatibility",  # reads the fields that the rows of its table name
     "app.course.references",  # walks the tables for paths, before the algorithm may be imported
 }

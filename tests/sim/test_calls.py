@@ -14,7 +14,7 @@ from p2pfl.app.course.building import setup as setups
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ComputeError, NoUpdates
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import UpdateMissing
 from p2pfl.rounds.server.client import Outbox, Trainer
 from p2pfl.sim import calls

@@ -5,7 +5,7 @@ from statistics import fmean
 
 import pytest
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import run_virtual

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.network import Network, NetworkSpec
 from p2pfl.wire.packet import Packet

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from p2pfl.errors import PeerUnreachable
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost
 from p2pfl.node.node import Node
 from p2pfl.sim.availability import Availability, AvailabilitySpec

@@ -26,16 +26,16 @@ from p2pfl.app.commands.main import main
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.access.access_list import AccessList, Entry
 from p2pfl.node.access.guard import SHOWN, AccessGuard
-from p2pfl.node.invitation import Personal, admission_of, shared_key
+from p2pfl.node.credentials.invitation import Personal, admission_of, shared_key
+from p2pfl.node.credentials.statements import Voucher
 from p2pfl.node.node import Node
-from p2pfl.node.statements import Voucher
-from p2pfl.studies.control import SiteClient
-from p2pfl.studies.jobs import JobView
-from p2pfl.studies.service import SiteService
-from p2pfl.studies.site_file import add_data
+from p2pfl.studies.jobs.jobs import JobView
+from p2pfl.studies.service.service import SiteService
+from p2pfl.studies.sites.control import SiteClient
+from p2pfl.studies.sites.site_file import add_data
 from tests.end_to_end.process import free_port
 from tests.preloaded import NODE
 
@@ -45,7 +45,7 @@ SERVICE = (
     *NODE,
     "p2pfl.studies.serve_command",
     "p2pfl.studies.training.published",
-    "p2pfl.studies.training_links",
+    "p2pfl.studies.runners.training_links",
 )
 """Libraries for the mark `preloaded`: most of what a service and its trainings load, but nothing that needs polars."""
 Frames = Mapping[str, pl.DataFrame | None]

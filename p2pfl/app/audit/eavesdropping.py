@@ -21,7 +21,7 @@ from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.cohort import CohortCompute
 from p2pfl.compute.job import Compute, FitJob, Job
 from p2pfl.errors import require
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.node import Node
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.gossip.strategy import MixedModel, Stepping

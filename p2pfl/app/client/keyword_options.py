@@ -15,7 +15,7 @@ from p2pfl.app.host.service.network_access import accept, find_invitation
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.options import Option, options_of, with_values
 from p2pfl.errors import ConfigError, CourseError, IdentityError, P2pflError, require, unknown
-from p2pfl.node.invitation import is_invitation
+from p2pfl.node.credentials.invitation import is_invitation
 from p2pfl.privacy.policy_reader import read_policy
 
 __all__ = ["as_keywords", "process_options"]

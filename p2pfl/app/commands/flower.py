@@ -22,7 +22,7 @@ from p2pfl.app.terminal.options import Flat
 from p2pfl.app.terminal.parser import last_value, parse, wants_help
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
-from p2pfl.node.invitation import is_invitation
+from p2pfl.node.credentials.invitation import is_invitation
 from p2pfl.privacy.policy_reader import read_policy
 
 __all__ = ["FlowerHostOptions", "FlowerJoinOptions", "FlowerSimulateOptions", "flower_command"]

@@ -10,7 +10,7 @@ from p2pfl.app.host.service.network_access import hub_key, hub_options, invited,
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.parser import last_value, parse, wants_help
 from p2pfl.errors import require
-from p2pfl.node.invitation import is_invitation
+from p2pfl.node.credentials.invitation import is_invitation
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 __all__ = ["hub_command", "hub_preset", "join_command", "join_preset"]

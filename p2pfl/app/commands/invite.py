@@ -27,8 +27,8 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.host.access_files import ACCESS, AccessFiles
 from p2pfl.link.address import Address, parse_address
 from p2pfl.link.tcp.interfaces import own_host
-from p2pfl.node.invitation import HandshakeKeys, Invitation, network_secret
-from p2pfl.node.statements import Removal
+from p2pfl.node.credentials.invitation import HandshakeKeys, Invitation, network_secret
+from p2pfl.node.credentials.statements import Removal
 
 __all__ = ["invite_command", "list_sites", "remove_command"]
 

@@ -40,7 +40,7 @@ def key_command(arguments: list[str]) -> int:
     options = parse(KeyOptions, arguments, "p2pfl key")
     if options.for_relay:
         from p2pfl.app.host.service.network_access import hub_key  # noqa: PLC0415 - loads the node
-        from p2pfl.node.invitation import (  # noqa: PLC0415 - loads the node
+        from p2pfl.node.credentials.invitation import (  # noqa: PLC0415 - loads the node
             RELAY_KEY,
             network_secret,
             relay_key,

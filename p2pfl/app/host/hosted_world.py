@@ -22,7 +22,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.compute.job import Compute
 from p2pfl.errors import RunReplaced
 from p2pfl.journal.disk import Disk, Folder
-from p2pfl.link.memory import MemoryTransport
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.node import Node
 from p2pfl.sim.disk import SimulatedDisk

@@ -25,8 +25,8 @@ from p2pfl.app.host.voters.stored_runs import GrantedSeat, elected_runs, genuine
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import RunMark, write_mark
 from p2pfl.errors import JournalError, LinkError, RemoteError, RunReplaced
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by
 
 __all__ = ["LivingRun", "LostRun"]
 

@@ -19,8 +19,8 @@ from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError
 from p2pfl.forks import handle_signals
 from p2pfl.node.access.contacts import CONTACTS, Contacts, FindContacts, relay_transport
+from p2pfl.node.credentials.invitation import RELAY_KEY
 from p2pfl.node.events import PeerJoined
-from p2pfl.node.invitation import RELAY_KEY
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.settings import NodeSettings

@@ -61,7 +61,7 @@ from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.specs import CLIENT
 from p2pfl.link.address import parse_address
-from p2pfl.node.records import Grant
+from p2pfl.node.credentials.records import Grant
 from p2pfl.sums.vectors import vector_hash
 from p2pfl.text import one_line
 

@@ -9,8 +9,8 @@ from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import Event, PeerLost, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.node.pace import PeerPaceChanged
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.pace import PeerPaceChanged
 from p2pfl.rounds.election.peer_events import SlowPeersChanged
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

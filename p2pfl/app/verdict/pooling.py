@@ -32,9 +32,9 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.evaluation.intervals import UNIT_TOTALS, unit_totals
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, quality_from, totals_of, totals_size
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.sums.known_hosts import HostsUnverified, KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import Summand

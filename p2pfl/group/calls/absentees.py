@@ -15,9 +15,9 @@ from p2pfl.errors import P2pflError
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.node.events import Trouble
-from p2pfl.node.lateness import MemberPace, allowed_seconds
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.lateness import MemberPace, allowed_seconds
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

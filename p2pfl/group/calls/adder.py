@@ -39,11 +39,11 @@ from p2pfl.group.calls.step_messages import (
     PlainTree,
     SumObjection,
 )
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.spread.grid import Runs, numbers_in
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS, KnownHosts
 from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares

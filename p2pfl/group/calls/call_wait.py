@@ -14,11 +14,11 @@ from p2pfl.group.calls.downloads import StateDownloads
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import CallStatus, ReportStatus
 from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
-from p2pfl.node.pace import LOOK_SECONDS, Pace
 from p2pfl.node.peer import Peer
-from p2pfl.node.polling import is_resting
+from p2pfl.node.waits.deadlines import change_by
+from p2pfl.node.waits.pace import LOOK_SECONDS, Pace
+from p2pfl.node.waits.polling import is_resting
 
 __all__ = ["CallWait"]
 

@@ -45,8 +45,8 @@ from p2pfl.group.calls.step_messages import (
 )
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.link.base import random_name
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.trees.layout import TreeLayout

@@ -5,9 +5,9 @@ from __future__ import annotations
 from p2pfl.errors import RequestOutdated
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.step_maker import StepMaker
-from p2pfl.node.deadlines import wait_while
-from p2pfl.node.lateness import LEAST_SECONDS
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.node.waits.lateness import LEAST_SECONDS
 
 __all__ = ["StateDownloads"]
 

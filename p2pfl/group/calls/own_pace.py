@@ -10,7 +10,7 @@ import msgspec
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.identity import CallId
 from p2pfl.journal.journal import Journal
-from p2pfl.node.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
+from p2pfl.node.waits.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
 
 __all__ = ["WorkTimer"]
 

@@ -41,12 +41,12 @@ from p2pfl.group.calls.step_messages import (
 )
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
-from p2pfl.node.relinking import RelinkedReplies
 from p2pfl.node.replies import Replies
 from p2pfl.node.spread.grid import runs_of
-from p2pfl.node.stragglers import StragglerWatch
+from p2pfl.node.waits.pace import Pace
+from p2pfl.node.waits.relinking import RelinkedReplies
+from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.offload import offload
 from p2pfl.sums.masked.leader import OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
@@ -480,7 +480,7 @@ class StepMaker:
     ) -> list[Exception]:
         """See AskMembers. Returns the members' errors.
 
-        node/pace.py says how long a member is waited for, also the one on this node.
+        node/waits/pace.py says how long a member is waited for, also the one on this node.
         """
         errors: list[Exception] = []
         others = {peer: request for peer, request in requests.items() if peer is not self.own}

@@ -9,8 +9,8 @@ import numpy as np
 
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
-from p2pfl.node.lateness import MemberPace
 from p2pfl.node.spread.grid import Runs, check_runs
+from p2pfl.node.waits.lateness import MemberPace
 from p2pfl.sums.outliers import Excess
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request

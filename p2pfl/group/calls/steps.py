@@ -22,9 +22,9 @@ from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
 from p2pfl.group.calls.step_messages import EndCall, Phase, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
 from p2pfl.group.calls.wait_rule import Activity
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import waiting_for_others
+from p2pfl.node.waits.pace import Pace
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import joined

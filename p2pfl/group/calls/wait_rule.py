@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
-from p2pfl.node.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
+from p2pfl.node.waits.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
 
 __all__ = ["Activity", "MemberActivity", "deadlines"]
 

@@ -14,8 +14,8 @@ from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.group.calls.commits import FOUNDER
 from p2pfl.group.member.runs import GroupSeat, KeptRun
 from p2pfl.group.status.notices import OlderRelease
-from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

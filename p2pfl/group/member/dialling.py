@@ -17,7 +17,7 @@ from p2pfl.host.known_addresses import addresses_to_keep, dial_remembered, keep_
 from p2pfl.host.own_port import announce_as_listed
 from p2pfl.journal.disk import Disk
 from p2pfl.node.node import Node
-from p2pfl.node.polling import next_poll
+from p2pfl.node.waits.polling import next_poll
 
 __all__ = ["ABSENCE_SECONDS", "MemberDialling", "stored_addresses"]
 

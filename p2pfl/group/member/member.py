@@ -31,8 +31,8 @@ from p2pfl.group.status.counts import means_counted
 from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
-from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.naming import short_address
+from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import joined

@@ -13,8 +13,8 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.link.address import is_loopback, parse_address
-from p2pfl.node.invitation import Invitation
-from p2pfl.node.security import LinkSecurity
+from p2pfl.node.credentials.invitation import Invitation
+from p2pfl.node.credentials.security import LinkSecurity
 
 if TYPE_CHECKING:
     from p2pfl.host.host import Host

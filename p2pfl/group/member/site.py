@@ -24,10 +24,10 @@ from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
 from p2pfl.modules.launch import is_later_rank
+from p2pfl.node.credentials.security import FolderIdentity
 from p2pfl.node.guests import guest_of
 from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
-from p2pfl.node.security import FolderIdentity
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.minimums import SiteMinimums

@@ -13,11 +13,11 @@ from p2pfl.group.calls.departures import Departures
 from p2pfl.group.status.absences import Excuse, HostLeftOut
 from p2pfl.group.status.roll_call import AttendanceNoted, GroupRollCall, tell_quietly
 from p2pfl.host.status.status import AbsenceReason, AbsentHost
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.naming import known_name, short_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.polling import next_poll
+from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.node.waits.polling import next_poll
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 

@@ -17,7 +17,7 @@ from p2pfl.group.status.board import GroupBoard
 from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
-from p2pfl.node.polling import next_poll
+from p2pfl.node.waits.polling import next_poll
 
 __all__ = ["GROUP_EPSILON", "GROUP_STATUS", "watched"]
 

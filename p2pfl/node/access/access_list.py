@@ -20,8 +20,8 @@ from dataclasses import replace
 import msgspec
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.node.records import Verify
-from p2pfl.node.statements import Admission, Removal, Voucher
+from p2pfl.node.credentials.records import Verify
+from p2pfl.node.credentials.statements import Admission, Removal, Voucher
 
 __all__ = ["AccessList", "Entry"]
 

@@ -17,9 +17,9 @@ from p2pfl.link.tunnel import MAX_CARRIED
 from p2pfl.link.ways import through, way
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.node.credentials.invitation import relay_key
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import PeerUnreached
-from p2pfl.node.invitation import relay_key
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message, Request

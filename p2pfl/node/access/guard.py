@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 from p2pfl.errors import ImpossibleValue, LinkError, NotAdmitted, require
 from p2pfl.link.base import DeafReceiver, Link
 from p2pfl.node.access.access_list import AccessList, Entry
+from p2pfl.node.credentials.invitation import SHOWN
+from p2pfl.node.credentials.statements import Admission, Removal
 from p2pfl.node.events import PeerRefused, Trouble
-from p2pfl.node.invitation import SHOWN
 from p2pfl.node.peer import Peer
-from p2pfl.node.statements import Admission, Removal
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals

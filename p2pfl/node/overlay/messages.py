@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from p2pfl.errors import ImpossibleValue
+from p2pfl.node.credentials.records import Member, Roster
 from p2pfl.node.events import Trouble
-from p2pfl.node.records import Member, Roster
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

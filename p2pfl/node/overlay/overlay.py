@@ -20,12 +20,12 @@ from contextlib import contextmanager, suppress
 from random import Random
 
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready
+from p2pfl.node.credentials.records import MAX_RECORDS, Roster
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.overlay.messages import PeerSample, SeatShared, Shuffle, Shuffled, Unlink, Unlinked, Wish
 from p2pfl.node.overlay.reserve import Reserve
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import MAX_RECORDS, Roster
 from p2pfl.wire.codec import MismatchError
 
 __all__ = ["Overlay"]

@@ -17,8 +17,8 @@ from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.errors import P2pflError, RequestOutdated
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.relinking import ask_across_links
 from p2pfl.node.seats import seat_of
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.offload import offload
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train, Update

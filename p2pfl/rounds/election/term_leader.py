@@ -12,7 +12,7 @@ from p2pfl.consensus.replica import RoundStep, TensorHash
 from p2pfl.learn.known_hashes import remember_hash
 from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
-from p2pfl.node.pace import PaceSummary
+from p2pfl.node.waits.pace import PaceSummary
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.election.exchange import ExchangedMean
 from p2pfl.rounds.election.finishing import PeerMasks

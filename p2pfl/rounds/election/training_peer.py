@@ -42,14 +42,14 @@ from p2pfl.errors import (
     RequestOutdated,
 )
 from p2pfl.journal.certificate import Certificate
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import peer_at, seated, was_linked
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import missing_seats
+from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.node.waits.pace import Pace
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore

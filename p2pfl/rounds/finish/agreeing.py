@@ -23,9 +23,9 @@ from torch import Tensor
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.learn.params import is_finite
 from p2pfl.node.connection import Connection
-from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore

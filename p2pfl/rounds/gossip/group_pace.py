@@ -16,9 +16,9 @@ from collections import deque
 from collections.abc import Callable, Collection
 from statistics import median_low
 
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by
 
 __all__ = ["SURE_ROUNDS", "GroupPace", "brief_outage"]
 

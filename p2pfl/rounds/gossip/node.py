@@ -17,10 +17,10 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import is_finite
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
-from p2pfl.node.deadlines import change_by, wait_while
 from p2pfl.node.events import CourseEnded, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.offload import offload
 from p2pfl.privacy.account import PlanUsed
 from p2pfl.rounds.clock import RoundClock

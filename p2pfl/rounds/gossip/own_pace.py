@@ -26,10 +26,10 @@ from torch import Tensor
 from p2pfl.errors import ImpossibleValue, LinkClosed
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.rounds.algorithm import RoleState, as_tensor
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import NeighbourRounds, links

@@ -17,8 +17,8 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import Cause, UpdateMissing
 from p2pfl.node.naming import seat_called
 from p2pfl.node.node import Node
-from p2pfl.node.pace import hang_up
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.pace import hang_up
 from p2pfl.offload import HUGE, offload
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor

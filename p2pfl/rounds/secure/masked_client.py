@@ -13,9 +13,9 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.noise.distributed import Distributed
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update

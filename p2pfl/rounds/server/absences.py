@@ -9,12 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from p2pfl.errors import LinkClosed, LinkSilent, LinkTruncated
-from p2pfl.node.deadlines import change_by, meet_within
 from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.waiting import missing_seats
+from p2pfl.node.waits.deadlines import change_by, meet_within
+from p2pfl.node.waits.pace import Pace
 from p2pfl.rounds.server.round_rules import RoundRules
 
 __all__ = ["Absences", "MinimumLowered", "RoundRepeated"]

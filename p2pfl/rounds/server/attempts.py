@@ -12,9 +12,9 @@ import math
 from collections.abc import Awaitable, Callable, Set
 from dataclasses import dataclass
 
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import AggregationFailed, Event, Trouble
 from p2pfl.node.node import Node
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.rounds.server.clients import Clients, Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.sums.retries import Retries

@@ -16,12 +16,12 @@ from p2pfl.learn.specs import CLIENT, UNSEEN
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
-from p2pfl.node.pace import Pace, hang_up
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.node.seats import seat_of
-from p2pfl.node.stragglers import StragglerWatch
 from p2pfl.node.waiting import missing_seats
+from p2pfl.node.waits.pace import Pace, hang_up
+from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.client_metrics import ClientScores, ClientsEvaluated
 from p2pfl.rounds.learner import Learner, seed_of

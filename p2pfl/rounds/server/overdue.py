@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfl.node.pace import Pace
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
-from p2pfl.node.stragglers import StragglerWatch
+from p2pfl.node.waits.pace import Pace
+from p2pfl.node.waits.stragglers import StragglerWatch
 
 __all__ = ["OverdueRequests"]
 

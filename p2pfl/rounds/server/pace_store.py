@@ -8,7 +8,7 @@ import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.journal import Journal
-from p2pfl.node.pace import Pace, PaceSummary
+from p2pfl.node.waits.pace import Pace, PaceSummary
 
 __all__ = ["PaceStore"]
 

@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from p2pfl.errors import ConfigError
-from p2pfl.node.deadlines import meet_within
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seated
+from p2pfl.node.waits.deadlines import meet_within
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.server.absences import Absences
 

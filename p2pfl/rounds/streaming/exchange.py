@@ -22,10 +22,10 @@ import torch
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError
 from p2pfl.learn.params import as_buffer
 from p2pfl.node.connection import Connection
-from p2pfl.node.deadlines import wait_while
 from p2pfl.node.events import AggregationFailed, Trouble, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
 from p2pfl.rounds.gossip.authorship import Claim, is_signed, signature_of
 from p2pfl.rounds.gossip.catch_up import links

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from p2pfl.learn.training.train import FitResult
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.client_events import CaughtUp

@@ -20,7 +20,7 @@ from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk
 from p2pfl.learn.params import from_buffer, model_hash
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.events import Event, PeerJoined, PeerLost, RoundEnded, RoundStarted
 from p2pfl.node.spread.pieces import RequestPiece, unpacked
 from p2pfl.privacy.ledger import PrivacyLedger

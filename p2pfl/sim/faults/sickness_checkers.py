@@ -8,7 +8,7 @@ from p2pfl.consensus.events import LeaderElected
 from p2pfl.consensus.quorums import majority, same_round
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.events import CourseEnded, RoundEnded, UpdateMissing
-from p2pfl.node.lateness import FIRST_SECONDS
+from p2pfl.node.waits.lateness import FIRST_SECONDS
 from p2pfl.rounds.durable import RoundCommitted
 from p2pfl.sim.faults.evidence import Evidence, Violation, voters_after
 from p2pfl.sim.faults.history import HistoryEntry, Injected

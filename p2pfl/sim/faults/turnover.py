@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.sim.faults.nemesis import Crash, Draw, Fault, Ground

@@ -21,8 +21,8 @@ from typing import cast
 import msgspec
 
 from p2pfl.errors import AggregationAborted, CourseError, LinkError, RemoteError, RemoteUnready, UnknownRequest, require
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.sums.exact.contributor import SumRouter, scope_of
 from p2pfl.sums.exact.messages import (
     AddMasked,

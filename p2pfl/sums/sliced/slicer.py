@@ -25,13 +25,13 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from p2pfl.errors import LinkError, P2pflError, PeerUnreachable, RemoteProtocolError, RequestOutdated
-from p2pfl.node.deadlines import meet_within
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.relinking import LastingAnswer, ask_across_links
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import Change, waiting_for_others
+from p2pfl.node.waits.deadlines import meet_within
+from p2pfl.node.waits.relinking import LastingAnswer, ask_across_links
 from p2pfl.offload import offload
 from p2pfl.sums.named import named_tensors
 from p2pfl.sums.sliced.checksums import MOST_SLICES, KeptUpdate, SignedChecksums, addends_hash

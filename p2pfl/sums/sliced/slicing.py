@@ -13,9 +13,9 @@ from statistics import median
 from p2pfl.errors import P2pflError
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
-from p2pfl.node.relinking import await_relinks
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
+from p2pfl.node.waits.relinking import await_relinks
 from p2pfl.sums.sliced.checksums import MOST_SLICES, addends_hash
 from p2pfl.sums.sliced.messages import AddSlice, SliceAdded, SlicesAdded
 from p2pfl.sums.sliced.parts import id_at

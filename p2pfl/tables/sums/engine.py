@@ -27,10 +27,10 @@ from p2pfl.errors import (
     require,
 )
 from p2pfl.journal.state import State
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.offload import offload
 from p2pfl.privacy.noise import source_of
 from p2pfl.privacy.noisy_sums import SumNoise

@@ -37,11 +37,11 @@ from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.joint_metrics import joint_metrics
 from p2pfl.learn.evaluation.metrics import measure
 from p2pfl.learn.specs import ModelSpec
-from p2pfl.node.deadlines import meet_within
 from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
+from p2pfl.node.waits.deadlines import meet_within
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, as_tensor, below, prefixed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import Finished

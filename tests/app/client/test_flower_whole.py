@@ -28,8 +28,8 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import rows_of
 from p2pfl.learn.seeded import reseed
-from p2pfl.link.memory import MemoryNetwork
-from p2pfl.node.invitation import Invitation
+from p2pfl.link.memory.network import MemoryNetwork
+from p2pfl.node.credentials.invitation import Invitation
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.sim.register import Register

@@ -11,7 +11,7 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, CourseError, IdentityError, PolicyError
-from p2pfl.node.invitation import Invitation
+from p2pfl.node.credentials.invitation import Invitation
 from tests.reference.keywords import STUB, stub
 
 

@@ -20,7 +20,7 @@ from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import Display
 from p2pfl.journal.sent import kind_of
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.wire.codec import Body, encode
 from tests.end_to_end.process import free_port
 

@@ -12,7 +12,7 @@ from p2pfl.app.commands.host import hub_preset, join_preset
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.errors import ConfigError
-from p2pfl.node.invitation import Invitation
+from p2pfl.node.credentials.invitation import Invitation
 
 
 @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, NotAdmitted
-from p2pfl.node.invitation import Invitation
+from p2pfl.node.credentials.invitation import Invitation
 from tests.node import kit
 
 until = partial(kit.until, seconds=30)

@@ -22,7 +22,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.learn.training.per_seat import HostTrain
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.rounds.algorithm import HoldsModel
 from tests.node.kit import QUIET

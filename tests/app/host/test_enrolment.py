@@ -27,7 +27,7 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 from p2pfl.journal.journal import Commit
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.privacy.ledger import Limit
 from tests.app.traps import Trap

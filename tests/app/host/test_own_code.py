@@ -24,7 +24,7 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import ConfigError, CourseError, PolicyError, RemoteError
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import files, rows, sent

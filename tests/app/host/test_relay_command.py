@@ -27,9 +27,9 @@ from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import ConfigError, HandshakeFailed, NotAdmitted, PeerUnreachable, RemoteError
 from p2pfl.link.ways import way
 from p2pfl.node.access.contacts import relay_transport
-from p2pfl.node.invitation import RELAY_KEY, HandshakeKeys, Invitation, relay_key
+from p2pfl.node.credentials.invitation import RELAY_KEY, HandshakeKeys, Invitation, relay_key
+from p2pfl.node.credentials.records import Member, Roster
 from p2pfl.node.node import Node
-from p2pfl.node.records import Member, Roster
 from p2pfl.wire.codec import Body, Incoming
 
 pytestmark = pytest.mark.sockets(patient=True)

@@ -11,7 +11,7 @@ from p2pfl.app.host.replaced_runs import following
 from p2pfl.errors import PeersLost, RunReplaced
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Commit, Journal
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, make, until
 

@@ -14,7 +14,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, make

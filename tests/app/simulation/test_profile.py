@@ -62,7 +62,7 @@ COMPUTED = ["p2pfl.compute.job.FitJob.__call__", "p2pfl.compute.inline.Inline.ru
             Purpose.MESSAGES,
             ["p2pfl.wire.codec.encode", "p2pfl.node.peer.Peer.ask", "p2pfl.algorithms.server.fedavg.x", *TURN],
         ),
-        (Purpose.MESSAGES, ["heapq.merge", "p2pfl.link.memory.MemoryNetwork.schedule"]),
+        (Purpose.MESSAGES, ["heapq.merge", "p2pfl.link.memory.network.MemoryNetwork.schedule"]),
         (Purpose.MESSAGES, ["random.Random.random", "p2pfl.sim.some_law.draw", "p2pfl.sim.network.Network._delay"]),
         (Purpose.MESSAGES, ["p2pfl.learn.params.is_finite", "p2pfl.rounds.payload.Payload.vector"]),
         (Purpose.LOOP, ["asyncio.events.TimerHandle.__lt__", *TURN]),

@@ -48,7 +48,7 @@ from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.model import build_model
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.introductions import Introductions
@@ -75,10 +75,10 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
-from p2pfl.studies.exchange import JobExchange
+from p2pfl.studies.runners.training_jobs import TrainingJobs
+from p2pfl.studies.runners.training_links import LinkCarrier
+from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.training.slots import SlotLeases
-from p2pfl.studies.training_jobs import TrainingJobs
-from p2pfl.studies.training_links import LinkCarrier
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace

@@ -17,7 +17,7 @@ from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.sent import read_sent
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerUnreached, RoundEnded, RoundStarted
 from p2pfl.node.naming import with_name
 from p2pfl.node.peer import Peer

@@ -15,7 +15,7 @@ from p2pfl.app.status.monitor import Monitor
 from p2pfl.errors import ConfigError, CourseError, ListenFailed
 from p2pfl.host.status.monitor import STUCK_SECONDS
 from p2pfl.host.token_file import MonitorOptions
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundStarted
 from p2pfl.node.node import Node
 from tests.node.kit import linked, make

@@ -16,7 +16,7 @@ from p2pfl.errors import RemoteError
 from p2pfl.host.status import prometheus as subject
 from p2pfl.host.status.progress import CourseProgress
 from p2pfl.host.status.prometheus import CONTENT_TYPE, NodeMetrics
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.events import Cause, PeerRefused, PeerUnreached, RoundEnded, RoundStarted, UpdateMissing
 from p2pfl.node.node import Node

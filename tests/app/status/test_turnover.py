@@ -9,7 +9,7 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.rounds import RoundTracker
 from p2pfl.app.status.turnover import TurnoverLog
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged

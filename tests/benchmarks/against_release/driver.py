@@ -73,9 +73,20 @@ def question(times: int) -> dict[str, float]:
     from importlib import import_module
     from statistics import median
 
-    if not Path(os.environ["PYTHONPATH"], "p2pfl/studies").is_dir():  # the tests use the paths of today
-        for module in ("", ".control", ".jobs", ".service", ".site_file"):
-            sys.modules[f"p2pfl.studies{module}"] = import_module(f"p2pfl.app.studies{module}")
+    package = Path(os.environ["PYTHONPATH"], "p2pfl")
+    if not (package / "studies/jobs").is_dir():  # the tests use the paths of today
+        studies = "studies" if (package / "studies").is_dir() else "app.studies"
+        former = {
+            "link.memory.network": "link.memory",
+            "node.credentials.invitation": "node.invitation",
+            "node.credentials.statements": "node.statements",
+            "studies.jobs.jobs": f"{studies}.jobs",
+            "studies.service.service": f"{studies}.service",
+            "studies.sites.control": f"{studies}.control",
+            "studies.sites.site_file": f"{studies}.site_file",
+        }
+        for today, old in former.items():
+            sys.modules[f"p2pfl.{today}"] = import_module(f"p2pfl.{old}")
     from tests.benchmarks.standing_sites import GLM, ROWS, costs
     from tests.studies.kit import usual_frames
 

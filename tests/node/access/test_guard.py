@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.errors import ConfigError, LinkError, NotAdmitted
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.access.access_list import AccessList
 from p2pfl.node.access.guard import SHOWN, AccessGuard, AccessNews, RemovalUnconfirmed
+from p2pfl.node.credentials.statements import Admission, Removal, Voucher
 from p2pfl.node.node import Node
-from p2pfl.node.statements import Admission, Removal, Voucher
 from p2pfl.sim.signer import SimulatedSigner
 from tests.node.kit import QUIET, Echo, Gated, Note, Ping, until
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import LinkError, MessageMismatch
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.probe import (
     PARCEL_BYTES,
     Bandwidth,

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Waiting
 from p2pfl.node.flow.handling import Handling, begin, beyond, patiently
 from p2pfl.node.node import Node

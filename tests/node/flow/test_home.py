@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pfl.errors import UserError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from tests.node.kit import Echo, Note, Ping, Pong, linked, make, steps, until

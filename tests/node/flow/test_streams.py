@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from p2pfl.errors import LinkClosed, LinkError, LinkTruncated, MessageError, MessageMismatch, RemoteError, UserError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Waiting
 from p2pfl.node.flow.streams import WINDOW
 from p2pfl.node.node import Node

@@ -13,7 +13,7 @@ import networkx as nx
 import pytest
 
 from p2pfl.errors import RemoteError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.messages import PeerSample, SeatShared, Shuffle, Wish

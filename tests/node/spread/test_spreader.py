@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from p2pfl.errors import LinkError, RemoteError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.spread import spreader

@@ -13,7 +13,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import AggregationAborted, NoUpdates, PolicyError
 from p2pfl.journal.journal import Journal
-from p2pfl.link.memory import MemoryTransport
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.election.finishing import SumTakenOver

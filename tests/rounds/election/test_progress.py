@@ -13,7 +13,7 @@ from p2pfl.consensus.events import LeaderElected, LeaderStalled
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
-from p2pfl.node.pace import PeerPaceChanged
+from p2pfl.node.waits.pace import PeerPaceChanged
 from p2pfl.rounds.client_events import RoundMissed
 from p2pfl.rounds.election.term_leader import TermLeader
 from p2pfl.rounds.election.training_peer import TrainingPeer

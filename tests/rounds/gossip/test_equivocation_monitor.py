@@ -11,7 +11,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerMisbehaved
 from p2pfl.node.node import Node
 from p2pfl.rounds.gossip.equivocation import Proof, SignedStatement, model_digest

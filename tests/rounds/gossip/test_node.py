@@ -13,7 +13,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import CourseEnded, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings

@@ -22,7 +22,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.sent import read_sent
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import AggregationAborted, ConfigError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import RoundEnded, Trouble
 from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.messages import Rating, Score, Update

@@ -18,7 +18,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import AggregationAborted, JournalError, RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.params import model_hash
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.messages import Evaluate, Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer

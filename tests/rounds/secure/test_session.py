@@ -13,7 +13,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError, RemoteProtocolError
 from p2pfl.learn.compression.settings import CompressSpec, UpSpec
 from p2pfl.learn.noise.distributed import Distributed
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.offload import unhurried
 from p2pfl.privacy.account import Account

@@ -12,7 +12,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import RemoteError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Evaluate, Train
 from tests.node.kit import make, until

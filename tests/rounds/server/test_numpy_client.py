@@ -22,7 +22,7 @@ from p2pfl.errors import ComputeError, ConfigError, RemoteError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.specs import ModelSpec, TrainSpec
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Rating, Train
 from p2pfl.rounds.seeds import seed_of

@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
-from p2pfl.node.lateness import CallPace, MemberPace
-from p2pfl.node.pace import Pace, PaceSummary
+from p2pfl.node.waits.lateness import CallPace, MemberPace
+from p2pfl.node.waits.pace import Pace, PaceSummary
 from p2pfl.rounds.server.pace_store import PaceStore
 
 STORED = '{"a":{"pace":{"calls":{"Train":{"count":2,"recent":[9.0],"longest":8.0}}},"owed":"Train"}}'

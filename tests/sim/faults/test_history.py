@@ -10,7 +10,7 @@ import torch
 
 from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.learn.params import as_buffer, model_hash
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerLost, RoundEnded
 from p2pfl.privacy.spent import Spent
 from p2pfl.sim.disk import SimulatedDisk

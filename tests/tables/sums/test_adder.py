@@ -14,7 +14,7 @@ import pytest
 
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError
 from p2pfl.journal.journal import Journal
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.signer import SimulatedSigner

@@ -17,7 +17,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError, CourseError, RemoteProtocolError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Event, RoundEnded, UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.sim.loop import run_virtual

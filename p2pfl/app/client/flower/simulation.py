@@ -21,7 +21,7 @@ from p2pfl.compute.daemons import Daemons
 from p2pfl.host.status.words import round_of
 from p2pfl.learn.seeded import branching
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import Event, Observer, RoundEnded, Trouble
 from p2pfl.node.node import Node
 from p2pfl.sim.register import Register

@@ -26,7 +26,7 @@ from p2pfl.link.address import parse_address
 from p2pfl.link.base import Link
 from p2pfl.link.trust import Tofu
 from p2pfl.link.web.proxy import proxy_for
-from p2pfl.node.invitation import network_secret
+from p2pfl.node.credentials.invitation import network_secret
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node
 from p2pfl.node.run_links import ANY_RUN

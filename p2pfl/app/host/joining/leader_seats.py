@@ -17,9 +17,9 @@ from p2pfl.app.host.joining.seats import Join, SeatAllocator, SeatAnswer
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.voter import VOTE
 from p2pfl.errors import CourseError, LinkError, RemoteError
-from p2pfl.node.deadlines import change_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 

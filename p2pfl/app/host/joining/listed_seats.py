@@ -9,7 +9,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
 from p2pfl.consensus.host_list import HostList
-from p2pfl.node.invitation import network_secret
+from p2pfl.node.credentials.invitation import network_secret
 from p2pfl.node.node import Node
 
 __all__ = ["ListedSeats", "host_list", "users_host_list"]

@@ -35,10 +35,10 @@ from p2pfl.errors import (
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
 from p2pfl.learn.state_entries import StateEntry
+from p2pfl.node.credentials.records import Verify
 from p2pfl.node.naming import called
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.records import Verify
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 

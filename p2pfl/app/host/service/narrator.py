@@ -23,8 +23,8 @@ from p2pfl.node.naming import called, with_name, without_ids
 from p2pfl.node.node import Node
 from p2pfl.node.outages import Outages
 from p2pfl.node.overlay.events import NeighboursChanged
-from p2pfl.node.pace import PeerPaceChanged
 from p2pfl.node.waiting import Patience
+from p2pfl.node.waits.pace import PeerPaceChanged
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.client_metrics import ClientsEvaluated
 from p2pfl.rounds.durable import RoundCommitted

@@ -21,7 +21,7 @@ from p2pfl.errors import ConfigError, IdentityError, require
 from p2pfl.host.access_files import ACCESS, AccessFiles
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.interfaces import own_host
-from p2pfl.node.invitation import Invitation, is_invitation, shared_key
+from p2pfl.node.credentials.invitation import Invitation, is_invitation, shared_key
 from p2pfl.text import decode_text
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from p2pfl.errors import require
 from p2pfl.host.link_options import IdentityOptions
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.host.tracker_processes import TrackerName, check_trackers
-from p2pfl.node.invitation import network_secret
+from p2pfl.node.credentials.invitation import network_secret
 from p2pfl.privacy.host_ledgers import USUAL_DATA, HostLedgers, usual_folder
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy

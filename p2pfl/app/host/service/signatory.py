@@ -14,8 +14,15 @@ from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.node.access.access_list import AccessList, Entry
-from p2pfl.node.invitation import MAX_NAME_BYTES, HandshakeKeys, Invitation, Personal, network_secret, shared_key
-from p2pfl.node.statements import Admission, Removal, Voucher
+from p2pfl.node.credentials.invitation import (
+    MAX_NAME_BYTES,
+    HandshakeKeys,
+    Invitation,
+    Personal,
+    network_secret,
+    shared_key,
+)
+from p2pfl.node.credentials.statements import Admission, Removal, Voucher
 
 __all__ = ["Signatory", "choose_card"]
 

@@ -25,7 +25,7 @@ from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
-from p2pfl.node.invitation import network_secret, shared_key
+from p2pfl.node.credentials.invitation import network_secret, shared_key
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY

@@ -12,7 +12,7 @@ from p2pfl.app.host.joining.resume import StoredRun, interrupted
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import runs_of
 from p2pfl.journal.journal import Journal
-from p2pfl.node.records import Grant, Verify
+from p2pfl.node.credentials.records import Grant, Verify
 
 __all__ = [
     "GrantedSeat", "binding_run", "elected_runs", "genuine_seats", "has_rounds", "store_absent", "store_seats",

@@ -24,7 +24,7 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import on_trial
 from p2pfl.group.places.simulated import SIMULATED, refuse_in_simulation
-from p2pfl.link.memory_secrets import seeded_bytes
+from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.node.naming import known_name
 from p2pfl.node.node import Node
 from p2pfl.privacy.noise import Keyed, Source

@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from p2pfl.learn.seeded import seed_generators
-from p2pfl.link.memory_secrets import seeded_bytes
+from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.modules.stateful import access_to, default_generators
 
 __all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "load_torch"]

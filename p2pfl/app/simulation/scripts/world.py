@@ -18,9 +18,9 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.places.simulated import SIMULATED, SIMULATING
 from p2pfl.host.status.words import span
-from p2pfl.link.memory import MemoryNetwork
-from p2pfl.link.memory_delays import SEGMENT_BYTES, Line
-from p2pfl.link.memory_secrets import seeded_bytes
+from p2pfl.link.memory.delays import SEGMENT_BYTES, Line
+from p2pfl.link.memory.network import MemoryNetwork
+from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.node.node import Node
 from p2pfl.node.settings import OF_HOSTS
 from p2pfl.sim.availability import Availability

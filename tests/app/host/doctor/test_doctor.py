@@ -29,8 +29,8 @@ from p2pfl.link.encrypted.handshake import Versions
 from p2pfl.link.trust import AllowList, Open
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.node.credentials.invitation import Invitation
 from p2pfl.node.diagnostics.probe import Probed, Software
-from p2pfl.node.invitation import Invitation
 from p2pfl.node.node import Node
 from tests.link import certificates
 

@@ -13,7 +13,7 @@ from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoro
 from p2pfl.app.host.doctor.finding import Problem
 from p2pfl.app.host.doctor.reach import Knock, TcpResult
 from p2pfl.errors import ConfigError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.diagnostics.probe import ClockRead, Describe, Description, Probed, ReadClock, Software
 from p2pfl.node.membership import Member
 from p2pfl.node.node import Node

@@ -18,7 +18,7 @@ from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_course
 from p2pfl.app.host.joining.seats import Decline, Declined, Join, OwnSeat, SeatAllocator, SeatAnswer
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.membership import Member, Membership
 from p2pfl.node.peer import Peer
 from tests.app.host.kit import Sites, take_seat

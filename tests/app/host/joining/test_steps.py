@@ -18,7 +18,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError, PolicyError, RunReplaced
-from p2pfl.node.records import Grant
+from p2pfl.node.credentials.records import Grant
 
 HUB, SITE, OTHER = (IdentitySigner(Identity.generate()) for _ in range(3))
 COURSE = CourseText('{"course": {"name": "fedavg"}}', "hash", HUB.peer_id, "run")

@@ -10,7 +10,7 @@ from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.service.contact import remembered, remembering
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
 from p2pfl.host.known_addresses import addresses_to_keep
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.membership import Member
 from tests.node.kit import QUIET, make, until
 

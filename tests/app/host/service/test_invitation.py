@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from p2pfl.crypto.identity import NetworkKey, peer_id_of
 from p2pfl.errors import ConfigError
-from p2pfl.node import invitation
-from p2pfl.node.invitation import Invitation, is_invitation
+from p2pfl.node.credentials import invitation
+from p2pfl.node.credentials.invitation import Invitation, is_invitation
 
 hosts = st.from_regex(r"[a-z]([a-z0-9-]{0,60}[a-z0-9])?(\.[a-z]{2,10}){0,3}|\[fe80::[0-9a-f]{1,4}\]", fullmatch=True)
 networks = st.just("p2pfl") | st.text(st.characters(codec="utf-8"), min_size=1, max_size=20).filter(str.isprintable)

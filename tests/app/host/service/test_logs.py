@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from p2pfl.app.host.service.logs import JsonLines, LogOptions, NodeLog, StderrLog
 from p2pfl.errors import CourseError
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
 from p2pfl.node.waiting import Patience
 from p2pfl.rounds.durable import NotDurable, RoundCommitted

@@ -12,7 +12,7 @@ from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import CourseError, LinkTruncated
-from p2pfl.link.memory import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.ways import way
 from p2pfl.node import events
 from p2pfl.node.node import Node

@@ -25,7 +25,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.keyfile import write_secret
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import CourseError, NotAdmitted
-from p2pfl.node.invitation import Invitation
+from p2pfl.node.credentials.invitation import Invitation
 from tests.app.commands.test_remove import invite
 from tests.node.kit import until
 from tests.preloaded import NODE

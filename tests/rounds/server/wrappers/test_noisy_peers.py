@@ -15,7 +15,7 @@ from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
-from p2pfl.link.memory import MemoryLink
+from p2pfl.link.memory.network import MemoryLink
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.algorithm import HoldsModel

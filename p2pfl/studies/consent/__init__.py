@@ -1,0 +1,1 @@
+"""Decides whether a site takes part in a study or a job, and when a person must be asked."""

@@ -1,0 +1,167 @@
+"""Answers with and without a site show that site's own totals. So it must consent, and its min_rows binds.
+
+Each site in a job names in its yes whose consent it needs, and sends nothing before these sites have signed it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from p2pfl.app.course.building.derived_tables import course_table, role_columns
+from p2pfl.app.course.config import Config
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.data.names import listed, matches
+from p2pfl.errors import P2pflError
+from p2pfl.studies.consent.coverage import excesses
+from p2pfl.studies.consent.review import OpenRefusal, course_of
+from p2pfl.studies.consent.site_sets import exposed_sites
+from p2pfl.studies.jobs.jobs import LeftOut, StudyJob
+from p2pfl.studies.jobs.objections import Objection
+from p2pfl.studies.jobs.standing_aside import StandsAside
+from p2pfl.studies.jobs.store import JobRecord, JobStore
+from p2pfl.studies.rows.served_data import ServedData
+from p2pfl.studies.sites.federation import Federation
+from p2pfl.tables.columns.persons import persons_in
+
+__all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "SiteConsent", "allows_lone_categories"]
+
+OWN_TOTALS = Objection(
+    "sites",
+    "the answer can show this site's own totals, with answers from other sets of sites, or in a category that fewer "
+    "than three sites have",
+    "covered",
+)
+LEFT_OUT_TERMS = (
+    "The job",
+    "  - It leaves this site out. Nothing of this site's data is sent, and this site gets no result.",
+    "  - Subtracted from an answer that has this site, its result shows this site's own totals.",
+)
+_Group = tuple[str, bytes]  # a column, and the places of the few rows of a group that have it
+
+
+class SiteConsent:
+    """One site's view of the sets of sites behind the jobs that it knows."""
+
+    def __init__(self, store: JobStore, federation: Federation, now: Callable[[], float]) -> None:
+        self._store = store
+        self._federation = federation
+        self._now = now
+        self._groups: dict[tuple[str, int], set[_Group]] = {}  # by job and version of the data
+
+    def needs(
+        self, record: JobRecord, data: ServedData, config: Config[Any]
+    ) -> tuple[tuple[str, ...], list[Objection]]:
+        """The sites that must consent to a job, and this site's objections to that. Raises OpenRefusal."""
+        job, federation = record.job, self._federation
+        sites, earlier = frozenset(job.sites), [*self._earlier(record)]
+        answered = {frozenset(each.job.sites) for each in earlier if each.is_accepted}
+        exposed = exposed_sites(sites, answered, {frozenset(each.job.sites) for each in earlier})
+        serving = federation.offers(job.data)
+        needs, objections = [], []
+        for site in sorted(exposed):
+            name = federation.name_of(site)
+            if site in sites:
+                needs.append(site)
+            elif site in serving and site not in job.absent:
+                raise OpenRefusal(
+                    f"the job does not ask {name} for its consent, though earlier answers have its rows; submit again "
+                    f"from a service that knows {name}, and has it among its partners"
+                )
+            elif site in serving:
+                # Only the site itself knows its small groups, and whether it has just ended the study.
+                must_answer = federation.is_online(site) or _has_groups(job)
+                if must_answer or not self._has_approved(site, job, data, config):
+                    needs.append(site)
+            elif sites not in answered and not self._has_approved(site, job, data, config):
+                gone = f"{name} no longer serves these data, and with earlier answers this one can show its totals"
+                objections.append(Objection("sites", gone))
+        if self._store.node in {*needs, *record.needed}:
+            objections.append(OWN_TOTALS)
+        return tuple(needs), objections
+
+    def _has_approved(self, site: str, job: StudyJob, data: ServedData, config: Config[Any]) -> bool:
+        study = self._store.studies.get(job.study)
+        if study is None or not study.is_approved_by(site, self._now()):
+            return False
+        return not any(excesses(study.proposal, job, data, config))
+
+    def _earlier(self, record: JobRecord) -> Iterator[JobRecord]:
+        """The other jobs on these data that have been answered, or may be without another word from this site."""
+        own = self._store.node
+        for each in list(self._store.records.values()):
+            if each is not record and each.job.data == record.job.data:
+                has_agreed = own in each.keys or own in each.consenting
+                # A job that leaves this site out counts only on the word of a site in the present one.
+                is_told = own in each.job.absent and not each.keys.keys().isdisjoint(record.job.sites)
+                if (has_agreed or is_told) and (each.is_accepted or each.ending is None):
+                    yield each
+
+    def review(self, record: JobRecord, served: Mapping[str, ServedData]) -> tuple[ServedData, Config[Any]]:
+        """The data and the localised course of a job that needs this site's consent. Raises what refuses it."""
+        job = record.job
+        if job.data not in served:
+            raise OpenRefusal(f"it no longer offers the data {job.data!r}; submit again")
+        data = served[job.data]
+        if self._store.node in job.absent:
+            self.check_groups(record, data)
+        return data, data.localised(course_of(job, data.rules.policy.code), 0)
+
+    def check_groups(self, record: JobRecord, data: ServedData) -> None:
+        """Raise StandsAside if a job with this site and one without it both have totals of one of its small groups."""
+        own = self._store.node
+        if data.rules.policy.epsilon_rules or not _has_groups(record.job):
+            return
+        takes_part = own in record.job.sites
+        for each in self._earlier(record):
+            if (own in each.job.sites) == takes_part or not _has_groups(each.job):
+                continue
+            if both := self._small_groups(record, data) & self._small_groups(each, data):
+                columns = tuple(sorted({column for column, _ in both}))
+                shown = f"with job {each.id[:8]}, this one would show {listed(columns)} in a small group"
+                raise StandsAside(LeftOut(own, "small_groups", columns), shown)
+
+    def _small_groups(self, record: JobRecord, data: ServedData) -> set[_Group]:
+        if (key := (record.id, data.version)) not in self._groups:
+            self._groups[key] = {*_small_groups(record.job, data)}
+        return self._groups[key]
+
+
+def allows_lone_categories(record: JobRecord, data: ServedData) -> bool:
+    """Whether a job needs consent only for its categories, and the policy or an approval of its terms has given it."""
+    return record.is_accepted and (data.rules.policy.site_statistics or bool(record.stored.approved))
+
+
+def _has_groups(job: StudyJob) -> bool:
+    """Whether the result has exact totals for each group, as Table 1 and survival curves do."""
+    shape = CourseShape(job.tables)
+    return shape.result in ("summary", "curves") and bool(shape.settings.by) and shape.noise.plain
+
+
+def _small_groups(job: StudyJob, data: ServedData) -> Iterator[_Group]:
+    """The totals of a job that would have fewer than min_rows persons of this site behind them."""
+    try:
+        config = data.localised(course_of(job, data.rules.policy.code), 0)
+        table = data.table(config := _within(config, data.offer().columns))
+        used = course_table(config, table)
+    except P2pflError:
+        return  # this site cannot form these groups, so it has never added to them
+    by = matches([config.shape.settings.by], used.columns).values()
+    is_curve = config.shape.result == "curves"
+    names = matches([config.data.label], used.columns).values() if is_curve else used.columns.keys() - {*by}
+    for groups in (used.columns[name].cells for name in by):
+        for group in np.unique(groups[~np.isnan(groups)]):
+            for name in names:
+                rows = (groups == group) & ~np.isnan(used.columns[name].cells)
+                if 0 < persons_in(used.persons, rows) < data.rules.policy.rows:
+                    yield name, used.origins[rows].tobytes()
+
+
+def _within(config: Config[Any], offered: tuple[str, ...]) -> Config[Any]:
+    """A course without the columns that this site lacks. Its totals of the others can still be subtracted."""
+    spec = config.data
+    use = matches(spec.use, (*offered, *spec.derive)).keys() or role_columns(config)
+    return replace(config, data=replace(spec, use=tuple(use))) if spec.use else config

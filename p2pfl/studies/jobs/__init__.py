@@ -1,0 +1,1 @@
+"""What a job is, how a site stores it, and the interface by which it runs."""

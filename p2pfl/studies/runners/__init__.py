@@ -1,0 +1,1 @@
+"""Runs the two kinds of jobs: methods on tables, and trainings."""

@@ -1,0 +1,107 @@
+"""Tells the user of a site how each job stands, and what it waits for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.studies.consent.consent import OWN_TOTALS
+from p2pfl.studies.consent.site_studies import SiteStudies
+from p2pfl.studies.jobs.jobs import (
+    JobView,
+)
+from p2pfl.studies.jobs.standing_aside import (
+    reasons_of,
+    successor_of,
+)
+from p2pfl.studies.jobs.store import JobRecord, JobStore
+from p2pfl.studies.sites.federation import Federation
+from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.text import one_line
+
+__all__ = ["JobViews"]
+
+
+class JobViews:
+    """One member's view of the jobs that it knows."""
+
+    def __init__(self, own: str, store: JobStore, federation: Federation, studies: SiteStudies) -> None:
+        """`own`: the id of this member."""
+        self._own = own
+        self._store = store
+        self._federation = federation
+        self._studies = studies
+
+    def of(self, record: JobRecord) -> JobView:
+        """A job as the commands and the page show it."""
+        job, ending, name_of = record.job, record.ending, self._federation.name_of
+        reason, tables = one_line(ending.reason) if ending else "", job.tables
+        if ending is not None and ending.answer not in ("done", "expired"):
+            reason = f"{name_of(ending.site)}: {reason}"
+        following = successor_of(record, self._store.records.values())
+        return JobView(
+            id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
+            submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
+            expires=job.expires, reason=reason, waits_for=self.waits(record), wants_rare_cells=record.wants_rare_cells,
+            needs_approval=self.is_held(record) and not self._studies.stands_in_for(record),
+            objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
+            left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
+            advice=" ".join(self._advice(record)),
+        )  # fmt: skip
+
+    def _advice(self, record: JobRecord) -> Iterator[str]:
+        if self.is_held(record) and (lapse := self._studies.lapse_of(record)):
+            yield lapse
+        federation = self._federation
+        awaited = _awaited(record) & federation.members if record.ending is None else ()
+        if offline := {member for member in awaited if not federation.is_online(member)}:
+            yield from self._cures_of_absence(offline, {*record.job.sites})
+
+    def _cures_of_absence(self, offline: set[str], sites: set[str]) -> Iterator[str]:
+        if left_out := offline - sites:
+            yield f"An answer without {', '.join(sorted(map(self._federation.name_of, left_out)))} needs consent there."
+        can_choose = not left_out and len(sites - offline) >= FEWEST_MASKED
+        yield f"Wait until the offline sites are back{', or choose the others with `at`' * can_choose}."
+        yield "If one is gone for good, the founder or its successor runs `p2pfl remove`, and you ask again."
+
+    def removed_from(self, record: JobRecord) -> list[str]:
+        """The names of the removed members without whom a job cannot go on."""
+        removed = self._federation.removed
+        needed = {record.job.submitter, *_awaited(record)}
+        return sorted(self._federation.name_of(member) for member in needed if member in removed)
+
+    def waits(self, record: JobRecord) -> dict[str, str]:
+        """The members for which a job waits, by name, each with the reason."""
+        federation = self._federation
+        waits = {}
+        awaited = _awaited(record)
+        for member in sorted({record.job.submitter, *awaited}) if record.ending is None else ():
+            if member not in federation.members:
+                waits[member] = "is no member"
+            elif member in awaited and not federation.is_online(member):
+                waits[member] = "is offline"
+            elif (member in record.job.sites and member not in record.keys) or record.is_paused_at(member):
+                waits[member] = self._studies.awaited_approval(record, member) or "has not decided"
+            elif member in record.needed - record.consenting:
+                waits[member] = "must consent, as the answer can show its own totals"
+        return {federation.name_of(member): why for member, why in waits.items()}
+
+    def is_held(self, record: JobRecord) -> bool:
+        """Whether a job waits for a person here."""
+        if record.stored.is_paused:
+            return record.ending is None and not {*record.stored.objections} <= {*record.stored.approved}
+        if self.owes_consent(record):
+            return OWN_TOTALS.text in record.stored.objections and OWN_TOTALS.text not in record.stored.approved
+        is_undecided = self._own in record.job.sites and self._own not in record.keys
+        return record.ending is None and is_undecided and record.has_said(self._own, "asks")
+
+    def owes_consent(self, record: JobRecord) -> bool:
+        """Whether another yes depends on this site's consent. A site in the job first decides on the job itself."""
+        own = self._own
+        has_decided = own in record.keys or own in record.job.absent
+        return record.ending is None and has_decided and own in record.needed - record.consenting
+
+
+def _awaited(record: JobRecord) -> set[str]:
+    """The sites that must be online for a job to go on."""
+    return {*record.job.sites, *record.needed - record.consenting}

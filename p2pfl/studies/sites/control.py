@@ -1,0 +1,150 @@
+"""Lets commands and notebooks reach the service of their folder, over a socket that only its user can open."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.errors import ConfigError, CourseError, require_posix
+from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PublishedData, SiteView
+from p2pfl.studies.sites.proposing import StudyScope
+from p2pfl.text import one_line
+
+__all__ = ["SiteClient", "socket_address"]
+
+"""The folder in which a service keeps everything but its keys and ledgers."""
+_SOCKET = "control"
+_MAX_ADDRESS = 100  # bytes
+_OPEN_FILES = Path("/proc/self/fd")
+ReplyT = TypeVar("ReplyT")
+
+
+@contextmanager
+def socket_address(state: Path) -> Iterator[str]:
+    """The address of the socket in a folder, whose own path may be too long for one. Raises OSError."""
+    descriptor = os.open(state, os.O_RDONLY)
+    try:
+        path = min(str(state / _SOCKET), os.path.relpath(state / _SOCKET), key=len)
+        if len(os.fsencode(path)) <= _MAX_ADDRESS:
+            yield path
+        elif (opened := _OPEN_FILES / str(descriptor)).is_dir():
+            yield str(opened / _SOCKET)
+        else:  # macOS has no /proc
+            with tempfile.TemporaryDirectory() as private:
+                shortcut = Path(private, "site")
+                shortcut.symlink_to(state.absolute())
+                yield str(shortcut / _SOCKET)
+    finally:
+        os.close(descriptor)
+
+
+class SiteClient:
+    """Blocking calls to the service that runs in a folder. The beginning of a job's id is enough.
+
+    They raise ConfigError for a mistake, and if no service runs.
+    """
+
+    def __init__(self, folder: str | Path = ".") -> None:
+        self.folder = Path(folder).expanduser().absolute()
+
+    def sites(self) -> list[SiteView]:
+        """All members, with the data that they offer."""
+        return self._call(list[SiteView], "sites")
+
+    def propose(self, data: str, scope: StudyScope) -> str:
+        """Propose a study to all sites that offer these data. Returns its id, or that of an equal earlier study."""
+        return self._call(str, "propose", data, *msgspec.structs.astuple(scope))
+
+    def submit(
+        self,
+        tables: Mapping[str, Any],
+        data: str,
+        expires_seconds: float = EXPIRES_SECONDS,
+        *,
+        at: Sequence[str] = (),
+        study: str = "",
+    ) -> str:
+        """Give a course to the sites named in `at`, or to all with these data. Returns the id of a new or equal job."""
+        return self._call(str, "submit", tables, data, expires_seconds, at, study)
+
+    def jobs(self) -> list[JobView]:
+        """All jobs and studies, the oldest first."""
+        return self._call(list[JobView], "jobs")
+
+    def job(self, job_id: str) -> JobView:
+        """One job, or one study."""
+        return self._call(JobView, "job", job_id)
+
+    def wait(self, job_id: str, seconds: float | None = None) -> JobView:
+        """The job as soon as it has ended, or as it is after so many seconds.
+
+        If a site stands aside, this and `result` follow the question to the job that asks the other sites.
+        """
+        return self._call(JobView, "wait", job_id, seconds)
+
+    def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:
+        """Wait for the end of a job. If that takes a while, tell each change of its state."""
+        told = ""
+        while not (job := self.wait(job_id, 3.0)).is_final:
+            if job.standing != told:
+                told, way = job.standing, f"; see `p2pfl jobs show {job.id[:8]}`" * job.needs_approval
+                tell(one_line(f"job {job.id[:8]}: {told}{way}" + (job.advice and f". {job.advice}")))
+        return job
+
+    def result(self, job_id: str) -> bytes:
+        """The published result, as JSON. Raises CourseError, with the reason, if the job has none."""
+        return self._call(bytes, "result", job_id)
+
+    def fetch(self, job_id: str, to: str | Path) -> Path:
+        """Copy the run folder of a finished training to a new folder, which `p2pfl predict` opens."""
+        try:
+            return Path(shutil.copytree(self._call(str, "fetch", job_id), to))
+        except OSError as error:
+            raise ConfigError(f"{to} cannot be written ({error.strerror or error}); name a new folder") from error
+
+    def approve(self, job_id: str) -> JobView:
+        """Accept a job or a study that waits for a person at this site."""
+        return self._call(JobView, "approve", job_id)
+
+    def refuse(self, job_id: str) -> JobView:
+        """Refuse a job or a study that waits for a person at this site."""
+        return self._call(JobView, "refuse", job_id)
+
+    def cancel(self, job_id: str) -> JobView:
+        """End a job at all sites, or a study at this site. A study's submitter ends it at all sites."""
+        return self._call(JobView, "cancel", job_id)
+
+    def publish(self, data: str, *, erase: bool = False) -> PublishedData:
+        """Serve the present content of a data set's file and dictionary. `erase`: delete all earlier copies."""
+        return self._call(PublishedData, "publish", data, *[True] * erase)
+
+    def page(self) -> str:
+        """The secret link to the page on which jobs are approved. It changes when the service restarts."""
+        return self._call(str, "page")
+
+    def _call(self, kind: type[ReplyT], name: str, *arguments: object) -> ReplyT:
+        require_posix("a standing site")
+        try:
+            request = msgspec.json.encode((name, arguments)) + b"\n"
+        except TypeError as error:
+            raise ConfigError(f"a course holds only text, numbers, lists and tables ({error}); convert it") from error
+        try:
+            with socket.socket(socket.AF_UNIX) as link, socket_address(self.folder / SITE_STATE) as address:
+                link.connect(address)
+                link.sendall(request)
+                with link.makefile("rb") as replies:
+                    status, value = msgspec.json.decode(replies.readline())
+        except (OSError, msgspec.DecodeError) as error:
+            raise ConfigError(f"no service of yours answers in {self.folder}; start `p2pfl serve` there") from error
+        if status != "ok":
+            raise (ConfigError if status == "mistake" else CourseError)(value)
+        return msgspec.convert(value, kind)

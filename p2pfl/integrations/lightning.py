@@ -82,7 +82,7 @@ else:
 class FederatedCallback(Callback):
     """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
-    The exchange comes before the epoch's validation, so scores and checkpoints are both those of the common weights.
+    The exchange comes before the epoch's validation, so scores and checkpoints are both those of the global weights.
     The step count, the epoch and the schedules follow the run's rounds, and after a restart the data do too. The
     training ends with the run, and the model has the final weights. So have `last.ckpt`, and the newest file of a
     `ModelCheckpoint` without a monitor.

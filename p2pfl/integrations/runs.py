@@ -41,7 +41,7 @@ class TrainerRun(Protocol):
         """End the round with the model's weights. Returns whether they count, as far as this site can know."""
 
     def load_newest(self) -> None:
-        """Load the newest common weights, in place of what has been trained since. No round follows."""
+        """Load the newest global weights, in place of what has been trained since. No round follows."""
 
     def leave(self, error: BaseException | None) -> None:
         """End this site's part. After an `error`, the run stays unfinished."""
@@ -182,7 +182,7 @@ class TrainerGroup:
 
     def load_newest(self) -> None:
         self._own = {}
-        self._loop = None  # as `break` does; the loop then loads the common weights
+        self._loop = None  # as `break` does; the loop then loads the global weights
         tensors = {
             each.name: each.tensor
             for each in named_tensors(self._model)

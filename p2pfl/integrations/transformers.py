@@ -42,7 +42,7 @@ _METHODS = ("set_initial_training_values", "get_total_train_batch_size")
 class FederatedCallback(TrainerCallback):
     """Exchanges the model's weights with a group or a course after each epoch, or after every so many steps.
 
-    A checkpoint that is due between two exchanges waits for the next one, so every checkpoint has common weights. So
+    A checkpoint that is due between two exchanges waits for the next one, so every checkpoint has global weights. So
     does an evaluation that chooses the best checkpoint. The step count and the schedule follow the run's rounds, and
     after a restart the data do too. The training ends with the run, and the model has the final weights.
     """

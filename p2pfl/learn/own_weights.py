@@ -77,7 +77,7 @@ class OwnArrays:
 
 
 def add_change(common: Floats, loaded: Floats, now: Floats, bits: int | None, *, is_trained: bool = True) -> Floats:
-    """The common weights, changed as the site has changed their 16-bit copy from `loaded` to `now`.
+    """The global weights, changed as the site has changed their 16-bit copy from `loaded` to `now`.
 
     `bits`: the significant bits of that copy, for a masked sum. Its changes are whole multiples of its last place, so
     a weighted total would show each site's. The sum cannot see that in the result, so the noise is added here; see

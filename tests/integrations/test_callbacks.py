@@ -116,7 +116,7 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
     async with hub(tmp_path) as (address, _):
         train, _, _ = make(address, tmp_path, 2)
         await asyncio.to_thread(train)
-    assert "now holds the common weights with which round 3 began" in caplog.text
+    assert "now holds the global weights with which round 3 began" in caplog.text
     assert "the course has up to 3 more rounds, but this training ends after 2 of them; raise" in caplog.text
     assert "leaves before the end of the course" in caplog.text
 
@@ -150,7 +150,7 @@ def test_mistakes(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("averaging", [False, True])
 async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
-    """The server moves each update further, so the common weights are not the site's own."""
+    """The server moves each update further, so the global weights are not the site's own."""
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 

@@ -1,4 +1,4 @@
-"""The checkpoints of transformers and Lightning have the common weights. The server moves each update further, so
+"""The checkpoints of transformers and Lightning have the global weights. The server moves each update further, so
 these are never the site's own."""
 
 from __future__ import annotations

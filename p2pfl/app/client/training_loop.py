@@ -376,7 +376,7 @@ class Rounds:
         except (ConfigError, ValueError) as error:  # the script has resized a tensor or an array
             return f"may still hold this site's own training, because {error}"
         if self._known.has_one_model:
-            return f"now holds the common weights {self._newest.when}, without your training since"
+            return f"now holds the global weights {self._newest.when}, without your training since"
         return f"now holds this site's weights {self._newest.when}; in this course, other sites may have different ones"
 
     def _take(self, news: News) -> Round | None:

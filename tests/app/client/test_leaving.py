@@ -23,7 +23,7 @@ from tests.end_to_end.process import free_port
 
 pytestmark = pytest.mark.sockets(patient=True)
 
-COMMON = "now holds the common weights with which round 2 began"
+COMMON = "now holds the global weights with which round 2 began"
 SERVER = 'name = "fedavg"\nserver_trains = true'
 PEERS = f'{SERVER}\ncoordinator = "elect"\nprivacy = "secagg+consistency"'
 

@@ -84,6 +84,7 @@ nav:
       - Audit a course: how-to/audit.md
       - Monitor and operate: how-to/operation.md
   - Explanation:
+      - Design, and where to begin: explanation/design.md
       - Architecture: explanation/architecture.md
       - Privacy and threats: explanation/privacy.md
       - If a peer cheats: explanation/threat-model.md

@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
+COURSES = "Courses: data, but no script"
 SECONDS = 300  # a busy host needs some
 
 
@@ -110,18 +111,26 @@ def demo(home: Path) -> None:
 
 
 def script(home: Path) -> None:
-    """The demo has run the same script on hosts."""
+    """The demo has run the same script on hosts. Here, the model comes from the folder of a launched member."""
     terminal = Terminal(home)
     shutil.copy(ROOT / "examples/train.py", home)
-    simulate, launch, _ = commands(section("Your own script"))
+    simulate, report = commands(section("2. Simulate it"))
+    launch, _, _ = commands(section("3. Run it on hosts"))
+    (export,) = commands(section("4. Get the model"))
     print(shown := terminal.type(f"{simulate} -- --rounds 3"))
     assert re.search(r"together +alone +pooled\n +accuracy( +0\.\d+){3}\n", shown)
+    pattern = report.split()[2]
+    terminal.type(report.replace(pattern, *(str(run) for run in home.glob(pattern))))
+    assert "pooled" in (home / "report.html").read_text("utf-8")
     models = re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
     assert len(models) == 4 and len(set(models)) == 1, models
+    member = Terminal(home / "runs/train-launch-4/site-0")
+    assert (member.folder / re.findall(r"\S+\.safetensors", member.type(export))[0]).is_file()
 
 
 def hosts(home: Path) -> None:
-    init, key, node = commands(section("The same command on each host"))
+    init, node = commands(section(COURSES))[:2]
+    key = commands(section("3. Run it on hosts"))[1]
     terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
     first = terminals[0]
     for terminal in terminals:
@@ -141,7 +150,7 @@ def hosts(home: Path) -> None:
 
 
 def simulations(home: Path) -> None:
-    lines = commands(section("Many nodes in one process"))
+    lines = commands(section(COURSES))[2:]
     assert lines
     for line in lines:
         shown = Terminal(home).type(line, by_name=line == lines[0])

@@ -139,16 +139,21 @@ def simulate_command(arguments: list[str]) -> int:
         return _run(options, where, profile, unnamed_data_notes(options.config, arguments))
 
 
+def _prepared(options: SimulateOptions, where: Path, start: Checkpoint) -> Setup:
+    setup = simulated_again(where, options.config) if options.resume else prepare(options.config)
+    if start.standing.former_names:
+        setup = setup.with_former_names()
+    _check(options, setup)
+    return setup
+
+
 def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: list[str]) -> int:
     started = time.perf_counter()
     compute = make_compute(options.compute, auto=options.config.shape.kind.compute)
     check_end(options.config)
     start = _start(options, where)
     check_config(options.config, checkpoints=start.standing.every > 0)
-    setup = simulated_again(where, options.config) if options.resume else prepare(options.config)
-    if start.standing.former_names:
-        setup = setup.with_former_names()
-    _check(options, setup)
+    setup = _prepared(options, where, start)
     display = Display(as_json=options.json, total=options.config.course.rounds, verbose=options.verbose)
     missing = MissingLines(display.line)
     with (
@@ -187,13 +192,13 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
         if profile is not None:
             results["profile"] = profile.entries()
         long_rounds.end_course()
-        if setup.algorithm.has_model and len(outcome.params):
-            _keep_models(display, folder, setup, outcome)
-            results["verdict"] = _verdict(options, setup, compute, outcome)
-        elif not setup.algorithm.has_model:
+        if not setup.algorithm.has_model:
             from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
 
             results |= table_verdict(setup, results, options.compare_alone)
+        elif len(outcome.params):  # roles of one's own may have no model
+            _keep_models(display, folder, setup, outcome)
+            results["verdict"] = _verdict(options, setup, compute, outcome)
         folder.report(results)
         if options.folds or options.leave_site_out:
             long_rounds.end_course(folds=True)

@@ -9,7 +9,7 @@ import ast
 import re
 import typing
 from collections.abc import Callable
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import partial
 from importlib import import_module
 from itertools import pairwise
@@ -19,7 +19,8 @@ from msgspec import Struct
 
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
-from p2pfl.app.site.disclosures import DISCLOSURES
+from p2pfl.app.course.shape import FLOWER
+from p2pfl.app.site.disclosures import DISCLOSURES, Disclosure
 from p2pfl.app.site.exposure import DECLARED, OTHER_PARTS, RowExposure
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.options import docstrings
@@ -98,6 +99,7 @@ def tables() -> dict[str, Callable[[], str]]:
         "own code": own_code_table,
         "policy": policy_rules,
         "what leaves": what_leaves,
+        "what else leaves": what_else_leaves,
         "single rows": single_rows,
     }
 
@@ -157,8 +159,16 @@ def single_rows() -> str:
     return "\n".join(["| Method | By | What shows |", "|---|---|---|", *lines])
 
 
-def what_leaves() -> str:
-    """Everything that leaves a site besides updates, under each protection."""
+def _terms(tables: dict[str, Any]) -> Terms:
+    """The terms of a course as a site gets it: with the defaults of its algorithm, on which some rows depend."""
+    course = tables["course"]
+    known = ALGORITHMS.get(course["name"])
+    defaults = {each.name: each.default for each in fields(known.settings)} if known else {}
+    return Terms({**tables, "course": defaults | course})
+
+
+def _protections() -> dict[str, Terms]:
+    """A course for each protection, in which sites have their own files."""
     noise = {"epsilon": 1.0}
     elected = {"coordinator": "elect", "server_trains": True, "evaluate": "server", "keep": "best"}
     courses = {
@@ -167,25 +177,68 @@ def what_leaves() -> str:
         "masked sum": {"course": {"name": "fedavg", "privacy": "secagg"}},
         'masked sum, elected, `keep = "best"`': {"course": {"name": "fedavg", "privacy": "secagg", **elected}},
         "`secagg-hood`": {"course": {"name": "dpsgd", "privacy": "secagg-hood"}},
-        "`cdp`, `ldp`, `ddp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
+        "`cdp`, `ldp`": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", **noise}},
+        "`ddp`": {"course": {"name": "fedavg", "privacy": "secagg"}, "privacy": {"mode": "ddp", **noise}},
         "DP-SGD": {"course": {"name": "fedavg"}, "privacy": {"mode": "ldp", "unit": "example", **noise}},
         "gossip with noise": {"course": {"name": "dpsgd", "signed": True}, "privacy": {"mode": "decor", **noise}},
         "vertical": {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}},
         'vertical, `send = "bins"`': {"course": {"name": "vertical-boost", "send": "bins"}},
         "`vertical-statistics`": {"course": {"name": "vertical-statistics"}, "partition": {"scheme": "columns"}},
-        "tables": {"course": {"name": "statistics", "privacy": "masked", "sites": True}},
+        "tables": {"course": {"name": "statistics", "privacy": "masked"}},
         "tables with noise": {
             "course": {"name": "boost", "privacy": "masked"},
             "privacy": {"mode": "ddp", "unit": "example", **noise},
         },
     }
     own = {"partition": {"scheme": "own"}, "data": {"prepare": "together"}, "metrics": {"pooled": True}}
+    return {name: _terms({**own, **tables}) for name, tables in courses.items()}
+
+
+def _special_courses() -> dict[str, Terms]:
+    """A course for each algorithm or setting that sends something of its own."""
+    courses = {
+        "secure aggregation, if clients evaluate": {"name": "fedavg", "privacy": "secagg", "evaluate": "both"},
+        "`hierarchical` with secure aggregation": {"name": "hierarchical", "privacy": "secagg"},
+        "`course.hosts_may_set`": {"name": "fedavg", "hosts_may_set": ["lr"]},
+        '`course.ask = ["examples", "speed"]`': {"name": "fedavg", "ask": ["examples", "speed"]},
+        'gossip with `course.weights = "examples"`': {"name": "dpsgd", "weights": "examples"},
+        "`fedgc`, with the default of `course.projections`": {"name": "fedgc"},
+        "`atc` with `course.contrast`": {"name": "atc", "contrast": 1.0},
+        "`fedsage`": {"name": "fedsage"},
+        "`statistics` with `course.sites`": {"name": "statistics", "sites": True},
+        "`glm` with `course.site_intercepts`": {"name": "glm", "site_intercepts": True},
+        "`glm` or `cox` with `course.by_site`": {"name": "glm", "by_site": True},
+        "a whole Flower app": {"name": FLOWER},
+    }
+    graph = _terms({"course": {"name": "fedavg"}, "partition": {"scheme": "own", "edges": "sums"}})
+    return {name: _terms({"course": course}) for name, course in courses.items()} | {"`partition.edges`": graph}
+
+
+def _what(disclosure: Disclosure) -> str:
     senders = {"first": " (a describing site)", "hub": " (the hub)", "server": " (a server or a peer)"}
+    return disclosure.what + senders.get(disclosure.sender, "")
+
+
+def what_leaves() -> str:
+    """What leaves a site besides updates, under each protection."""
+    courses = _protections()
     lines = [f"| What | To | {' | '.join(courses)} |", "|---" * (len(courses) + 2) + "|"]
     for each in DISCLOSURES:
-        forms = [each.how(Terms({**own, **tables})) or "no" for tables in courses.values()]
-        to = each.to.format(receiver="the server, or the neighbours")
-        lines.append(f"| {each.what}{senders.get(each.sender, '')} | {to} | {' | '.join(forms)} |")
+        if any(forms := [each.how(terms) for terms in courses.values()]):
+            to = each.to.format(receiver="the server, or the neighbours")
+            lines.append(f"| {_what(each)} | {to} | {' | '.join(form or 'no' for form in forms)} |")
+    return "\n".join(lines)
+
+
+def what_else_leaves() -> str:
+    """What only some algorithms and settings send."""
+    usual = _protections().values()
+    special = [each for each in DISCLOSURES if not any(map(each.how, usual))]
+    lines = ["| With | What | To | Sent |", "|---|---|---|---|"]
+    for name, terms in _special_courses().items():
+        for each in special:
+            if form := each.how(terms):
+                lines.append(f"| {name} | {_what(each)} | {each.to.format(receiver='the server')} | {form} |")
     return "\n".join(lines)
 
 

@@ -273,7 +273,7 @@ DISCLOSURES = (
     Disclosure(
         "A generator of nodes like its own, embeddings of single nodes, and gradients that can show their features",
         "trainer",
-        "the server, and every other client",
+        "the server, and through it every other client; each gets only the sum of the gradients for its own generator",
         (),
         lambda terms: "in the first rounds" if terms.entry.sends == "generators" else "",
     ),

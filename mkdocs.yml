@@ -72,14 +72,14 @@ nav:
       - Clusters: how-to/clusters.md
       - Weights: how-to/weights.md
       - Small cells: how-to/small-cells.md
-      - Noise on tables: how-to/noise-on-tables.md
-      - Sites with different columns: how-to/vertical.md
+      - Differential privacy on tables: how-to/noise-on-tables.md
+      - Vertical federated learning: how-to/vertical.md
       - Standing sites: how-to/sites.md
   - Deploy:
       - Hosts and networks: how-to/hosts.md
       - Open and endless courses: how-to/open-courses.md
-      - Secure aggregation: how-to/secure-aggregation.md
-      - Differential privacy: how-to/differential-privacy.md
+      - Secure aggregation in a course: how-to/secure-aggregation.md
+      - Differential privacy in a course: how-to/differential-privacy.md
       - A site's policy: how-to/policy.md
       - Audit a course: how-to/audit.md
       - Monitor and operate: how-to/operation.md
@@ -98,7 +98,8 @@ nav:
       - Groups and scripts: reference/groups.md
       - Course files: reference/course-files.md
       - Algorithms: reference/algorithms.md
-      - Settings of methods on tables: reference/table-methods.md
+      - Settings and rules of methods on tables: reference/table-methods.md
+      - Hosts, sites and operation: reference/hosts.md
       - Python API: reference/api.md
       - Status as JSON: reference/status.md
       - Protocol: reference/protocol.md

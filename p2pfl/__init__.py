@@ -23,16 +23,22 @@ if TYPE_CHECKING:
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
+        ComputeError,
         ConfigError,
         CourseError,
         HandshakeFailed,
         IdentityError,
         InvalidTree,
+        JournalError,
         LinkClosed,
         LinkError,
+        LinkTruncated,
+        ListenFailed,
         MessageError,
         MessageMismatch,
+        MethodFailed,
         MissingPackage,
+        NoUpdates,
         P2pflError,
         PeerUnreachable,
         PolicyError,
@@ -45,11 +51,14 @@ if TYPE_CHECKING:
         UntrustedPeer,
         UserError,
     )
+    from p2pfl.group.calls.misses import MeanMissed
     from p2pfl.group.group import BlockingGroup, Group
+    from p2pfl.group.status.absences import HostLeftOut
     from p2pfl.learn.noise.records import RecordNoise
     from p2pfl.link.memory.network import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
     from p2pfl.node.events import (
+        AggregationFailed,
         CourseEnded,
         Event,
         HandlerFailed,
@@ -72,8 +81,10 @@ if TYPE_CHECKING:
     from p2pfl.node.replies import Replies
     from p2pfl.node.settings import NodeSettings
     from p2pfl.privacy.policy import Policy
-    from p2pfl.sim.loop import run_virtual
+    from p2pfl.rounds.client_events import RoundMissed
+    from p2pfl.sim.loop import Stalled, run_virtual
     from p2pfl.studies.study import Study, study
+    from p2pfl.sums.masked.leader import WrongShares
     from p2pfl.topology.graph import Topology
     from p2pfl.wire.message import Message, Request, Stream, Vocabulary
     from p2pfl.wire.reveals import Reveals
@@ -82,15 +93,16 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "ALGORITHMS", "BlockingGroup", "Config", "ConfigError", "CourseEnded", "CourseError", "Diverged", "Event", "Group",
-    "HandlerFailed", "HandshakeFailed", "Identity", "IdentityError", "InvalidTree", "LinkClosed", "LinkError",
-    "Listening", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch", "MissingPackage",
-    "NetworkKey", "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved",
-    "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RankLost", "RecordNoise",
-    "RemoteError",
-    "RemoteProtocolError", "Replies", "Request", "Reveals", "RoundEnded", "RoundStarted", "Setup", "Stream", "Study",
-    "SumLost", "Sweep", "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble",
-    "UnknownRequest", "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport",
+    "ALGORITHMS", "AggregationFailed", "BlockingGroup", "ComputeError", "Config", "ConfigError", "CourseEnded",
+    "CourseError", "Diverged", "Event", "Group", "HandlerFailed", "HandshakeFailed", "HostLeftOut", "Identity",
+    "IdentityError", "InvalidTree", "JournalError", "LinkClosed", "LinkError", "LinkTruncated", "ListenFailed",
+    "Listening", "MeanMissed", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch",
+    "MethodFailed", "MissingPackage", "NetworkKey", "NoUpdates", "Node", "NodeSettings", "Outcome", "P2pflError",
+    "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy",
+    "PolicyError", "RankLost", "RecordNoise", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals",
+    "RoundEnded", "RoundMissed", "RoundStarted", "Setup", "Stalled", "Stream", "Study", "SumLost", "Sweep",
+    "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
+    "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "WrongShares",
     "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
 ]  # fmt: skip
 
@@ -109,14 +121,17 @@ _HOMES = {
         "ConfigError CourseError HandshakeFailed IdentityError LinkClosed LinkError MessageError MessageMismatch "
         "MissingPackage P2pflError PeerUnreachable PolicyError RemoteError RemoteProtocolError UnknownRequest "
         "InvalidTree RankLost SumLost TooFewMembers UntrustedPeer UserError "
+        "ComputeError JournalError LinkTruncated ListenFailed MethodFailed NoUpdates "
     ),
+    "group.calls.misses": "MeanMissed",
     "group.group": "BlockingGroup Group",
+    "group.status.absences": "HostLeftOut",
     "learn.noise.records": "RecordNoise",
     "link.memory.network": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",
     "node.events": (
-        "CourseEnded Event HandlerFailed Listening MessageIgnored PeerJoined PeerLost PeerMisbehaved PeerRefused "
-        "PeerUnreached RoundEnded RoundStarted Trouble UpdateMissing Waiting "
+        "AggregationFailed CourseEnded Event HandlerFailed Listening MessageIgnored PeerJoined PeerLost "
+        "PeerMisbehaved PeerRefused PeerUnreached RoundEnded RoundStarted Trouble UpdateMissing Waiting "
     ),
     "node.mounting": "mount",
     "node.node": "Node",
@@ -124,7 +139,9 @@ _HOMES = {
     "node.replies": "Replies",
     "node.settings": "NodeSettings",
     "privacy.policy": "Policy",
-    "sim.loop": "run_virtual",
+    "rounds.client_events": "RoundMissed",
+    "sim.loop": "Stalled run_virtual",
+    "sums.masked.leader": "WrongShares",
     "topology.graph": "Topology",
     "wire.message": "Message Request Stream Vocabulary",
     "wire.reveals": "Reveals",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+import builtins
 import inspect
 import re
 from collections.abc import Iterator
@@ -16,6 +18,8 @@ import p2pfl
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.group.blocking import BlockingRound, BlockingRounds
+from tests.manual.test_docs import MANUAL
+from tests.project.test_architecture import MODULES
 from tests.reference.api_names import INTERNAL, OPAQUE, RETURNED, TABLES, public
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text("utf-8")
@@ -69,6 +73,30 @@ def test_every_public_member_is_on_the_page() -> None:
                 if objects.get(parent.__name__) is parent:
                     shown += section(parent.__name__)
             missing += [f"{title}.{name}: {each}" for each in wanted - in_code_type(shown)]
+    assert not missing
+
+
+def events_and_errors() -> set[str]:
+    """The names of all such classes in the source, which is only read, because some modules need optional packages."""
+    classes = [node for module in MODULES for node in module.tree.body if isinstance(node, ast.ClassDef)]
+    bases = {each.name: {ast.unparse(base).rpartition(".")[2] for base in each.bases} for each in classes}
+    found = {"Event", *(name for name in dir(builtins) if name.endswith(("Error", "Exception", "Warning")))}
+    while derived := {name for name in bases.keys() - found if bases[name] & found}:
+        found |= derived
+    return found & bases.keys()
+
+
+@pytest.mark.slow
+def test_every_event_and_error_that_a_page_names_is_on_the_page() -> None:
+    """To add one, export it from `p2pfl`."""
+    kinds = events_and_errors()
+    assert {"PeerLost", "UntrustedPeer"} <= kinds
+    missing = [
+        f"{page.name}: {name}"
+        for page in MANUAL
+        for name in sorted(kinds.intersection(re.findall(r"\w+", page.read_text("utf-8"))))
+        if not section(name)
+    ]
     assert not missing
 
 

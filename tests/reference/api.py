@@ -15,7 +15,7 @@ import p2pfl
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.options import options_of
-from tests.reference.api_entries import Entry, callback, constant, constructor, function, members
+from tests.reference.api_entries import Entry, callback, constant, constructor, function, is_our_class, members
 from tests.reference.api_names import RETURNED, TOPICS, public
 from tests.reference.fields import cell
 from tests.reference.keywords import accepted
@@ -98,7 +98,7 @@ def _names(module: str, names: Iterable[str], listed: set[type]) -> str:
     for name, value in values.items():
         entry = _entry(module, name, value)
         shown, summary = _row(entry, _summary)
-        if not _is_our_class(value):
+        if not is_our_class(value):
             rows.append((shown, summary))
             continue
         found = members(value, listed)
@@ -115,13 +115,9 @@ def _names(module: str, names: Iterable[str], listed: set[type]) -> str:
 def _entry(module: str, name: str, value: Any) -> Entry:
     if inspect.isfunction(value) and value.__name__ == name:
         return function(name, value)
-    if _is_our_class(value):
+    if is_our_class(value):
         return constructor(name, value)
     return constant(module, name)
-
-
-def _is_our_class(value: object) -> bool:
-    return inspect.isclass(value) and value.__module__.startswith("p2pfl.")
 
 
 def _fields(title: str, entries: Iterable[Entry]) -> str:

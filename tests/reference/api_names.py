@@ -1,4 +1,7 @@
-"""Decides what is public: the names on docs/reference/api.md, their order, and the members that stay off it."""
+"""Decides what is public: the names on docs/reference/api.md, their order, and the members that stay off it.
+
+A release pins these names and no others, in its `imports.json`.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +77,7 @@ INTERNAL = {
     "PeerUnreached": "because",
     "UpdateMissing": "because",
     "AggregationLeft": "because",
+    "JournalError": "disk",
     "Packet": "refused",
     "Identity": "noise_static",
     "MemoryNetwork": "connect draw first_byte_seconds join line start_time_ns",

@@ -47,10 +47,9 @@ def modules_of(root: Path) -> dict[str, Names]:
 def homes(modules: dict[str, Names], documented: Iterable[str]) -> dict[str, dict[str, list[str]]]:
     """By module, the `public` names that it defines or passes on, and the `other` names of its `__all__`.
 
-    Public are the `documented` names, each as `module:name`, and all that a package exports.
+    Public are the `documented` names, each as `module:name`.
     """
     waiting = [(module, name) for module, _, name in (each.partition(":") for each in documented)]
-    waiting += [(module, name) for module, names in modules.items() if names.is_package for name in names.exported]
     public: dict[str, set[str]] = {module: set() for module in modules}
     for module, name in waiting:
         if module not in modules:

@@ -1,46 +1,15 @@
-"""Finds the public names of a release, and describes how they are called. It works with the code of any release."""
+"""Describes how the public names are called. The API page decides which names and members those are."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import json
-import pkgutil
 import re
 import sys
-from pathlib import Path
 from typing import Any
 
-_FROM = re.compile(r"\bfrom (p2pfl[\w.]*) import (?:\(([^)]*)\)|([\w, ]+))")
-_DOTTED = re.compile(r"(?<![\w./-])p2pfl(?:\.[A-Za-z]\w*)+(?::\w+)?")
-
-
-def public_names(root: Path) -> list[str]:
-    """What the packages export, and what pages and examples use: each as `module:name`, or as `module` alone."""
-    names = {
-        f"{module}:{name}"
-        for module in ("p2pfl", "p2pfl.algorithms")
-        if (root / module.replace(".", "/")).is_dir()
-        for name in getattr(importlib.import_module(module), "__all__", ())
-    }
-    for path in (root / "README.md", *(root / "docs").rglob("*"), *(root / "examples").rglob("*")):
-        if path.is_file() and path.suffix not in (".png", ".pyc"):
-            text = path.read_text("utf-8")
-            for module, bracketed, plain in _FROM.findall(text):
-                listed = re.sub(r"#.*", "", bracketed or plain).split(",")
-                names |= {f"{module}:{each.split()[0]}" for each in listed if each.strip()}
-            names |= {_with_colon(dotted) for dotted in _DOTTED.findall(_FROM.sub("", text))}
-    return sorted(names)
-
-
-def _with_colon(dotted: str) -> str:
-    """`p2pfl.join` becomes `p2pfl:join`, and a member gives its class. The name of a module stays as it is."""
-    if ":" in dotted or inspect.ismodule(pkgutil.resolve_name(dotted)):
-        return dotted
-    owner, name = dotted.rsplit(".", 1)
-    if inspect.ismodule(pkgutil.resolve_name(owner)):
-        return f"{owner}:{name}"
-    return _with_colon(owner)
+from tests.reference.api_entries import is_our_class, members, promises
 
 
 def imported(name: str) -> Any:
@@ -77,26 +46,38 @@ def _keywords(function: Any, annotation: str) -> list[str]:
 
 
 def described(name: str) -> dict[str, Any]:
-    """The parameters of a name. For a class also its public members, as `module:Class.member`."""
+    """The parameters of a name. For a class also its members, as `module:Class.member`.
+
+    Internal members without an underscore are among them, because releases up to 0.6.0 have pinned those.
+    """
     value = imported(name)
     found = {name: parameters(value)}
-    for base in value.__mro__ if inspect.isclass(value) else ():
-        if base.__module__.startswith("p2pfl"):
-            for member in sorted(vars(base)):
-                if not member.startswith("_"):
-                    found[f"{name}.{member}"] = member_parameters(value, member)
+    if is_our_class(value):
+        bases = [base for base in value.__mro__ if base.__module__.startswith("p2pfl")]
+        attributes = {member for base in bases for member in vars(base) if not member.startswith("_")}
+        for member in sorted({*attributes, *members(value, listed=())}):
+            found[f"{name}.{member}"] = member_parameters(value, member)
     return found
 
 
 def member_parameters(owner: type, member: str) -> dict[str, list[str]] | None:
     """The parameters of a method. None for any other member."""
-    value = getattr(owner, member)
+    value = getattr(owner, member, None)  # a field may exist only in instances
     return parameters(value) if inspect.isroutine(value) else None
+
+
+def pinned() -> dict[str, Any]:
+    """What a release of this code pins: the names and members on its API page, with their parameters."""
+    found = {}
+    for name, promise in sorted(promises().items()):
+        value = imported(name)
+        found[name] = parameters(value) if promise.is_called else None
+        for member in sorted(promise.members):
+            found[f"{name}.{member}"] = member_parameters(value, member)
+    return found
 
 
 def print_all() -> None:
     """Describe all public names of the release that `import p2pfl` finds, as JSON with one line for each."""
-    root = Path(str(importlib.import_module("p2pfl").__file__)).parents[1]
-    found = {key: value for name in public_names(root) for key, value in described(name).items()}
-    lines = (f" {json.dumps(key)}: {json.dumps(value)}" for key, value in found.items())
+    lines = (f" {json.dumps(key)}: {json.dumps(value)}" for key, value in pinned().items())
     sys.stdout.write("{\n" + ",\n".join(lines) + "\n}\n")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -14,8 +15,10 @@ from p2pfl.algorithms import Traits
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.world import World
+from tests.reference.api_names import INTERNAL
+from tests.reference.fields import ROOT
 from tests.releases.kit import FIRST, RELEASES, old_names
-from tests.releases.public_names import described, parameters, public_names
+from tests.releases.public_names import described, parameters, pinned
 
 Parameters = dict[str, list[str]]
 # 0.2.0 inserted fields before these. Their old positions cannot come back without breaking the calls of 0.2.0.
@@ -108,12 +111,16 @@ def test_only_changes_that_break_a_call_are_reported(now: Any, broken: list[str]
     assert broken_calls(parameters(lambda a, b=1, *, c=3: None), parameters(now)) == broken
 
 
-def test_names_are_found_in_imports_and_in_dotted_paths(tmp_path: Path) -> None:
-    (tmp_path / "README.md").write_text("Call `p2pfl.join`, or `python -m p2pfl.node`. Keys are in `.p2pfl/hub.key`.")
-    (tmp_path / "examples").mkdir()
-    program = (
-        "from p2pfl.algorithms import (\n    SET,  # one, two\n    only,\n)\nfrom p2pfl import Node as Host, Peer\n"
-    )
-    (tmp_path / "examples/mine.py").write_text(program)
-    expected = {"p2pfl:join", "p2pfl.node", "p2pfl.algorithms:SET", "p2pfl.algorithms:only", "p2pfl:Node", "p2pfl:Peer"}
-    assert set(public_names(tmp_path)) == expected
+@pytest.mark.slow
+def test_a_new_release_pins_what_the_api_page_shows() -> None:
+    pins = pinned()
+    on_page = set(re.findall(r"\w+", (ROOT / "docs/reference/api.md").read_text("utf-8")))
+    assert [key for key in pins if re.split("[:.]", key)[-1] not in on_page] == []
+    internal = {f"{kind}.{member}" for kind, names in INTERNAL.items() for member in names.split()}
+    assert not internal & {key.partition(":")[2] for key in pins}
+    assert [key for key in pins if ":" not in key] == []  # no module is pinned as a whole
+    assert "weight" in pins["p2pfl.group.loop.rounds:GroupRound.average"]["keyword"]
+    assert "peer" in pins["p2pfl:PeerLost"]["keyword"]
+    assert pins["p2pfl:Study"] is pins["p2pfl:UserError"] is None  # the page shows no constructor for them
+    today = {key: value for name in set(map(owner, pins)) for key, value in described(name).items()}
+    assert [key for key in pins if key not in today or broken_calls(pins[key], today[key])] == []

@@ -31,7 +31,7 @@ nav:
       - DP-SGD in a script: how-to/record-noise.md
       - First weights: how-to/first-weights.md
       - Pre-empted jobs: how-to/preemption.md
-      - Train among peers: how-to/peers.md
+      - A course among peers: how-to/peers.md
   - Next steps:
       - Quantization and overlap in a script: how-to/slow-links.md
       - Hugging Face and Lightning: how-to/trainers.md
@@ -40,7 +40,7 @@ nav:
       - Run a group as a service: how-to/group-service.md
       - On Windows: how-to/windows.md
   - More tutorials:
-      - Simulate and compare: tutorials/simulate.md
+      - Simulate a course and compare: tutorials/simulate.md
       - Ask a study's questions: tutorials/studies.md
       - Messages and handlers: tutorials/messages.md
   - Other ways in:
@@ -48,7 +48,7 @@ nav:
       - Average tensors among peers: how-to/group.md
       - A node in your own program: how-to/embedding.md
       - Gossip and topologies: how-to/gossip.md
-      - Train with a server: how-to/server.md
+      - A course with a server (FedAvg): how-to/server.md
       - Flower apps: how-to/flower.md
   - Train and simulate:
       - Models: how-to/models.md
@@ -59,7 +59,7 @@ nav:
       - Simulate and tune: how-to/simulation.md
       - Simulate your own protocol: how-to/simulate-a-protocol.md
       - GPUs and large models: how-to/large-models.md
-      - Fewer bytes in a course: how-to/fewer-bytes.md
+      - Quantization and sparsification in a course: how-to/fewer-bytes.md
       - Streaming gossip: how-to/streaming-gossip.md
       - Other tasks and graphs: how-to/tasks.md
       - Your own algorithm: how-to/extending.md
@@ -97,6 +97,8 @@ nav:
       - Commands: reference/commands.md
       - Groups and scripts: reference/groups.md
       - Course files: reference/course-files.md
+      - Rules and limits of courses: reference/courses.md
+      - How a course reads data: reference/data.md
       - Algorithms: reference/algorithms.md
       - Settings and rules of methods on tables: reference/table-methods.md
       - Hosts, sites and operation: reference/hosts.md

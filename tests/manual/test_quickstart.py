@@ -1,4 +1,4 @@
-"""The quickstart, typed as a reader types it: three folders and three terminals on one host."""
+"""The pages on a server and on trees, typed as a reader types them: three folders and terminals on one host."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from tests.end_to_end.process import free_port
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/how-to/server.md").read_text("utf-8")
+SERVER = (ROOT / "docs/how-to/server.md").read_text("utf-8")
+TREES = (ROOT / "docs/how-to/trees.md").read_text("utf-8").partition("## An example on three hosts")[2]
 _SECONDS = 200.0  # a busy host needs some
 
 
@@ -90,47 +91,67 @@ def running(terminal: Terminal, line: str) -> Iterator[subprocess.Popen[bytes]]:
         process.wait()
 
 
-def section(number: int) -> str:
-    [text] = re.findall(rf"^## {number}\..*?(?=^## )", PAGE, re.MULTILINE | re.DOTALL)
-    return text
+def commands(text: str, *names: str) -> list[str]:
+    """The lines of a page that run one of these commands."""
+    return re.findall(rf"^    (p2pfl (?:{'|'.join(names)})\b.*)$", text, re.MULTILINE)
 
 
-def commands(number: int) -> list[str]:
-    return re.findall(r"^    (p2pfl .*)$", section(number), re.MULTILINE)
+def prepared(text: str, tables: list[str], folder: Path) -> list[Terminal]:
+    """Three terminals, each with its table. The first one has the course too."""
+    terminals = [Terminal(folder / name) for name in ("first", "north", "south")]
+    for terminal, table in zip(terminals, tables, strict=True):
+        terminal.prepare(table)
+    for line in commands(text, "init", "simulate"):
+        terminals[0].prepare(line)
+    return terminals
 
 
-def alike(line: str) -> str:
-    """A pattern for a line of output on the page. Only hashes and names of folders may differ."""
-    return r"\s+".join(r"\S+" if re.search(r"\d.{12}", word) else re.escape(word) for word in line.split())
-
-
-@pytest.mark.sockets
-def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
-    first, *clinics = terminals = [Terminal(tmp_path / name) for name in ("first", "north", "south")]
-    tables, [*alone, host], [join] = (commands(number) for number in (1, 2, 3))
-    first.type(tables[0])
-    for clinic, table in zip(clinics, tables[1:], strict=True):
-        clinic.prepare(table)
-    for line in alone:
-        first.type(line)
-    [here] = re.findall(rf"`({host} --listen 127\.0\.0\.1:)7700`", section(2))
+def train(text: str, terminals: list[Terminal], *, is_asked: bool) -> str:
+    """Host and join as the page says, and wait until all have ended well. Gives the invitation."""
+    first, *sites = terminals
+    [host], [join] = commands(text, "host"), commands(text, "join")
+    [here] = re.findall(rf"`({host} --listen 127\.0\.0\.1:)7700`", text)
     with ExitStack() as started:
         processes = [started.enter_context(running(first, f"{here}{free_port()}"))]
         told = first.see(r"(p2pfl join p2pfl1.*)")
         invitation = told.split()[2]
         assert told == join.replace("INVITATION", invitation)
-        processes += [started.enter_context(running(clinic, told)) for clinic in clinics]
-        for clinic in clinics:
-            clinic.see(r"Take part all the same\?.*")
-            clinic.answer("yes")
-        models = {terminal.see(r"result (\w{64})") for terminal in terminals}
+        processes += [started.enter_context(running(site, told)) for site in sites]
+        if is_asked:
+            for site in sites:
+                site.see(r"Take part all the same\?.*")
+                site.answer("yes")
         assert [process.wait(_SECONDS) for process in processes] == [0, 0, 0]
-    assert len(models) == 1
-    for line in "".join(re.findall(r"^```\n(.*?)```", section(3), re.MULTILINE | re.DOTALL)).splitlines():
-        assert [terminal.see(alike(line)) for terminal in terminals]
-    last = clinics[-1]
+    return invitation
+
+
+@pytest.mark.sockets
+def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
+    [sample] = commands(SERVER, "sample")
+    terminals = prepared(SERVER, [f"{sample} --seed {seed}" for seed in range(3)], tmp_path)
+    train(SERVER, terminals, is_asked=False)
+    assert len({terminal.see(r"model (\w{64})") for terminal in terminals}) == 1
+    assert all(terminal.see(r"verdict: .*") for terminal in terminals)
+    last = terminals[-1]
     run = last.see(r"run folder (\S+)")
-    for line in commands(4):
+    for line in commands(SERVER, "predict", "export", "report"):
+        last.prepare(line.replace("RUN", run))
+    table = pandas.read_csv(last.folder / "predictions.csv")
+    guessing = table["diagnosis"].value_counts(normalize=True).max()
+    assert (table["predicted"] == table["diagnosis"]).mean() > guessing
+    assert (last.folder / run / "export/model.onnx").exists()
+
+
+@pytest.mark.sockets
+def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
+    terminals = prepared(TREES, commands(TREES, "sample"), tmp_path)
+    invitation = train(TREES, terminals, is_asked=True)
+    assert len({terminal.see(r"result (\w{64})") for terminal in terminals}) == 1
+    [verdict] = re.findall(r"^verdict: .*", TREES, re.MULTILINE)
+    assert all(terminal.see(r"\s+".join(map(re.escape, verdict.split()))) for terminal in terminals)
+    last = terminals[-1]
+    run = last.see(r"run folder (\S+)")
+    for line in commands(TREES, "predict", "export"):
         last.type(line.replace("RUN", run))
     table = pandas.read_csv(last.folder / "predictions.csv")
     assert (table["predicted"] == table["Species"]).mean() > 0.9
@@ -151,9 +172,9 @@ def test_three_machines_end_with_the_same_model(tmp_path: Path) -> None:
 @pytest.mark.sockets
 def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> None:
     hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))
-    for terminal, table in zip((hub, site), commands(1), strict=False):
+    for terminal, table in zip((hub, site), commands(TREES, "sample"), strict=False):
         terminal.prepare(table)
-    hub.prepare(commands(2)[0])
+    hub.prepare(commands(TREES, "init")[0])
     with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as asked:
         site.see(r"Take part all the same\?.*")
         assert "single rows" in " ".join(site.text.split())

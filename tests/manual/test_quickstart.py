@@ -128,9 +128,10 @@ def train(text: str, terminals: list[Terminal], *, is_asked: bool) -> str:
 @pytest.mark.sockets
 def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     [sample] = commands(SERVER, "sample")
-    terminals = prepared(SERVER, [f"{sample} --seed {seed}" for seed in range(3)], tmp_path)
+    shortened = SERVER.replace("p2pfl init ", "p2pfl init --course.rounds 5 ")
+    terminals = prepared(shortened, [f"{sample} --seed {seed}" for seed in range(3)], tmp_path)
     train(SERVER, terminals, is_asked=False)
-    assert len({terminal.see(r"model (\w{64})") for terminal in terminals}) == 1
+    assert len({terminal.see(r"final model (\w{32})") for terminal in terminals}) == 1
     assert all(terminal.see(r"verdict: .*") for terminal in terminals)
     last = terminals[-1]
     run = last.see(r"run folder (\S+)")

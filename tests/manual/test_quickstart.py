@@ -133,9 +133,11 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     train(SERVER, terminals, is_asked=False)
     assert len({terminal.see(r"final model (\w{32})") for terminal in terminals}) == 1
     assert all(terminal.see(r"verdict: .*") for terminal in terminals)
-    last = terminals[-1]
+    first, _, last = terminals
+    [report] = commands(SERVER, "report")
+    first.prepare(report.replace("RUN", first.see(r"run folder (\S+)")))
     run = last.see(r"run folder (\S+)")
-    for line in commands(SERVER, "predict", "export", "report"):
+    for line in commands(SERVER, "predict", "export"):
         last.prepare(line.replace("RUN", run))
     table = pandas.read_csv(last.folder / "predictions.csv")
     guessing = table["diagnosis"].value_counts(normalize=True).max()

@@ -121,7 +121,7 @@ class TrainSpec:
     function: str = ""
     """Your own training function, `package.module:function` or `./file.py:function`, instead of the built-in training.
     It gets those of `params`, `model`, `shard`, `spec`, `seed`, `round` and `drift` that it has parameters for; see
-    docs/how-to/training-loop.md."""
+    docs/reference/courses.md."""
     limit_seconds: float = bounded(0.0, least=0)
     """Training that takes longer than this fails for the round, if above 0. It protects against a model that hangs. A
     training that hangs keeps its thread or process until it ends."""

@@ -46,7 +46,7 @@ class ClientOptions:
     """Join a course with your own training function over numpy arrays, or with a Flower app. It does not need torch."""
 
     fit: str = ""
-    """Your training function, as package.module:function or ./file.py:function. docs/how-to/training-loop.md
+    """Your training function, as package.module:function or ./file.py:function. docs/reference/courses.md
     describes its arguments."""
     score: str = ""
     """Your evaluation function, for courses whose clients evaluate. It takes the arrays of a model, and returns loss,

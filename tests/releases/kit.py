@@ -23,7 +23,7 @@ THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
 FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
 FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
 SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
-FORMAT_7 = SAMPLES / "1de0a85d"  # no release; it has only loops of rounds
+FORMAT_7 = SAMPLES / "0b9d5b10"  # just before 0.7.0, with its format; it has no programs and pins no names
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")

@@ -229,6 +229,29 @@ partition = { scheme = "iid" }
 model = { name = "./mine.py:net" }
 """
 
+WITH_IDS = {
+    "ratings": """\
+course = { name = "fedper", private = ["user.*"], evaluate = "clients" }
+topology = { n = 3 }
+data = { source = "ratings-{seat}.csv" }
+partition = { scheme = "own" }
+model = { name = "matrix-factorization", parameters = { rank = 2 } }
+train = { lr = 0.1 }
+""",
+    "links": """\
+course = { name = "fedavg" }
+topology = { n = 3 }
+data = { source = "triples", task = "links" }
+model = { name = "gcn", hidden = [4] }
+train = { lr = 0.1 }
+""",
+    "columns": """\
+course = { name = "vertical-logistic", key_bits = 512, insecure_keys = true }
+topology = { n = 2 }
+data = { source = "columns-{seat}.csv", group = "id", label = "label" }
+partition = { scheme = "columns" }
+""",
+}
 TINY = """
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -538,6 +561,30 @@ def readings(release: Release) -> None:
         rewind(release.home / "runs" / name)
 
 
+def ids(release: Release) -> None:
+    """Simulations on ratings, numbered triples and columns of two parties, whose things have ids."""
+    draw = random.Random(2)
+    (release.home / "triples").mkdir()
+    triples = [f"{head} {head % 11} {tail}" for head in range(14) for tail in range(14) if draw.random() < 0.6]
+    draw.shuffle(triples)
+    files = {"triples/train.txt": triples[20:], "triples/test.txt": triples[:20]}
+    for seat in (1, 2):
+        pairs = [(user, item) for user in range(16) for item in range(seat, seat + 12)]
+        rows = [f"user{seat}-{user},film{item},{1 + (item + draw.randrange(2)) % 5}" for user, item in pairs]
+        files[f"ratings-{seat}.csv"] = ["user,item,rating", *rows]
+    values = {f"p{number}": (draw.gauss(0, 1), draw.gauss(0, 1)) for number in range(90)}
+    labelled = [f"{name},{one:.2f},{int(one + other > 0)}" for name, (one, other) in values.items()]
+    files["columns-0.csv"] = ["id,steps,label", *labelled]
+    files["columns-1.csv"] = ["id,sleep", *(f"{name},{other:.2f}" for name, (_, other) in list(values.items())[10:])]
+    for name, lines in files.items():
+        (release.home / name).write_text("\n".join(lines) + "\n")
+    for name, text in WITH_IDS.items():
+        (release.home / f"{name}.toml").write_text(text)
+    release.play(*(("simulate", f"{name}.toml", "--run", name, *STOPPED) for name in WITH_IDS))
+    for name in WITH_IDS:
+        rewind(release.home / "runs" / name)
+
+
 def rewind(folder: Path) -> None:
     """Make a finished simulation look as if its process had been killed after the second checkpoint."""
     if (second := folder / "checkpoint.safetensors.second").exists():
@@ -581,7 +628,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, groups, loops, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -31,6 +31,7 @@ from tests.preloaded import NODE
 from tests.releases.kit import (
     FIFTH,
     FIRST,
+    FORMAT_7,
     FOURTH,
     RELEASES,
     SECOND,
@@ -128,7 +129,7 @@ class TestARunOfHostsThatWereKilled:
         [
             *product(RELEASES[:5], ["elected"]),
             *product([FOURTH, FIFTH], ["masked_peers", "open_peers"]),
-            (SIXTH, "masked_peers"),
+            *product([SIXTH, FORMAT_7], ["masked_peers"]),
             pytest.param(SIXTH, "elected", marks=pytest.mark.full),
         ],
         ids=lambda value: Path(value).name,
@@ -311,6 +312,21 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
     assert equal(model(Path("runs", name, "model.safetensors")), then)
     assert p2pfl("simulate", f"{name}.toml", "--run", "new", "--course.rounds", "5") == 0
     assert not equal(model(Path("runs/new/model.safetensors")), then)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", [SIXTH, FORMAT_7], ids=["6", "7"])
+@pytest.mark.parametrize("name", ["ratings", "links", "columns"])
+def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
+    """Format 6 knows things by their places. In format 7, the order of triples and of a party's rows does not matter."""
+    monkeypatch.chdir(unpacked("ids", tmp_path, release))
+    if release == FORMAT_7:
+        for file in (*tmp_path.glob("columns-*.csv"), *tmp_path.glob("triples/*.txt")):
+            lines, headers = file.read_text().splitlines(keepends=True), int(file.suffix == ".csv")
+            file.write_text("".join(lines[:headers] + lines[headers:][::-1]))
+    assert p2pfl("simulate", f"runs/{name}", "--resume") == 0
+    folder = Path("runs", name)
+    assert equal(model(folder / "model.safetensors"), model(folder / "uninterrupted.safetensors"))
 
 
 def stored(name: str) -> Any:

@@ -129,7 +129,7 @@ class IdentityError(UserError):
 
 
 class InvalidTree(UserError):
-    """A tree cannot be added: a leaf is no number, is not finite, or differs in its shape from the others'."""
+    """A pytree cannot be added: a leaf is no number, is not finite, or differs in its shape from the others'."""
 
 
 class MissingPackage(UserError):

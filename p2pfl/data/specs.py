@@ -131,8 +131,8 @@ class DataSpec:
     file is plain text, and each byte is a token. Arrays may also have several labels for a row (`multilabel`), or a
     class for each pixel (`segmentation`) or token (`tagging`). `contrastive`: the model learns features from two random
     views of each example, and only the metric `probe` uses the labels. `links`: the examples are the links of a graph,
-    or of a folder of triples. `spans`: the label is the first and the last place of an answer in a text. `sequences`:
-    it is another text. `./mine.py:Task` names your own."""
+    or of a folder of triples. `spans`: the label is the first and the last position of an answer in a text.
+    `sequences`: it is another text. `./mine.py:Task` names your own."""
     labels: tuple[str, ...] = ()
     """CSV: the classes in order; by default the values found, sorted."""
     categories: dict[str, tuple[str, ...]] = field(default_factory=dict)

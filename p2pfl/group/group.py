@@ -48,11 +48,11 @@ class Group:
 
     An asyncio program writes `async with`, `async for` and `await`. A plain `with` gives a `BlockingGroup`.
 
-    A *tree* is a tensor, an array, a number, or dicts, lists and tuples of them. A result has the structure, types and
-    devices of the caller's tree, and all members that get it get the same bytes.
+    A *pytree* is a tensor, an array, a number, or dicts, lists and tuples of them. A result has the structure, types
+    and devices of the caller's pytree, and all members that get it get the same bytes.
 
     Calls wait as long as it takes; give them a deadline with `asyncio.timeout`. A cancelled call leaves the group
-    usable. A call copies its tree when it begins, so it may run as a task beside the training.
+    usable. A call copies its pytree when it begins, so it may run as a task beside the training.
 
     The ranks of a `torchrun` job are one member, if they run the same lines. Rank 0 speaks for them, with its weights
     and values, and all get each result and error. If one of them dies, the others raise RankLost.
@@ -99,14 +99,15 @@ class Group:
         `node`: a running node of your own in place of all these. Groups with different names in `run` can share it.
 
         `folder`: keeps this member's identity, its votes, the latest results and sent.jsonl. Without it, a restarted
-        process is a new member. `masked`: False lets the leader see every value, and needs no three members. `policy`:
-        this site's rules, or their file; by default policy.toml, if the working folder has one.
+        process is a new member. `masked`: False turns secure aggregation (masks) off. That lets the leader see every
+        value, and needs no three members. `policy`: this site's rules, or their file; by default policy.toml, if the
+        working folder has one.
 
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
         `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state.
 
-        `patience`: the least time in seconds to wait for a member that is slow, is dead or has left before the end;
-        `math.inf` waits for all. It only lengthens the default limits. If members differ, the largest counts.
+        `patience`: the least time in seconds to wait for a straggler, or for a member that is dead or has left before
+        the end; `math.inf` waits for all. It only lengthens the default limits. If members differ, the largest counts.
 
         `noise`: a `RecordNoise`, whose steps are charged before any call sends a value.
 
@@ -164,16 +165,17 @@ class Group:
         outliers: Outliers = "warn",
         noise: NoisyTraining | None = None,
     ) -> GroupRounds[TreeT]:
-        """The rounds of a model, until the group has made `count`. Each begins with the common state.
+        """The rounds of a model, until the group has made `count`. Each begins with the global model.
 
-        `model`: a torch module, or a list or dict of modules, whose frozen parameters are not sent; or a tree, which
+        `model`: a torch module, or a list or dict of modules, whose frozen parameters are not sent; or a pytree, which
         `round.state` then holds. The first weights are one member's, and travel without a mask. `momentum`: Nesterov's,
         on the mean change.
 
-        `bits`: for each entry of a change; see `average`. `overlap`: each round but the last averages a quarter of the
-        model, while the next round trains. The members then have one model only when the loop has ended.
+        `bits`: the quantization of the changes; see `average`. `overlap`: overlaps communication with training. Each
+        round but the last averages a quarter of the model, while the next round trains. The members then have one model
+        only when the loop has ended.
 
-        `local`: a list of what belongs to this site, such as its optimizer, its scheduler, a personal layer of the
+        `local`: a list of what belongs to this site, such as its optimizer, its scheduler, a personalized layer of the
         model, or a dict. It is never sent. It is saved in the folder after each round, with the default random
         generators, and restored when the script resumes.
 
@@ -194,23 +196,24 @@ class Group:
         await self._open_entry().finish()
 
     async def start_from(self, tree: TreeT, *, name: str = "") -> TreeT:
-        """One member's tree, which travels without a mask. A member that comes later gets the latest mean of it.
+        """One member's pytree, which travels without a mask. A member that comes later gets the latest mean of it.
 
-        Raises InvalidTree if the tree differs from the others' in its names, shapes or types.
+        Raises InvalidTree if the pytree differs from the others' in its names, shapes or types.
         """
         return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
     async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers are rounded.
 
-        With `weight=0`, this member adds nothing. `name` tells calls with trees of the same shapes apart. If this
+        With `weight=0`, this member adds nothing. `name` tells calls with pytrees of the same shapes apart. If this
         member has missed the step, it gets a result of this same call without its value; see `counted`.
 
-        `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result then
-        gets noise without a bias. Running statistics and small tensors stay precise. All members must pass the same.
+        `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result is
+        then quantized with stochastic rounding, which adds noise but no bias. Running statistics and small tensors stay
+        precise. All members must pass the same.
 
-        Raises InvalidTree if the tree differs from the others', or has a number that is not finite; the others then go
-        on. Raises TooFewMembers if the others have left. Raises SumLost if too many members die while the masks come
+        Raises InvalidTree if the pytree differs from the others', or has a number that is not finite; the others then
+        go on. Raises TooFewMembers if the others have left. Raises SumLost if too many members die while the masks come
         off. Do not pass the same values again then: the difference between two sums could show one member's.
         """
         return await self._call(TreeCall("average", tree, weight, name, calling_line(), bits))

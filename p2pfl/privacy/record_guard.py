@@ -95,7 +95,7 @@ class RecordGuard:
         shared_ids = set(map(id, shared.values()))
         personal = (each for each in others if getattr(each, "requires_grad", False) and id(each) not in shared_ids)
         if not all(map(noise.trains, personal)):
-            what = "a personal layer outside of Opacus' optimizer, through which a record reaches the others' gradients"
+            what = "a personalized layer outside of Opacus' optimizer, by which a record reaches the others' gradients"
             self._uncovered("personal", what, "freeze it, or give it to that optimizer")
 
     def note_unwatched(self, what: str) -> None:

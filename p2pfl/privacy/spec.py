@@ -34,9 +34,9 @@ class PrivacySpec:
 
     mode: Literal["plain", "cdp", "ldp", "ddp", "decor"] = "plain"
     """`plain`: no noise. `cdp`: the server, which is trusted, adds noise to the sum of clipped updates. `ldp`: each
-    node adds noise to its own update. `ddp`: each client adds a share of the noise to a masked sum (course.privacy),
-    and the server sees nothing else; it protects as long as no more clients collude with the server than
-    course.secagg.adversaries allows for, or one if that is less; a server that trains is one of them. `decor`: in
+    node adds noise to its own update. `ddp`: each client adds a share of the noise to a masked sum (secure aggregation,
+    course.privacy), and the server sees nothing else; it protects as long as no more clients collude with the server
+    than course.secagg.adversaries allows for, or one if that is less; a server that trains is one of them. `decor`: in
     gossip, noise that cancels between neighbours, plus a little more; it protects against `colluders` nodes that see
     all messages. Methods on tables have `ddp` for masked sums, and `ldp`."""
     clip: float = 1.0
@@ -69,9 +69,9 @@ class PrivacySpec:
     deterministic_noise: bool = False
     """For tests only: the noise follows from the seed, and protects nobody. Hosts reject it."""
     unit: Literal["node", "example"] = "node"
-    """The thing that epsilon protects. `node`: a node with all its data. `example`: each example, or each person of
-    data.person, by DP-SGD or in the sums of a table; it needs far less noise, and works with `ldp`
-    and `ddp`."""
+    """The thing that epsilon protects. `node`: a node with all its data (client-level differential privacy). `example`:
+    each example, or each person of data.person (record-level differential privacy), by DP-SGD or in the sums of a
+    table; it needs far less noise, and works with `ldp` and `ddp`."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "privacy")

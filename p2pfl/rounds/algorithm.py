@@ -215,7 +215,7 @@ class Traits:
     opens: bool = False
     """Whether it works while neighbours change, with topology.open; only for algorithms without a server."""
     elects: bool = False
-    """Has no effect: every algorithm with common rounds and a mean can elect its server."""
+    """Has no effect: every algorithm with synchronous rounds and a mean can elect its server."""
     kept: Callable[[Model, Any], Collection[str]] | None = None
     """The names of a model's tensors that are never sent, given the settings. They may differ between seats. None:
     those of course.private."""

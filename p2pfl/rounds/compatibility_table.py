@@ -119,11 +119,13 @@ TABLE = (
         "its radius shrinks with the share of the rounds that are done",
     ),
     # An elected leader
-    Requirement(_ELECTS, {"algorithm.rounds": SET}, "peers vote on common rounds, and it has none"),
+    Requirement(_ELECTS, {"algorithm.rounds": SET}, "peers vote on synchronous rounds, and it has none"),
     Requirement(_ELECTS, {"privacy.mode": only("plain", "ldp", "ddp")}, "central noise needs one trusted server"),
     Requirement(_ELECTS, {CHECKPOINTS: UNSET}, "a checkpoint does not hold the votes"),
     # A server that trains
-    Requirement(_TRAINS, {"algorithm.rounds": SET}, "the server trains once in a round, and it has no common rounds"),
+    Requirement(
+        _TRAINS, {"algorithm.rounds": SET}, "the server trains in each synchronous round, which it does not have"
+    ),
     Requirement(_TRAINS, {"course.unseen": UNSET}, "the server could be drawn as a client that never trains"),
     Requirement(
         {"privacy.mode": only("cdp"), "algorithm.of_tables": UNSET},
@@ -154,7 +156,7 @@ TABLE = (
             ("course.robust", SET, "a rule makes one vector of all updates, and its server needs each"),
             ("course.diagnose", SET, "its clients start from different models"),
             ("course.keep", only("best"), "it has many models at a time"),
-            ("course.server_trains", SET, "the server would need a model of its own beside the common one"),
+            ("course.server_trains", SET, "the server would need a model of its own beside the global one"),
             ("topology.open", SET, "its server keeps a state for each of a fixed set of seats"),
         )
     ),
@@ -201,12 +203,12 @@ TABLE = (
     Requirement(
         {"course.privacy": only(THRESHOLD)},
         _WITHOUT_NARROW_WORDS,
-        "the field of its shares has no room for narrow words",
+        "the field of its shares has no room for quantized entries",
     ),
     Requirement(
         {"course.privacy": _SECRET, "privacy.mode": only("ddp")},
         _WITHOUT_NARROW_WORDS,
-        "narrow words take their scale from the updates, and shared noise needs a public one",
+        "quantization takes its scale from the updates, and shared noise needs a public one",
     ),
     Requirement(
         {"course.privacy": only(HOOD)},
@@ -295,8 +297,8 @@ TABLE = (
             unless=_DP_SGD,
         )
         for mode, needed in (
-            ("cdp", "one server that gets the plain mean of a common round"),
-            ("ddp", "one masked sum of all clients of a common round"),
+            ("cdp", "one server that gets the plain mean of a synchronous round"),
+            ("ddp", "one masked sum of all clients of a synchronous round"),
             ("ldp", "each update to be one bounded change of a known model, unless privacy.unit is 'example'"),
             ("decor", "neighbours that mix plain models in step, so that their noise cancels"),
         )

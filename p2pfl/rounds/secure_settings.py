@@ -36,10 +36,10 @@ class SecAggSpec:
     """The table [course.secagg] of a course file, for every `privacy` except plain."""
 
     bits: int = 0
-    """The number of bits for an entry of an update, 4 to 24. With 4 to 8, the changes of large tensors take narrow
-    words, and their mean is noisy. 9 to 16 halve the bytes of masked updates, in an open course or with at most 64
-    clients. `threshold` needs at least 8. So does `privacy.mode = "ddp"`, where these are the bits for an entry of the
-    sum, by default 16. 0: as many as fit.
+    """The number of bits for an entry of an update, 4 to 24. With 4 to 8, the changes of large tensors are quantized,
+    with a random rotation and stochastic rounding, so their mean is noisy. 9 to 16 halve the bytes of masked updates,
+    in an open course or with at most 64 clients. `threshold` needs at least 8. So does `privacy.mode = "ddp"`, where
+    these are the bits for an entry of the sum, by default 16. 0: as many as fit.
     """
     clip: float = 0.0
     """Entries of an update, multiplied by its weight, are clipped to this value. With `ddp`, privacy.clip applies
@@ -55,8 +55,9 @@ class SecAggSpec:
     dropouts: float = bounded(0.1, least=0, below=1)
     """The share of clients that may be lost during a session. With `ddp`, also those that were lost before it."""
     former_words: bool = field(default=False, repr=False, kw_only=True)
-    """With `bits = 8`, use no narrow words. Runs of releases before 0.6.0 have it, so that they resume with their
-    words. The host that begins a run decides it for all."""
+    """With `bits = 8`, use the fixed-point encoding of releases before 0.6.0 in place of the quantization. Runs of
+    those releases have it, so that they resume with their own encoding. The host that begins a run decides it for
+    all."""
 
     def __post_init__(self) -> None:
         check_settings(self.bits, self.clip, self.most_loss, fewest=NARROW_BITS[0])
@@ -157,7 +158,7 @@ class HoodSpec:
     """
 
     def __post_init__(self) -> None:
-        whole_models = "but neighbours add whole models, for which narrow words are too coarse"
+        whole_models = "but neighbours add whole models, for which this quantization is too coarse"
         is_narrow = NARROW_BITS[0] <= self.bits < MIN_BITS
         require(not is_narrow, f"course.secagg.bits is {self.bits}, {whole_models}; use {MIN_BITS} or more")
         check_settings(self.bits, self.clip)

@@ -66,7 +66,7 @@ def test_roles_without_a_state_do_not_resume(capsys: pytest.CaptureFixture[str])
 
 def test_roles_need_no_model(capsys: pytest.CaptureFixture[str]) -> None:
     assert simulated("STAR", "--course.rounds 1 --run one", CODE.replace("self.params", "self.weights")) == 0
-    assert "no common model" in "".join(capsys.readouterr()) and "model_hash" not in report("one")
+    assert "no global model" in "".join(capsys.readouterr()) and "model_hash" not in report("one")
 
 
 def test_a_host_resumes_after_the_round_that_has_ended(tmp_path: Path) -> None:

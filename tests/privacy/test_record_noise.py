@@ -407,7 +407,7 @@ async def test_what_the_epsilon_does_not_cover_is_said_once_or_refused_by_the_po
     [
         ({"min_rows": 61}, 3, "min_rows"),
         ({"require": "noise"}, 101, "above 100"),
-        ({"epsilon_max": 3}, 3, "whole sites"),
+        ({"epsilon_max": 3}, 3, "client-level"),
     ],
 )
 async def test_a_policy_judges_the_rows_and_the_epsilon(rules, epsilon, said):

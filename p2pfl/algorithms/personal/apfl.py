@@ -112,4 +112,4 @@ def _apfl(learner: Learner, settings: ApflSettings) -> Strategy:
 
 
 APFL = server_algorithm("apfl", ApflSettings, _apfl, remembers=True, traits=Traits(only_fits=False, requires=BY_BATCH))
-"""Mixes the common model with one of the client's own. https://arxiv.org/abs/2003.13461"""
+"""Mixes the global model with one of the client's own. https://arxiv.org/abs/2003.13461"""

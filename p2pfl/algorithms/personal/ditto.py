@@ -61,4 +61,4 @@ def _ditto(learner: Learner, settings: DittoSettings) -> Strategy:
 
 
 DITTO = server_algorithm("ditto", DittoSettings, _ditto, remembers=True, traits=Traits(only_fits=False))
-"""Each client also trains its own model, pulled towards the common one. https://arxiv.org/abs/2012.04221"""
+"""Each client also trains its own model, pulled towards the global one. https://arxiv.org/abs/2012.04221"""

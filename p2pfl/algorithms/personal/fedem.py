@@ -218,6 +218,6 @@ _LAST = Requirement(
 FEDEM = server_algorithm(
     "fedem", FedEmSettings, _fedem, remembers=True, traits=Traits(only_fits=False, whole=False, requires=(_LAST,))
 )
-"""Each client mixes several common models. For clients that call equal examples by different classes.
+"""Each client mixes several global models. For clients that call equal examples by different classes.
 https://arxiv.org/abs/2108.10252
 """

@@ -98,4 +98,4 @@ _TRAITS = Traits(
     only_fits=False, requires=BY_BATCH, invariants=("I1", "I2", "I10")
 )  # no I9: each client adapts the final model
 PERFEDAVG = server_algorithm("perfedavg", PerFedAvgSettings, _perfedavg, traits=_TRAITS)
-"""Trains a common model that a single step adapts to a client. https://arxiv.org/abs/2002.07948"""
+"""Trains a global model that a single step adapts to a client. https://arxiv.org/abs/2002.07948"""

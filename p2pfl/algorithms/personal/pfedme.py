@@ -104,4 +104,4 @@ _REQUIRES = (PLAIN_SGD, Requirement({}, {"train.function": UNSET}, "it trains tw
 PFEDME = server_algorithm(
     "pfedme", PFedMeSettings, _pfedme, remembers=True, traits=Traits(only_fits=False, requires=_REQUIRES)
 )
-"""Each client trains its own model, and the common one follows these. https://arxiv.org/abs/2006.08848"""
+"""Each client trains its own model, and the global one follows these. https://arxiv.org/abs/2006.08848"""

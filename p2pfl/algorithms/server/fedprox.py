@@ -76,4 +76,4 @@ def _rule(learner: Learner, settings: FedProxSettings) -> Strategy:
 
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.mu is the pull of this algorithm")
 FEDPROX = server_algorithm("fedprox", FedProxSettings, _rule, traits=Traits(requires=(_PULL,), invariants=AVERAGING))
-"""Keeps clients near the server's model. Slow clients may do less. https://arxiv.org/abs/1812.06127"""
+"""Keeps clients near the server's model. Stragglers may do less. https://arxiv.org/abs/1812.06127"""

@@ -99,7 +99,7 @@ def _export_of_group(options: ExportOptions) -> None:
     path = (options.to or home / EXPORT) / f"model{''.join(chosen)}.safetensors"
     _write(path, *tensors_file(model.tensors, {"format": "pt", "model": model.description}))
     sys.stdout.write(f"It has {model.description}. {_NOT_SHARED}\n")
-    if older := [f"{each.rounds}{' (before an accident)' * each.precedes_accident}" for each in model.older]:
+    if older := [f"{each.rounds}{' (before an outlier)' * each.precedes_accident}" for each in model.older]:
         sys.stdout.write(f"Older rounds, for --round: {', '.join(older)}\n")
     for warning in model.warnings:
         sys.stderr.write(f"warning: {one_line(warning)}\n")

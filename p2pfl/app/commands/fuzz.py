@@ -193,7 +193,7 @@ def _asked_faults(given: str, course: Algorithm, config: Config[Any]) -> tuple[s
     needs: list[tuple[Collection[str], bool, str]] = [
         (TURNOVER, is_open, "an open course; name a course file with topology.open = true"),
         ((*AMBUSHES, *WRONG_SLICES), is_elected, "an elected leader; name a course with course.coordinator = 'peers'"),
-        ((*SICKNESS, *RESTARTS), has_one_server(course), f"one server with common rounds, unlike {course.name}"),
+        ((*SICKNESS, *RESTARTS), has_one_server(course), f"one server with synchronous rounds, unlike {course.name}"),
         (RESTARTS, not is_open, "a closed course; use crash, leave and join"),
     ]
     asked = _names("--faults", given, {**FAULTS, **SICKNESS, **RESTARTS, **AMBUSHES, **WRONG_SLICES, **TURNOVER})

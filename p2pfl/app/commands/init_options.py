@@ -49,8 +49,8 @@ class InitOptions:
     endless: bool = False
     """Train until the nodes are stopped."""
     peers: bool = False
-    """Work without a server: all sites train one model by masked sums, and any of them may die. The exact sums of a
-    method on tables wait for every site."""
+    """Work without a server: all sites train one model by secure aggregation, and any of them may die. The exact sums
+    of a method on tables wait for every site."""
     epsilon: float | None = None
     """Protect each row or person by differential privacy with this epsilon, such as 3; smaller is safer."""
     policy: bool = False

@@ -40,7 +40,7 @@ _HELP = HelpPage(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulateScriptOptions(ScriptSettings):
-    """Run a script as all members of a group: in one process, with real masks and votes, on virtual time."""
+    """Run a script as all members of a group in one process, with secure aggregation and votes, on virtual time."""
 
     script: Positional[Path]
     """The Python file, which enters a p2pfl.Group. Its addresses, keys and folder are replaced."""

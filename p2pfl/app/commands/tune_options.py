@@ -125,7 +125,7 @@ def warnings_of(config: Config[Any], goal: Goal) -> Iterator[str]:
     partition: PartitionSpec = config.partition
     of_clients = goal.by.startswith(BY_CLIENTS) or (not goal.by and (goal.of_clients or evaluate == "clients"))
     if config.shape.ends_with_own_models and not config.shape.clients_evaluate:
-        yield "trials are compared by the common model; to compare the personal ones, add --course.evaluate clients"
+        yield "trials are compared by the global model; to compare the personal ones, add --course.evaluate clients"
     if not of_clients or partition.consistent or not partition.holdout:
         yield (
             "trials are compared on the test data, so the best result looks better than it is; to compare on examples "

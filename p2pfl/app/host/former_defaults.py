@@ -59,7 +59,7 @@ def with_stored_defaults(
                 changed = differences(to_mapping(shown), to_mapping(config))
                 display.line(f"{path} was begun by an earlier release, whose defaults it keeps: {changed}")
             if has_former_words(to_mapping(begun)) and not has_former_words(to_mapping(config)):
-                display.line(f"{path} keeps the words with which it began; a new run has narrow ones")
+                display.line(f"{path} keeps the encoding with which it began; a new run quantizes to fewer bytes")
             readings: dict[str, Any] = former_readings(to_mapping(stored))
             return replace(begun, data=replace(begun.data, **readings))
     return config

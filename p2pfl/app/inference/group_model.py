@@ -44,7 +44,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     if not state.has_loops:
         result = _only_tree(run, state)
         require(round is None and loop is None, f"{run.path} has not called group.rounds; leave out round and loop")
-        description = "the tree of start_from" if result.call.is_start else f"the mean of step {result.step}"
+        description = "the pytree of start_from" if result.call.is_start else f"the mean of step {result.step}"
         return StoredModel(run, _tensors(result, result.content), description, _warnings(run, state, result), [])
     loops = {each.call.position.stage // 2 + 1: each for each in state.loops}
     loop = max(loops) if loop is None else loop
@@ -81,7 +81,7 @@ def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     require(bool(state.results), f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
     cure = "train with group.rounds, or save the model in the script"
     require(bool(trees), f"{run.path} has no model, since its script has only pooled numbers; {cure}")
-    require(len(trees) == 1, f"{run.path} has {len(trees)} trees, and any of them may be the model; {cure}")
+    require(len(trees) == 1, f"{run.path} has {len(trees)} pytrees, and any of them may be the model; {cure}")
     return trees[0]
 
 
@@ -115,7 +115,7 @@ def _warnings(run: StoredGroupRun, state: GroupState, result: StepResult) -> lis
     if not run.has_ended(state, result):
         warnings.append(f"{run.path} is unfinished: its script is still running, or has stopped early")
     if result.call.operation == "start_from" and state.step:
-        warnings.append("these are the first weights, since no mean of the run has had the same tree and name=")
+        warnings.append("these are the first weights, since no mean of the run has had the same pytree and name=")
     if result.loop is None and result.start is None:
         warnings.append("this is the last result of group.average; it is the model only if the script averages weights")
     if result.loop is not None and result.loop.terms.frozen != frozen_digest(()):

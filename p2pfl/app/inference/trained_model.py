@@ -206,7 +206,8 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
         lost = f"the model of seat {seat} was too large to be stored in {folder}; run the course on hosts"
         require(seat is None or not seat_tables(config).name_of(seat), lost)
         among_peers = len(algorithm.learners(topology.union)) == topology.n
-        require(seat is not None or not among_peers, "the seats have different data or models; choose one with --seat")
+        differ = "the seats have different data or models; say which node's model to load with --seat"
+        require(seat is not None or not among_peers, differ)
     if mark is None and config.shape.settings.has_only_personal_models:
         choose = f"each node of {folder} has a personal model; choose one with --seat, such as --seat 0"
         require(seat is not None, choose)

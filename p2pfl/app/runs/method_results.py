@@ -139,7 +139,7 @@ def outcome_line(report: Mapping[str, Any]) -> str:
     """The hash by which nodes can compare what a run has made."""
     if "result_hash" in report:
         return f"result {report['result_hash']}"
-    return f"final model {found}" if (found := common_hash(report)) else "no common model"
+    return f"final model {found}" if (found := common_hash(report)) else "no global model"
 
 
 def print_outcome(display: Display, report: Mapping[str, Any], metrics: Mapping[str, float], folder: Path) -> None:

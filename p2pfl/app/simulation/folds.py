@@ -58,7 +58,7 @@ def check_folds(setup: Setup, folds: int) -> None:
     require(folds <= units, f"--folds is {folds}, but only {units:,} persons or rows are trained on; lower it")
     if not folds:
         personal = config.shape.entry.kind == "personal" or bool(config.shape.settings.private)
-        require(not personal, f"{option} needs a common model, but each site has its own here; use --folds")
+        require(not personal, f"{option} needs a global model, but each site has its own here; use --folds")
         numbered = config.nodes or config.attack.name or config.metrics.groups or config.topology.file
         require(not numbered, f"{option} changes the seats, but the course names some by their numbers; use --folds")
         rows = _all_rows(setup)

@@ -137,7 +137,7 @@ def unlike_courses(configs: Mapping[str, Config[Any]], changes: Mapping[str, Cha
         yield f"the courses have different numbers of rounds ({_by_label(rounds)}); give rounds to the sweep"
     peers = [label for label, config in configs.items() if config.shape.flow == "peers"]
     if 0 < len(peers) < len(configs):
-        yield f"the metrics of {', '.join(peers)} are means over the peers' own models; a server tests one common model"
+        yield f"the metrics of {', '.join(peers)} are means over the peers' own models; a server tests one global model"
 
 
 def unlike_work(outcomes: Mapping[str, Mapping[int, Outcome]]) -> Iterator[str]:

@@ -37,8 +37,8 @@ class ModuleMaker:
         """A new module with the weights that a seat has in `own`, or else with `params`. Raises ConfigError."""
         require(seat is None or seat in own or seat in self._seats, f"seat is {seat!r}; give 0 to {self._seats[-1]}")
         mend = f"choose a client's, as in module(seat={min(own, default=1)})"
-        require(seat in own or not self._in_part, f"the common model is trained only in part; {mend}")
-        choose = "each node has a personal model, and there is no common one; choose one, as in module(seat=0)"
+        require(seat in own or not self._in_part, f"the global model is trained only in part; {mend}")
+        choose = "each node has a personal model, and there is no global one; choose one, as in module(seat=0)"
         require(seat is not None or not self._is_personal, choose)
         name = str(seat) if str(seat) in self._models else WHOLE
         model, data = self._models[name]

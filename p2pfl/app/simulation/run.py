@@ -92,7 +92,7 @@ class Outcome:
     is_judged_by_clients: bool = field(default=False, kw_only=True)
     """Whether `client_accuracy` and `client_loss` describe the result, as they do for personal models."""
     are_models_apart: bool = field(default=False, kw_only=True)
-    """Whether roles of your own have ended without a common model. If none has a model, `params` is empty."""
+    """Whether roles of your own have ended without a global model. If none has a model, `params` is empty."""
     _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
 
     @property

@@ -126,7 +126,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
     answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
     if _is_server(terms, site) and terms.kind.trains:
         yield (
-            "Nobody directly: this site is the server. The other sites get the common model, so together they can "
+            "Nobody directly: this site is the server. The other sites get the global model, so together they can "
             "compute this site's update."
         )
     else:

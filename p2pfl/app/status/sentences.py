@@ -212,7 +212,7 @@ def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
     name = metric_title(_metric_name(status.metric))
     if facts.measures_here:
         is_common = status.metric != "train_loss" and not facts.shape.has_personal_models
-        return f"{name}{' of the common model' * is_common} on this peer's own data"
+        return f"{name}{' of the global model' * is_common} on this peer's own data"
     if status.view == "gossip" and not facts.rotates:
         return f"{name} of this node's own model"
     if status.view == "client":

@@ -65,7 +65,7 @@ def many_labels(path: Path, y: Array, spec: DataSpec, *, sequences: bool) -> Man
         raise LabelsNotClasses(kind, remedy="give the numbers of classes, or set data.task to regression")
     if task == "spans":
         ends = y.shape[1:] == (2,) and bool(((y[:, 0] >= 0) & (y[:, 0] <= y[:, 1])).all())
-        require(ends, f"{kind}; give the first and the last place of each span, counted from 0")
+        require(ends, f"{kind}; give the first and the last position of each span, counted from 0")
         return ManyLabels(torch.from_numpy(y.astype(np.int64)), (), task, notes)
     count = int(y.max()) + 1
     require(0 < count <= _MAX_CLASSES, f"{kind}, and its highest class is {count - 1}; number the classes from 0")

@@ -413,7 +413,7 @@ class GroupCaller(CallAdder):
 
 
 def _needed(call: GroupCall) -> InvalidTree:
-    cause = "its training began with the model of an accident; look at its last warning"
+    cause = "its training began with a model that an outlier has spoilt; look at its last warning"
     if call.excess is not None:
         cause = own_excess_words(call.excess)
     return InvalidTree(

@@ -268,8 +268,8 @@ class CallHistory:
             return self._unless_ambiguous(call, result)
         if any(number is not None and number > call.id.repeat for number in starts):
             return UserError(
-                f"{self._run} has replaced the tree of this call of start_from by that of a later one; give each tree "
-                "a name of its own, as in name='critic', or each experiment a run of its own, as in run='fold-2'"
+                f"{self._run} has replaced the pytree of this call of start_from by that of a later one; give each "
+                "pytree a name of its own, as in name='critic', or each experiment a run of its own, as in run='fold-2'"
             )
         return self._other_first_mean(call, state)
 
@@ -373,8 +373,9 @@ def _no_result(call: CallId) -> SumLost:
 def ambiguous(call: CallId) -> InvalidTree:
     """The error for a member that has lost its place among unnamed calls of one shape."""
     return InvalidTree(
-        f"the program calls {call.operation} for several trees of the same shapes, and this member has missed some of "
-        "those calls, so it cannot tell which is next; give each call a name, as in name='critic', or use group.rounds"
+        f"the program calls {call.operation} for several pytrees of the same shapes, and this member has missed some "
+        "of those calls, so it cannot tell which is next; give each call a name, as in name='critic', or use "
+        "group.rounds"
     )
 
 

@@ -401,7 +401,7 @@ class StepMaker:
         async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
             addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
             if len(addend.content) != layout.nbytes or not 0 < addend.weight < math.inf:
-                raise RemoteProtocolError("its tree does not fit the layout, or its weight is not positive")
+                raise RemoteProtocolError("its pytree does not fit the layout, or its weight is not positive")
             addends[peer] = addend
 
         self._node.expect(bytes_spec(layout.nbytes))

@@ -146,7 +146,9 @@ class _Module:
             )
         shared = self._of_kinds(found, "trained", "buffer")
         if not shared and self._personal:
-            raise InvalidTree("the model has nothing to share; name only its personal layers in local, not all of it")
+            raise InvalidTree(
+                "the model has nothing to share; name only its personalized layers in local, not all of it"
+            )
         if not shared:
             raise InvalidTree("the model has no trainable parameter; call requires_grad_() on those to train")
         return shared

@@ -208,7 +208,9 @@ class Program:
     def turn(self) -> Iterator[None]:
         """A member makes one call at a time. If its tree is invalid, the others do not wait for it, and hear why."""
         if self._is_calling:
-            raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
+            raise UserError(
+                "another call of this group is under way; await it first, or put both pytrees into one dict"
+            )
         self._is_calling = True
         self._was_in_step = False
         if self._releasing is not None:

@@ -55,7 +55,7 @@ class GroupRound(Generic[ModelT]):
 
     @property
     def state(self) -> ModelT:
-        """The model. For a tree, assign the trained one before `average`, unless you have changed it in place."""
+        """The model. For a pytree, assign the trained one before `average`, unless you have changed it in place."""
         return self._rounds.state
 
     @state.setter
@@ -63,7 +63,7 @@ class GroupRound(Generic[ModelT]):
         self._rounds.state = tree
 
     async def average(self, weight: float = 1) -> None:
-        """Average the members' changes since the round began, and load the new common state.
+        """Average the members' changes since the round began, and load the new global model.
 
         With `weight=0`, this member adds nothing. Raises InvalidTree for a number that is not finite.
 
@@ -76,7 +76,7 @@ class GroupRound(Generic[ModelT]):
 
 
 class GroupRounds(Generic[ModelT]):
-    """The rounds of one model, for `async for`. When the loop ends, the model has the last common state."""
+    """The rounds of one model, for `async for`. When the loop ends, it is the last global model."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class GroupRounds(Generic[ModelT]):
 
     @property
     def state(self) -> ModelT:
-        """The model; after the loop, with the last common state."""
+        """The model. After the loop, it is the last global model."""
         model: ModelT = self._model.state
         return model
 

@@ -56,9 +56,7 @@ def checked_bits(bits: int, options: GroupOptions) -> int:
     is_known = isinstance(bits, int | np.integer) and bits in (*NARROW_BITS, WIDE_BITS)
     require(is_known, f"bits is {bits!r}; it must be 32, 16, or one of 8 down to 4")
     if bits != WIDE_BITS:
-        require(
-            options.masked, f"bits is {bits}, but only a masked mean has narrow words; leave out bits or masked=False"
-        )
+        require(options.masked, f"bits is {bits}, but only a masked mean is quantized; leave out bits or masked=False")
         refusal = too_few_bits("bits", bits, len(set(options.peers) - set(options.gone)))
         require(not refusal, refusal)
     return int(bits)

@@ -38,8 +38,8 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
     policy = given if isinstance(given, Policy) else _read(given)
     if not policy.takes_record_noise:
         raise PolicyError(
-            "the policy has epsilon_max, but a group has no noise for whole sites; allow RecordNoise with "
-            "example_epsilon_max, or run a course with [privacy]"
+            "the policy has epsilon_max, but a group has no client-level differential privacy; allow RecordNoise "
+            "with example_epsilon_max, or run a course with [privacy]"
         )
     if table_rule := "columns" if policy.columns else "person" if policy.person else "":
         raise PolicyError(

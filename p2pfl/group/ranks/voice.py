@@ -61,7 +61,9 @@ class SiteVoice:
     async def together(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         """Make a call, which may use `spoken`. A cancellation waits until all ranks know, so they stay in step."""
         if self._cancelled is not None:
-            raise UserError("another call of this group is under way; await it first, or put both trees into one dict")
+            raise UserError(
+                "another call of this group is under way; await it first, or put both pytrees into one dict"
+            )
         self._cancelled = threading.Event()
         try:
             return await seen_through(call(), self._cancelled)

@@ -38,8 +38,8 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
         "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked and run"
     ),
     "tree": AbsenceWords(
-        "its tree is refused",
-        "its model, its tree or an argument of its call does not fit the run, or it has a number that cannot be added",
+        "its pytree is refused",
+        "its model, its pytree or an argument of its call does not fit the run, or a number in it cannot be added",
         "its own error names the cause",
     ),
     "policy": AbsenceWords("its policy refuses", "its policy refuses the sums of this group", "ask its operator"),

@@ -47,7 +47,7 @@ class RunFinished(Trouble):
     """Whether the user's model could be loaded in place."""
 
     def __str__(self) -> str:
-        model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your tree"
+        model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your pytree"
         cure = f"pass a count above {self.count} to go on, or another name in run= to begin anew"
         if self.rounds >= self.count:
             return (
@@ -270,8 +270,8 @@ class StartReplaced(Trouble):
 
     def __str__(self) -> str:
         return (
-            "WARNING: this mean is far smaller than the tree of start_from, and a member that restarts gets it in "
-            "place of that tree; to average changes of weights, use group.rounds"
+            "WARNING: this mean is far smaller than the pytree of start_from, and a member that restarts gets it in "
+            "place of that pytree; to average changes of weights, use group.rounds"
         )
 
 

@@ -38,7 +38,7 @@ class _BudgetSpent(Exception):
 
 
 class RecordNoise:
-    """Gives each record of this site an epsilon that holds against all other sites, through restarts and further runs.
+    """Record-level differential privacy (DP-SGD) against all other sites, through restarts and further runs.
 
         model, optimizer, loader = PrivacyEngine().make_private_with_epsilon(...)
         noise = p2pfl.RecordNoise(optimizer, loader, epsilon=3)

@@ -61,7 +61,7 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
         require(
             type(plain.local()).personal is Training.personal and settings.finetuning(context.learner.train) is None,
             f"course.server_trains is true, but each client of this {algorithm.name} course ends with a model of its "
-            "own, and the server keeps only the common one",
+            "own, and the server keeps only the global one",
             remedy="leave out course.server_trains",
             settings=("course.server_trains",),
         )

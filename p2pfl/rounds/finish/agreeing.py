@@ -138,7 +138,7 @@ class Agreeing:
                 async with asyncio.timeout(3 * patience):
                     problem = await self._negotiate(node, patience)
         except TimeoutError:
-            problem = f"there was no agreement in {3 * patience:g} s; for slow nodes, raise course.finish_seconds"
+            problem = f"there was no agreement in {3 * patience:g} s; for stragglers, raise course.finish_seconds"
         self._announce(node, ended=True)
         if self._result is not None and (rank := self._result[0]).members > 1:
             node.emit(ModelAgreed(rank.members, rank.digest))

@@ -195,8 +195,8 @@ class MixingSettings(GossipSettings):
     longest recent round, and at least five minutes. `round_seconds` is added, since neighbours pause at other times.
     """
     private: tuple[str, ...] = ()
-    """Tensors of the model that never leave a node, as patterns of their names, such as `["head.*"]`. Each node's model
-    is then also evaluated on its own held-out examples.
+    """Personalized layers: tensors of the model that never leave a node, as patterns of their names, such as
+    `["head.*"]`. Each node's model is then also evaluated on its own held-out examples.
     """
     patience: int = bounded(0, least=0, kw_only=True)
     """A node stops after so many of its evaluations without improvement; 0: never."""

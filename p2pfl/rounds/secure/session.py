@@ -235,7 +235,7 @@ def _narrowed(whole: UpdateEncoding, strategy: Strategy, bits: int, cohort: int)
     is_change = strategy.relative or size == strategy.down.sizes[MODEL]
     adds_up_changes = bool(strategy.summed) and strategy.up.sizes.keys().isdisjoint(strategy.summed)
     if adds_up_changes or not is_change:
-        cause = "but this algorithm needs a more exact sum than narrow words give"
+        cause = "but this algorithm needs a more exact sum than quantization gives"
         require(bits == MIN_BITS, f"course.secagg.bits is {bits}, {cause}; use {MIN_BITS} or more")
         return whole
     sentence = too_few_bits("course.secagg.bits", bits, cohort)

@@ -77,7 +77,7 @@ class TrainingJobs:
     def party_terms(self, shape: CourseShape, leader: str, submitter: str) -> tuple[str, ...]:
         """See JobRunner."""
         role = "the hub" if shape.flow == "peers" or shape.settings.is_elected else "the server and the hub"
-        result = "the common model, if there is one, and its pooled metrics"
+        result = "the global model, if there is one, and its pooled metrics"
         return f"{leader} is {role} of these terms.", f"The submitter, {submitter}, gets {result}."
 
     def review(self, local: LocalJob) -> tuple[SiteFacts, str]:

@@ -115,7 +115,7 @@ class SumWords:
         """The size of `content`."""
         self.wide_nbytes = 8 * counts + _REAL_BYTES * reals
         if len(content) != (self.wide_nbytes if wide else self.nbytes):
-            raise ValueError("the words do not fit their layout")
+            raise ValueError("the encoded numbers do not fit their layout")
         self._counts, self._limbs = np.zeros(counts, np.uint64), np.zeros((reals, _LIMBS), np.int64)
         self.add(content, wide=wide)
 
@@ -133,7 +133,7 @@ class SumWords:
     def add(self, content: bytes | bytearray, *, subtract: bool = False, wide: bool = False) -> None:
         """Add or subtract words of the same layout. Raises ValueError if they have another size."""
         if len(content) != (self.wide_nbytes if wide else self.nbytes):
-            raise ValueError("the words do not fit their layout")
+            raise ValueError("the encoded numbers do not fit their layout")
         step = np.subtract if subtract else np.add
         if len(self._counts):
             counts = _unpacked(content, len(self._counts), _COUNT_BITS if wide else self._bits)

@@ -91,7 +91,7 @@ class FetchPiece(Request[MaskedPiece], reveals=Reveals.NOTHING, task="send a sli
     def __post_init__(self) -> None:
         is_within = 0 <= self.slice.start <= self.start < self.stop <= self.slice.stop
         if not is_within or self.stop - self.start > MOST_PIECE_WORDS:
-            raise ImpossibleValue(f"a piece must lie within its slice, and have at most {MOST_PIECE_WORDS} words")
+            raise ImpossibleValue(f"a piece must lie within its slice, and have at most {MOST_PIECE_WORDS} integers")
 
 
 class SliceAdded(Message, reveals=Reveals.DIGESTS):

@@ -96,7 +96,7 @@ class FlatTree(Generic[TreeT]):
         except UnfitArrayError as error:
             raise InvalidTree(str(error)) from None
         if not leaves:
-            raise InvalidTree("the tree has no tensor, array or number; pass at least one")
+            raise InvalidTree("the pytree has no tensor, array or number; pass at least one")
         layout = TreeLayout.of(tuple(leaf.spec for leaf in leaves))
         return leaves, cls(layout, np.empty(0, np.uint8), [leaf.like for leaf in leaves], rebuild)
 

@@ -63,7 +63,7 @@ class TreeLayout:
         try:
             return cls(msgspec.json.decode(encoded.tobytes(), type=Schema))
         except msgspec.DecodeError as error:
-            raise RemoteProtocolError(f"received an invalid layout of a tree: {error}") from error
+            raise RemoteProtocolError(f"received an invalid layout of a pytree: {error}") from error
 
     @cached_property
     def digest(self) -> str:

@@ -94,7 +94,7 @@ def test_trials_are_judged_as_the_course_judges_its_models() -> None:
         ({"evaluate": "both"}, {"holdout": 0.2}, "client_accuracy", ""),
         ({"evaluate": "clients"}, {"holdout": 0.2}, "", ""),
         ({"evaluate": "clients"}, {}, "", "compared on the test data"),
-        ({"finetune_epochs": 1}, {"holdout": 0.2}, "client_accuracy", "compared by the common model"),
+        ({"finetune_epochs": 1}, {"holdout": 0.2}, "client_accuracy", "compared by the global model"),
         ({"evaluate": "clients"}, {"holdout": 0.2, "consistent": True}, "", "compared on the test data"),
     ],
 )

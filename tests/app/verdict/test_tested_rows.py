@@ -56,7 +56,7 @@ def test_a_vertical_course_counts_only_the_common_rows(run):
     quality = report["verdict"]["quality"]
     assert quality["rows"] == len(labels) < len(names)
     assert quality["guessing"] in ({"accuracy": max(Counter(labels).values()) / len(labels)}, {"auc": 0.5})
-    assert report["model_hash"] not in shown and "no common model" in shown
+    assert report["model_hash"] not in shown and "no global model" in shown
 
 
 def test_clicks_are_judged_by_their_ranking(run):

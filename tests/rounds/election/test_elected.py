@@ -231,7 +231,7 @@ def test_a_follower_fetches_only_the_mean(monkeypatch):
 @pytest.mark.parametrize(
     ("name", "more", "why"),
     [
-        ("fedbuff", {}, "common rounds"),
+        ("fedbuff", {}, "synchronous rounds"),
         ("gcfl", {}, "each single site"),
         ("fedavg", {"privacy": {"mode": "cdp", "epsilon": 8.0}}, "trusted server"),
     ],

@@ -200,6 +200,6 @@ def optimized(strategy: Strategy, context: SeatContext) -> Strategy:
         require(
             not isinstance(half, Seatwise) and (sends_model or half.broadcasts_mean),
             f"course.server_optimizer is {spec.server_optimizer!r}, but the server of {context.settings.name} makes no "
-            "common model from a mean of all updates; leave out course.server_optimizer",
+            "global model from a mean of all updates; leave out course.server_optimizer",
         )
     return replace(strategy, central=lambda: _Optimizing(strategy.central(), model.layout.trainable_numel, spec))

@@ -161,7 +161,20 @@ REPLACED = {
     r"secure sums?": "masked sum, or secure aggregation",
     r"elected servers?": "leader",
     r"elected courses?": "course among peers",
-    r"common weights": "the global model, or global weights",
+    r"common (weights|state|models?)": "the global model, or global weights",
+    r"(narrow|short) words?": "quantization",
+    r"words? of \d+ bits": "32-bit integers, or fixed-point encoding",
+    r"round(s|ed|ing) at random|dither\w*": "stochastic rounding",
+    r"trees? of (tensors|arrays|numbers)": "pytree",
+    r"(?<!in the )last places?": "unit in the last place (ULP)",
+    r"(noise|epsilon) for each record": "record-level differential privacy",
+    r"noise for whole sites": "client-level differential privacy",
+    r"stays? at home": "is not sent",
+    r"(?<!by )(?<!outliers )accidents?": "outlier, or diverged update",  # a benchmark has that argument
+    r"(slow|late) members": "stragglers",
+    r"personal layers?": "personalized layers",
+    r"personalis\w+|quantis\w+": "personalization, or quantization",
+    r"name a seat": "say which node's model to load",
 }
 """Older words, and the words of the glossary that replace them."""
 

@@ -318,7 +318,7 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
 @pytest.mark.parametrize("release", [SIXTH, FORMAT_7], ids=["6", "7"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
-    """Format 6 knows things by their places. In format 7, the order of triples and of a party's rows does not matter."""
+    """Format 6 knows things by their places. Format 7 ignores the order of triples and of a party's rows."""
     monkeypatch.chdir(unpacked("ids", tmp_path, release))
     if release == FORMAT_7:
         for file in (*tmp_path.glob("columns-*.csv"), *tmp_path.glob("triples/*.txt")):

@@ -60,13 +60,16 @@ class Result:
         except OSError as error:
             raise ConfigError(f"{path} is no run folder: {_why(path, error)}") from error
         rows = [row for row in rows_of(content) if _is_whole(row)]
-        if not rows and not may_be_empty and "result_hash" not in object_of(path / "report.json"):
+        report = object_of(path / "report.json")
+        if not rows and not may_be_empty and "result_hash" not in report:
+            if report:
+                raise ConfigError(f"{path} has ended without recording a round, as clients do; use the server's folder")
             raise ConfigError(f"{path} has no round yet; wait until its first round has ended")
         config = object_of(path / "course.json")
         kind = CourseShape(config).algorithm
         run = str(object_of(path / "run.json").get("run", ""))
         torn = sum(bool(line.strip()) for line in content.splitlines()) - len(rows)
-        return cls(path, name or path.name, kind, rows, object_of(path / "report.json"), run, torn, config)
+        return cls(path, name or path.name, kind, rows, report, run, torn, config)
 
     @property
     def metrics(self) -> list[str]:

@@ -93,6 +93,9 @@ def test_what_is_no_run_says_why(tmp_path: Path) -> None:
         Result.read(tmp_path / "other")
     with pytest.raises(ConfigError, match="early has no round yet"):
         Result.read(tmp_path / "early")
+    (tmp_path / "early/report.json").write_text('{"model_hash": "ab"}')
+    with pytest.raises(ConfigError, match=r"early has ended.*server's folder"):
+        Result.read(tmp_path / "early")
 
 
 def test_runs_go_by_what_tells_their_paths_apart(tmp_path: Path) -> None:

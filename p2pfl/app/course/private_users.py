@@ -33,7 +33,7 @@ def private_user_settings(shape: CourseShape, data: DataSpec, privacy: PrivacySp
     if data.former_ids or listed_ids(data, "user") or keeps_tensors(shape):
         return {}
     settings, changes = shape.settings, dict[str, Any](private=["user.*"])
-    if shape.algorithm == "fedavg":
+    if shape.is_fedavg:
         changes["name"] = "fedper"  # it is federated averaging with a private part
     elif not settings.can_keep_tensors:
         return {}

@@ -118,6 +118,11 @@ class CourseShape:
         return spec.for_gossip(*self.entry.fractions)
 
     @property
+    def is_fedavg(self) -> bool:
+        """Whether the algorithm is federated averaging itself, and none of its variants."""
+        return self.algorithm == "fedavg"
+
+    @property
     def is_flower_app(self) -> bool:
         """Whether a whole Flower app takes the place of the algorithm."""
         return self.algorithm == FLOWER

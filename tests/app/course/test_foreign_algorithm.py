@@ -113,6 +113,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.preview": "a constant",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
+    "app.host.former_defaults": "a course that has been read before",
     "app.host.hosted_world": "a constant",
     "app.host.joining_sites": "the name of an algorithm that has been read before",
     "app.simulation.arguments": "a user's program",

@@ -407,6 +407,8 @@ def build_model(
             f"model.name {spec.name!r} takes one tensor x of a fixed shape, but the examples have the fields "
             f"{', '.join(map(str, kind.fields))}; {mend}"
         )
+    if spec.name in _OF_ONE_TENSOR and "user" in dataset.ids:
+        raise ConfigError(f"model.name {spec.name!r} cannot take ratings; set it to 'matrix-factorization'")
     task = task_of(spec, dataset, data)
     if data is not None and data.augment:
         task = task.augmented(Augmentation.of(data.augment, kind))

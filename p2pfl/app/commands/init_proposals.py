@@ -14,6 +14,7 @@ from p2pfl.app.commands.init_options import ENCODER, InitOptions
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import from_mapping, with_settings
 from p2pfl.app.course.kinds import kind_of_algorithm
+from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.specs import DataSpec, is_table, names_function
 from p2pfl.data.tables.decision import Decision
@@ -65,6 +66,10 @@ _OF_TEXTS = (
     Decision("train.lr", 0.003, "The learning rate. Lower it if the loss jumps."),
 )
 _OF_PLAIN_TEXT = Decision("model.name", "transformer", "A small model that predicts the next byte of the text.")
+_OF_RATINGS = (
+    Decision("model.name", FACTORIZATION, "Learns a vector for each user and each item."),
+    Decision("metrics.pooled", True, "At the end, the sites measure the model together, on rows that they held out."),
+)
 _LOCAL = Decision("privacy.mode", "ldp", "Each site adds its own noise, so it need not trust the others.")
 _SHARED = Decision("privacy.mode", "ddp", "Each site adds a share of the noise, inside the masked sum.")
 _OF_ROWS = Decision("privacy.unit", "example", "Epsilon protects each row. If a person has several, set data.person.")
@@ -263,17 +268,19 @@ def _of_table(path: Path, given: Mapping[str, Any], options: InitOptions) -> Seq
     spec = msgspec.convert({**given, "source": str(path)}, DataSpec)
     if spec.is_plain_text:
         return [_OF_PLAIN_TEXT]
-    if path.is_dir():
-        return _of_images(path, spec)
-    if not (path.is_file() and is_table(path)) or (spec.task == "language" and not spec.text):
+    if not path.exists() or (spec.task == "language" and not spec.text):
         return ()
     from p2pfl.data.tables.ratings import find_ratings  # noqa: PLC0415 - loads polars
     from p2pfl.data.tables.survey import survey  # noqa: PLC0415 - the same
 
-    if find_ratings(path, spec):
-        return ()
     algorithm, least = options.algorithm, 0 if options.epsilon is None else MIN_ROWS
     trains = kind_of_algorithm(ALGORITHMS[algorithm]).trains
+    if find_ratings(path, spec):
+        return _OF_RATINGS if trains else ()
+    if path.is_dir():
+        return _of_images(path, spec)
+    if not (path.is_file() and is_table(path)):
+        return ()
     entry = entry_of(algorithm)
     labelled = entry.has_label and (trains or ":" not in algorithm)
     label = given.get("label", "") or ("" if labelled else None)

@@ -19,7 +19,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.building.seats import build_topology, hides_statistics, trains_in_part
+from p2pfl.app.course.building.seats import build_topology, hides_statistics, training_seats, trains_in_part
 from p2pfl.app.course.building.variants import suitable_metrics
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, config_of, seat_tables, stored_course
@@ -214,8 +214,10 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
     if mark is None and config.shape.ends_with_own_models and seat in algorithm.learners(topology.union):
         lacks = f"{folder} has no personal models, since they were too large or it is a trial of an earlier release"
         require(bool(held), f"{lacks}; simulate its course again, or run it on hosts")
-    at = seat or 0 if mark is None else mark.seat
-    leads = at < topology.n and at not in algorithm.learners(topology.union)  # an open course has further clients
+    if mark is None:  # the final model of a simulation is the server's, even if its seat trains too
+        leads = (seat or 0) not in algorithm.learners(topology.union)
+    else:
+        leads = mark.seat not in training_seats(config, topology.union)
     if leads and trains_in_part(config):
         mend = f"choose a client's with --seat {held[0]}" if held else "use the run folder of a client"
         raise ConfigError(f"with {algorithm.name}, the model of the server is trained only in part; {mend}")

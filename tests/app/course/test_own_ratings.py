@@ -159,6 +159,35 @@ async def test_a_restart_keeps_rows_vectors_and_test_rows_and_a_latecomer_takes_
     assert late.setup.dataset.ids["item"].private == ("film09", "film10", "okapi3")
 
 
+@pytest.mark.parametrize("trains", [True, False])
+async def test_the_first_host_has_a_model_of_its_own_if_it_trains(tmp_path, trains):
+    config, _ = ratings(tmp_path, course={"coordinator": "peers" if trains else "fixed"}, data={"prepare": "alone"})
+    write(tmp_path / "0.csv", lines(1))
+    sites = Sites(tmp_path, config)
+    async with sites.node("hub") as node:
+        host = await sites.enrol(node)
+        folder, setup = host.kept.folder, host.setup.at(0)
+        folder.inputs(inputs_of(host.setup))
+        folder.model(setup.layout, setup.model.initial.numpy())
+    if trains:
+        assert len(p2pfl.load_run(folder.path).user.weight) == 11
+    else:
+        with pytest.raises(ConfigError, match="trained only in part"):
+            p2pfl.load_run(folder.path)
+
+
+@pytest.mark.parametrize("source", ["1.csv", "films"])
+def test_init_proposes_a_model_for_ratings(tmp_path, monkeypatch, source):
+    monkeypatch.chdir(tmp_path)
+    Path("films").mkdir()
+    write(Path("films/ratings.csv" if source == "films" else source), lines(3))
+    with pytest.raises(ConfigError, match="set it to 'matrix-factorization'"):
+        prepare(from_mapping({"course": {"name": "fedavg"}, "topology": {"n": 3}, "data": {"source": source}}))
+    assert main(["init", "--peers", "--data", source]) == 0
+    config = p2pfl.load_config("course.toml")
+    assert (config.model.name, config.course.private) == ("matrix-factorization", ("user.*",))
+
+
 def test_new_users_of_an_endless_course_wait_for_a_restart(tmp_path):
     config, files = ratings(tmp_path)
     setup = prepare(config)

@@ -62,4 +62,4 @@ Vocabulary = Mapping[IdKind, Ids]
 def rows_gone(source: str, names: Sequence[str]) -> ConfigError:
     """The error for a table that has lost rows which its run needs."""
     lacks = f"{source} lacks {len(names)} of the rows that this run uses: {listed(names)}"
-    return ConfigError(f"{lacks}; restore them, or start a new run on all hosts with --fresh")
+    return ConfigError(f"{lacks}; restore them, or start a new run; all hosts then need --fresh")

@@ -20,7 +20,7 @@ from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
 from p2pfl.app.course.seal import is_sealed
-from p2pfl.app.inference.run_setup import simulated_again
+from p2pfl.app.inference.run_setup import first_file_hashes, simulated_again
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.method_results import outcome_line, print_outcome, print_result
 from p2pfl.app.runs.run_folder import RunFolder, set_aside
@@ -327,7 +327,10 @@ def _live(options: SimulateOptions, display: Display) -> Iterator[LiveSimulation
 def _keep_inputs(folder: RunFolder, setup: Setup) -> None:
     from p2pfl.app.inference.trained_model import inputs_of  # noqa: PLC0415 - loads torch
 
-    folder.inputs(inputs_of(setup))
+    parts = inputs_of(setup)
+    first = next(iter(parts))
+    parts[first] = replace(parts[first], file_hashes=first_file_hashes(folder.path, setup.config))
+    folder.inputs(parts)
 
 
 def _keep_models(display: Display, folder: RunFolder, setup: Setup, outcome: Outcome) -> None:

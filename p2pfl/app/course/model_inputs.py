@@ -46,6 +46,8 @@ class ModelInputs:
     """Of a passive party in a vertical regression: the noise on its columns; see tables/vertical/column_noise.py."""
     ids: Vocabulary = field(default_factory=dict)
     """The ids behind the model's rows, with the private ones of this site."""
+    file_hashes: Mapping[str, str] = field(default_factory=dict)
+    """In the first part of a simulation: the hash of each data file when data.json was first written."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

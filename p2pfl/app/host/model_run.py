@@ -31,6 +31,7 @@ from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.inference.trained_model import inputs_of
 from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.runs.kept_models import ModelKeeper
+from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.last_round import common_test_rows
@@ -43,6 +44,7 @@ from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.job import Compute, Job
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
+from p2pfl.data.specs import OwnExport
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.progress import Checkpoints
@@ -58,7 +60,7 @@ if TYPE_CHECKING:
     from p2pfl.rounds.election.course_consensus import CourseConsensus
     from p2pfl.rounds.election.local_meter import LocalMeter
 
-__all__ = ["ModelRun"]
+__all__ = ["ModelRun", "keep_inputs"]
 
 
 @dataclass(eq=False)
@@ -84,8 +86,7 @@ class ModelRun(SeatRun):
 
     async def prepare(self) -> None:
         model, folder = self.setup.model, self.kept.folder
-        if not self.setup.parts or begun_with(folder.path, self.seat)[0] is None:  # a party keeps its first means
-            folder.inputs(inputs_of(self.setup, self.enrolled.export))
+        keep_inputs(folder, self.setup, self.seat, self.enrolled.export)
         await follow_growth(self.kept.journal, self.setup, self.seat)
         if model.layout.numel >= HUGE:
             await asyncio.to_thread(model.move_to_disk, folder.path)
@@ -310,6 +311,12 @@ class _RoundWatch(Observer):
     def push(self, event: Event) -> None:
         if isinstance(event, RoundEnded):
             self.soundness.note_round(event, self.role.params)
+
+
+def keep_inputs(folder: RunFolder, setup: Setup, seat: int, own: OwnExport | None = None) -> None:
+    """Write data.json. A vertical party keeps its first one, because its model is bound to those means and rows."""
+    if not setup.parts or begun_with(folder.path, seat)[0] is None:
+        folder.inputs(inputs_of(setup, own))
 
 
 def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:

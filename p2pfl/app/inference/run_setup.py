@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
+
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.config import Config, seat_tables
+from p2pfl.app.course.building.seats import source_of_seat
+from p2pfl.app.course.config import Config, config_of, seat_tables
 from p2pfl.app.course.model_inputs import WHOLE, read_inputs, stored_ids
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import read_mark
@@ -17,7 +21,9 @@ from p2pfl.data.specs import SiteSpec
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
-__all__ = ["prepared_again", "simulated_again"]
+__all__ = ["first_file_hashes", "prepared_again", "simulated_again"]
+
+log = logging.getLogger(__name__)
 
 
 def prepared_again(folder: Path, config: Config[Any]) -> Setup:
@@ -37,8 +43,37 @@ def prepared_again(folder: Path, config: Config[Any]) -> Setup:
 
 
 def simulated_again(folder: Path, config: Config[Any]) -> Setup:
-    """Prepare the course of a stored simulation. The nodes of triples, and users and items, keep their rows."""
-    if stored_ids(folder).keys().isdisjoint(("node", "user")) or seat_tables(config).with_data:
+    """Prepare the course of a stored simulation. Whatever it knows by ids, such as users, keeps its row."""
+    has_row_ids = "row" in stored_ids(folder, "0")
+    if not has_row_ids:
+        _warn_of_changed_files(folder, config)
+    has_ids = has_row_ids or not stored_ids(folder).keys().isdisjoint(("node", "user"))
+    if not has_ids or seat_tables(config).with_data:
         return prepare(config)
     spec = replace(SiteSpec.of(config.data), run_folder=str(folder))
     return replace(prepare(replace(config, data=spec)), config=config)
+
+
+def first_file_hashes(folder: Path, config: Config[Any]) -> dict[str, str]:
+    """The hashes of the data files with which a simulation began: the stored ones, or else the present ones."""
+    stored = next(iter(read_inputs(folder).values()), None)
+    return _file_hashes(config) if stored is None else dict(stored.file_hashes)
+
+
+def _file_hashes(config: Config[Any]) -> dict[str, str]:
+    """Folders are left out, because reading all their files may take long."""
+    if not config.privacy.plain:  # a hash would confirm a guess about one row, despite the noise
+        return {}
+    seats = range(config.shape.seats) if config.partition.scheme in ("own", "columns") or config.nodes else (0,)
+    names = {*config.data.files, *(source_of_seat(config_of(config, seat).data, seat) for seat in seats)}
+    paths = {name: Path(name).expanduser() for name in sorted(names)}
+    return {name: blake3().update_mmap(path).hexdigest() for name, path in paths.items() if path.is_file()}
+
+
+def _warn_of_changed_files(folder: Path, config: Config[Any]) -> None:
+    """Unlike a host, a simulation does not store which rows it has held out."""
+    first = first_file_hashes(folder, config)
+    for name, found in _file_hashes(config).items():
+        if first.get(name, found) != found:
+            leak = "so its test rows may include rows that it has trained on; restore the file, or simulate anew"
+            log.warning("%s has changed since this simulation began, %s", name, leak)

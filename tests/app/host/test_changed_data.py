@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
+from p2pfl.app.commands.main import main
 from p2pfl.app.course.building.setup import Setup
+from p2pfl.app.course.config import to_mapping
 from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.compute.inline import Inline
 from p2pfl.data.dataset import Shard
@@ -139,3 +142,20 @@ async def test_a_party_of_a_vertical_course_is_warned_that_its_test_may_leak(tmp
             await sites.enrol(hub)
         told.append(sum("may now have rows that it has trained on" in line for line in sites.lines["hub"]))
     assert told == [0, 0, 1]
+
+
+def test_a_simulation_warns_whenever_it_reads_a_changed_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    tables = {"course": {"rounds": 1}, "data": {"missing": "fill"}, "model": {"name": "logistic"}}
+    config, run = course(write(tmp_path / "all.csv", range(100)), **tables), str(tmp_path / "run")
+    (file := tmp_path / "course.json").write_text(json.dumps(to_mapping(config)))
+
+    def warns(*command: str) -> bool:
+        caplog.clear()
+        assert main(list(command)) == 0
+        return "all.csv has changed" in caplog.text
+
+    assert not warns("simulate", str(file), "--runs", str(tmp_path), "--run", "run", "--compare-alone", "never")
+    assert not warns("evaluate", run)
+    write(tmp_path / "all.csv", range(99, -1, -1))
+    assert warns("simulate", run, "--resume", "--course.rounds", "2", "--compare-alone", "never")
+    assert warns("evaluate", run)

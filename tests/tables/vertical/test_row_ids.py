@@ -7,16 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import orjson
 import pytest
 
+from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import Setup, prepare
-from p2pfl.app.course.building.party_tables import begun_with
-from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.course.model_inputs import INPUTS
 from p2pfl.app.host.course_text import text_of
-from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.host.model_run import keep_inputs
+from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.specs import SiteSpec
@@ -61,14 +63,18 @@ class Parties:
         tables = {"course": course, "data": data, "topology": {"n": 2}, "partition": {"scheme": "columns"}}
         self.base, self.config = base, from_mapping(tables)
 
-    def read(self, seat: int, rows: Rows) -> Setup:
-        (folder := self.base / str(seat)).mkdir(parents=True, exist_ok=True)
+    def write(self, seat: int, rows: Rows) -> None:
         lines = (",".join(map(str, cells)) for cells in (rows[0], *(row.values() for row in rows)))
         (self.base / f"{seat}.csv").write_text("\n".join(lines))
+
+    def read(self, seat: int, rows: Rows) -> Setup:
+        (folder := self.base / str(seat)).mkdir(parents=True, exist_ok=True)
+        self.write(seat, rows)
         spec = replace(SiteSpec.of(self.config.data), run_folder=str(folder))
         setup = prepare(replace(self.config, data=spec), seat)
-        if begun_with(folder, seat)[0] is None:
-            (folder / INPUTS).write_bytes(orjson.dumps(inputs_of(setup)))
+        keep_inputs(
+            Mock(path=folder, inputs=lambda parts: (folder / INPUTS).write_bytes(orjson.dumps(parts))), setup, seat
+        )
         return setup
 
     def train(self, tables: Callable[[int], Rows], stop: int | None = None) -> list[list[float]]:
@@ -95,6 +101,38 @@ def test_rows_that_the_other_party_lacks_may_go(tmp_path: Path) -> None:
     parties.train(exported, stop=1)
     for found, part in zip(parties.train(without("p1", "p5", "p91", "p95")), expected, strict=True):
         assert found == pytest.approx(part, abs=1e-6)
+
+
+def test_a_restart_keeps_the_description_of_the_first_table(tmp_path: Path) -> None:
+    parties = Parties(tmp_path, "vertical-logistic")
+    parties.train(exported, stop=1)
+    first = (tmp_path / "1" / INPUTS).read_bytes()
+    parties.read(1, without("p91", "p95")(1))
+    assert (tmp_path / "1" / INPUTS).read_bytes() == first
+
+
+@pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
+def test_a_simulation_resumes_and_is_evaluated_with_another_export(
+    tmp_path: Path, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    parties, course, run = Parties(tmp_path, name), tmp_path / "course.json", tmp_path / "run"
+    course.write_bytes(orjson.dumps(to_mapping(parties.config)))
+
+    def result(tables: Callable[[int], Rows], *arguments: str) -> tuple[bytes, str]:
+        for seat in (0, 1):
+            parties.write(seat, tables(seat))
+        assert main(["simulate", *arguments]) == 0
+        capsys.readouterr()
+        assert main(["evaluate", str(run)]) == 0
+        return (run / "model.safetensors").read_bytes(), capsys.readouterr().out
+
+    expected = result(exported, str(course), "--runs", str(tmp_path), "--run", "run", "--checkpoint-every", "1")
+    assert Checkpoint.load(run).standing.round == 2
+    for file in ("report.json", "model.safetensors"):  # as if it was interrupted in the last round
+        (run / file).unlink()
+    assert result(exported_again, str(run), "--resume") == expected
+    parties.write(0, without("p1")(0))  # the split would be another
+    assert main(["evaluate", str(run)]) != 0 and "'p1'; restore" in capsys.readouterr().err
 
 
 def test_rows_that_are_gone_are_named(tmp_path: Path) -> None:

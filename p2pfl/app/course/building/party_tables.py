@@ -29,9 +29,9 @@ def tables_by_id(spec: DataSpec, seats: Sequence[int], seed: int, *, complete: b
     """The table of each of these seats, changed and scaled. `complete`: these are all parties. Raises ConfigError."""
     folder = spec.run_folder if isinstance(spec, SiteSpec) else None
     raw = replace(spec, standardise=False) if spec.standardise is True else spec
-    tables, resumed = {}, {}
+    tables, resumed, begun = {}, {}, _simulated_with if complete else begun_with
     for seat in seats:
-        inputs, needed = begun_with(Path(folder), seat) if folder else (None, [])
+        inputs, needed = begun(Path(folder), seat) if folder else (None, [])
         table = read_party(raw, seat, seed) if inputs is None else _read_again(raw, seat, seed, inputs, needed)
         if folder is not None:
             table = with_former_parts(table, stored_rows(folder) if folder else UsedRows.empty(), ())
@@ -39,9 +39,9 @@ def tables_by_id(spec: DataSpec, seats: Sequence[int], seed: int, *, complete: b
             tables[seat] = replace(table, ids={"row": Ids(private=tuple(row_names(table)))})
         else:
             resumed[seat] = _scaled_again(table, inputs)
-    if complete:
+    if complete and not resumed:
         check_all_made(tables.values(), spec)
-    return transformed(tables, spec, complete=complete) | resumed
+    return transformed(tables, spec, complete=complete and not resumed) | resumed
 
 
 def begun_with(folder: Path, seat: int) -> tuple[ModelInputs | None, list[str]]:
@@ -49,6 +49,12 @@ def begun_with(folder: Path, seat: int) -> tuple[ModelInputs | None, list[str]]:
     needed = saved_ids(Journal(Folder(folder), ""))
     inputs = read_inputs(folder).get(str(seat)) if needed else None
     return (inputs if inputs is not None and "row" in inputs.ids else None), needed
+
+
+def _simulated_with(folder: Path, seat: int) -> tuple[ModelInputs | None, list[str]]:
+    """The same for a simulation. It stores no split, so it needs all its rows to draw the same one again."""
+    inputs = read_inputs(folder).get(str(seat))
+    return (inputs, [*inputs.ids["row"].names]) if inputs is not None and "row" in inputs.ids else (None, [])
 
 
 def _read_again(spec: DataSpec, seat: int, seed: int, inputs: ModelInputs, needed: Sequence[str]) -> Dataset:

@@ -128,9 +128,14 @@ def script(home: Path) -> None:
     assert (member.folder / re.findall(r"\S+\.safetensors", member.type(export))[0]).is_file()
 
 
-def hosts(home: Path) -> None:
+def course_on_hosts() -> tuple[str, str, str]:
+    """The commands that write a course, make the network key, and start a host."""
     init, node = commands(section(COURSES))[:2]
-    key = commands(section("3. Run it on hosts"))[1]
+    return init, commands(section("3. Run it on hosts"))[1], node
+
+
+def hosts(home: Path) -> None:
+    init, key, node = course_on_hosts()
     terminals = [Terminal(home / str(seat)) for seat in range(int(init.split()[-1]))]
     first = terminals[0]
     for terminal in terminals:

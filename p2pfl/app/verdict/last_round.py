@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -22,6 +23,8 @@ _USUAL_MAE = 0.75  # as a share of the RMSE, between normal errors and those of 
 
 def common_test_rows(table: Dataset, state: RoleState) -> Shard:
     """The test rows that all parties of a vertical course have. `state`: that of the party with the labels."""
+    if table.row_units is not None and table.row_units.kind == "equal rows":  # only in this party's columns
+        table = replace(table, row_units=None)
     return Shard(table, as_tensor(state["rows"])[int(state["training"]) :])
 
 

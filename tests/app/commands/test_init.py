@@ -456,7 +456,7 @@ def test_peers_do_not_learn_a_small_table_by_heart(here):
 
 def test_peers_get_the_command_of_the_readme_and_no_setting_of_a_server(here: Path, capsys) -> None:
     (here / "patients.csv").write_text(PEOPLE + PEOPLE.partition("\n")[2].replace(",5", ",25") * 3)
-    init, key, node = ways_in.commands(ways_in.section("The same command on each host"))
+    init, key, node = ways_in.course_on_hosts()
     assert main(init.split()[1:]) == 0
     said, text = capsys.readouterr().out, (here / "course.toml").read_text()
     assert ways_in.commands(said) == ["p2pfl simulate course.toml", key, node]

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from scipy.stats import binomtest
 from sklearn.metrics import roc_auc_score
 
 from p2pfl import load_run
@@ -57,6 +58,20 @@ def test_a_vertical_course_counts_only_the_common_rows(run):
     assert quality["rows"] == len(labels) < len(names)
     assert quality["guessing"] in ({"accuracy": max(Counter(labels).values()) / len(labels)}, {"auc": 0.5})
     assert report["model_hash"] not in shown and "no global model" in shown
+
+
+def test_rows_that_are_equal_only_at_the_party_with_the_labels_count_as_many(run):
+    rows = [(number, number % 30, int(number % 30 < 15)) for number in range(300)]
+    Path("party0.csv").write_text("id,a,y\n" + "".join(f"p{n},{a},{y}\n" for n, a, y in rows))
+    Path("party1.csv").write_text("id,b\n" + "".join(f"p{n},{n * 37 % 101}\n" for n, _, _ in rows))
+    Path("c.toml").write_text(
+        'course = { name = "vertical-logistic", rounds = 2, key_bits = 512, insecure_keys = true }\ntopology.n = 2\n'
+        'data = { source = "party{seat}.csv", label = "y", group = "id" }\npartition.scheme = "columns"\n'
+    )
+    quality = run("c.toml")[0]["verdict"]["quality"]
+    hits = round(quality["metrics"]["accuracy"] * quality["rows"])
+    wilson = binomtest(hits, quality["rows"]).proportion_ci(method="wilson")
+    assert quality["interval"] == pytest.approx(wilson, abs=0.01)
 
 
 def test_clicks_are_judged_by_their_ranking(run):

@@ -61,8 +61,8 @@ def test_a_vertical_course_counts_only_the_common_rows(run):
 
 
 def test_rows_that_are_equal_only_at_the_party_with_the_labels_count_as_many(run):
-    rows = [(number, number % 30, int(number % 30 < 15)) for number in range(300)]
-    Path("party0.csv").write_text("id,a,y\n" + "".join(f"p{n},{a},{y}\n" for n, a, y in rows))
+    rows = [(number, number % 150, number % 2) for number in range(300)]
+    Path("party0.csv").write_text("id,a,c,y\n" + "".join(f"p{n},{a},{a * 7 % 150},{y}\n" for n, a, y in rows))
     Path("party1.csv").write_text("id,b\n" + "".join(f"p{n},{n * 37 % 101}\n" for n, _, _ in rows))
     Path("c.toml").write_text(
         'course = { name = "vertical-logistic", rounds = 2, key_bits = 512, insecure_keys = true }\ntopology.n = 2\n'

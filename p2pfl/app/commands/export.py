@@ -69,12 +69,17 @@ def export_command(arguments: list[str]) -> int:
         sys.stdout.write(f"wrote {folder}\n")
         return 0
     with loading():
+        from p2pfl.app.inference.predicted_rows import tell_notes  # noqa: PLC0415 - --help needs none of it
         from p2pfl.app.inference.run_models import open_model  # noqa: PLC0415 - --help needs none of it
 
         make_reproducible()
         model = open_model(options.run, options.code, options.seat)
-    for file, content in model.export(_formats(model.formats, options.format)).items():
+    formats = _formats(model.formats, options.format)
+    for file, content in model.export(formats).items():
         _write(folder / file, content)
+    if options.format is None and "onnx" in model.formats and "onnx" not in formats:
+        install = pip_install(*_ONNX)
+        tell_notes([f"no ONNX file is written, because packages to write and try it are missing: {install}"])
     return 0
 
 
@@ -107,13 +112,10 @@ def _export_of_group(options: ExportOptions) -> None:
 
 def _formats(offered: Sequence[str], chosen: str | None) -> Sequence[str]:
     """The formats to write. Raises MissingPackage if ONNX is asked for by name, and cannot be written and tried."""
-    from p2pfl.app.inference.predicted_rows import tell_notes  # noqa: PLC0415 - --help needs none of it
-
     require(chosen in (None, *offered), f"--format is {chosen}, which is for networks; leave it out")
     formats = (chosen,) if chosen else offered
     if "onnx" not in formats or all(find_spec(each.partition(">")[0]) for each in _ONNX):
         return formats
     if chosen:
         raise MissingPackage("--format onnx", pip_install(*_ONNX))
-    tell_notes([f"no ONNX file is written, because packages to write and try it are missing: {pip_install(*_ONNX)}"])
     return [each for each in formats if each != "onnx"]

@@ -156,6 +156,7 @@ def test_without_the_extra_only_the_program_is_written(
     monkeypatch.setattr(export, "find_spec", lambda name: None)
     assert main(["export", str(run), "--format", "onnx"]) == 2
     assert main(["export", str(run)]) == 0
+    assert main(["export", "nowhere"]) == 2  # has its own error, and no advice on packages
     assert capsys.readouterr().err.count("pip install 'onnx") == 2
     assert {file.name for file in (run / "export").iterdir()} == {"model.pt2", "columns.json"}
     x = torch.rand(4, 1, 8, 8, generator=torch.Generator().manual_seed(0))

@@ -13,7 +13,7 @@ from p2pfl.group.status.pooled import MEAN, PooledNumber
 
 __all__ = ["ROWS_TOGETHER", "alone_baseline", "pooled_baseline"]
 
-ROWS_TOGETHER = "the group's model, measured at each site on the rows that the script gives it, and pooled"
+ROWS_TOGETHER = "the group's model, measured on the rows that the script gives each site, and then added or averaged"
 _ROWS_ALONE = (
     "each site's own model, measured only on the rows that the script gives that site, and then added or averaged"
 )

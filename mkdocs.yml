@@ -11,6 +11,7 @@ markdown_extensions:
       permalink: true
   - pymdownx.highlight:
       default_lang: bash # of indented blocks, which are commands
+      pygments_lang_class: true # for site.css
   - pymdownx.superfences
 validation:
   omitted_files: warn

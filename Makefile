@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Tests start hundreds of processes, each of which would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-quick test-slow test-all lint types docs bench clean
+.PHONY: demo test test-core test-quick test-slow test-all lint types docs bench clean
 
 demo: .venv/package
 	$(BIN)/python examples/demo.py
@@ -15,6 +15,9 @@ PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15 $(TEST
 # mypy needs one core for minutes, so it runs beside the tests.
 test:
 	$(MAKE) --no-print-directory --jobs 2 lint types test-quick
+
+test-core: .venv/quick
+	$(PYTEST) --part core $(addprefix tests/,wire crypto link node journal sums consensus group)
 
 test-quick: .venv/quick
 	$(PYTEST) --part quick

@@ -32,7 +32,7 @@ hypothesis.settings.load_profile("quick")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test`, or of `make test-slow`")
+    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test-core`, `test` or `test-slow`")
     parser.addoption("--deadline", type=float, metavar="UNIX_TIME", help="skip the tests that have not started by then")
     parser.addoption("--shuffle", metavar="SEED", help="run the files in an order that follows from this text")
 

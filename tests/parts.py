@@ -1,8 +1,12 @@
-"""A plugin for pytest that divides the tests into a quick and a slow part. CI runs one after the other."""
+"""A plugin for pytest that divides the tests into a quick and a slow part. CI runs one after the other.
+
+`make test-core` takes a sample of the quick part.
+"""
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -10,6 +14,8 @@ import pytest
 
 _SLOW_FILE = re.compile(r"^pytestmark = (\[[^\]]*)?pytest\.mark\.slow\b", re.MULTILINE)
 _SKIPPED = "p2pfl/skipped"  # in pytest's cache: the files and functions that the last quick part has skipped
+
+_PER_FILE_OF_GROUPS = 2
 
 
 def is_slow_file(path: Path) -> bool:
@@ -31,17 +37,41 @@ def never_in_ci(items: Iterable[pytest.Item]) -> list[str]:
     return [function for function in is_full if is_full[function]]
 
 
-class Quick:
-    """Leaves out the slow tests, and notes those that are skipped, as for want of a package."""
-
-    def __init__(self) -> None:
-        self._skipped: set[str] = set()
+class WithoutSlow:
+    """Leaves out the slow tests."""
 
     def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
         return is_slow_file(collection_path) or None
 
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         items[:] = [item for item in items if not item.get_closest_marker("slow")]
+
+
+class Core(WithoutSlow):
+    """Keeps the first quick case of each test function.
+
+    Tests in `tests/group` run whole groups, and cost ten times as much, so only the first few of each file stay there.
+    """
+
+    @pytest.hookimpl(trylast=True)  # after `-m` has removed the full cases
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        super().pytest_collection_modifyitems(items)
+        first_cases: dict[str, pytest.Item] = {}
+        per_file: Counter[Path] = Counter()
+        for item in items:
+            function = function_of(item.nodeid)
+            has_room = item.path.parent.name != "group" or per_file[item.path] < _PER_FILE_OF_GROUPS
+            if has_room and function not in first_cases:
+                first_cases[function] = item
+                per_file[item.path] += 1
+        items[:] = first_cases.values()
+
+
+class Quick(WithoutSlow):
+    """Also notes the tests that are skipped, as for want of a package."""
+
+    def __init__(self) -> None:
+        self._skipped: set[str] = set()
 
     def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
         if report.skipped:
@@ -69,4 +99,4 @@ class Slow:
         ]
 
 
-PARTS = {"quick": Quick, "slow": Slow}
+PARTS = {"core": Core, "quick": Quick, "slow": Slow}

@@ -48,6 +48,22 @@ def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle"}
 
 
+def test_the_core_part_has_one_quick_case_of_each_function_and_fewer_of_groups(tmp_path):
+    text = """
+import pytest
+@pytest.mark.slow
+def test_{0}_slow(): pass
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.full), 2, 3])
+def test_{0}_seeds(seed): pass
+def test_{0}_second(): pass
+def test_{0}_third(): pass
+"""
+    for name in ("wire", "group"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / f"test_{name}.py").write_text(text.format(name))
+    assert passed(tmp_path, "core") == {"wire_seeds[2]", "wire_second", "wire_third", "group_seeds[2]", "group_second"}
+
+
 def cases_in_ci(test):
     """The values of the parameter `name` of a test, without those that are marked `full`."""
     [cases] = [mark.args[1] for mark in test.pytestmark if mark.name == "parametrize" and mark.args[0] == "name"]

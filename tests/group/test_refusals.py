@@ -5,6 +5,7 @@ import errno
 import random
 from collections import namedtuple
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -12,14 +13,17 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, Policy
 from p2pfl.consensus.replica import Derivation
 from p2pfl.consensus.snapshots import RoundStep, Snapshot
-from p2pfl.errors import ImpossibleValue, JournalError, PolicyError, RemoteProtocolError, UserError
+from p2pfl.errors import AggregationAborted, ImpossibleValue, JournalError, PolicyError, RemoteProtocolError, UserError
 from p2pfl.group.blocking import LoopThread
 from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.identity import MAX_NAME, CallId
 from p2pfl.group.calls.results import MAX_REASON, GroupState, LoopTerms, LostSum
+from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.member import stored_runs
 from p2pfl.group.member.older_models import OlderModel
 from p2pfl.group.member.own_node import GroupNetwork
@@ -27,6 +31,7 @@ from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import SIMULATING, refuse_in_simulation
 from p2pfl.group.ranks.entry import RankEntry, SpeakersNode
+from p2pfl.group.ranks.rounds import RankRounds
 from p2pfl.group.ranks.voice import SiteVoice
 from p2pfl.host.launched import Launched
 from p2pfl.journal.state import parse
@@ -87,6 +92,24 @@ async def test_a_step_must_begin_at_the_committed_state():
 def test_a_state_has_only_flat_bytes(dtype, shape):
     with pytest.raises(RemoteProtocolError, match="flat bytes"):
         ByteArrays().made(np.zeros(4, np.uint8), dtype, shape)
+
+
+async def test_a_member_that_has_not_measured_encodes_nothing():
+    vector = CallVector(None, Mock(), Mock(), None, None, b"", warns=False)
+    with pytest.raises(AggregationAborted, match="without this member"):
+        await vector.encoding(b"ranges")
+
+
+async def test_a_leader_without_the_last_state_makes_no_step():
+    leader = Mock(_commits=Mock(is_current=False, catch_up=AsyncMock()), _consensus=Mock(pending=None))
+    with pytest.raises(JournalError, match="no linked node has the state"):
+        await StepLeader._lead_term(leader, 2)
+
+
+def test_a_loop_that_the_group_has_forgotten_has_no_model():
+    program = SimpleNamespace(begin_loop=lambda count: 1, member=SimpleNamespace(state=GroupState()))
+    with pytest.raises(UserError, match="run="):
+        _ = LoopCalls(program, SimpleNamespace(count=1)).common
 
 
 # -- a script's mistakes -----------------------------------------------------------------------------------------------
@@ -337,6 +360,21 @@ async def test_only_rank_0_has_the_node_and_the_invitation():
     entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False))
     with pytest.raises(UserError, match="only rank 0"):
         entry.invitation()
+
+
+async def test_a_rank_gets_the_reason_why_its_site_has_no_index():
+    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False))
+    entry._voice.facts = SimpleNamespace(place="this host is not in peers")
+    with pytest.raises(ConfigError, match="not in peers"):
+        _ = entry.index
+
+
+async def test_a_rank_that_has_left_a_loop_makes_no_further_round():
+    left = Mock(RankRounds, _has_left=True, _round=Mock(number=2))
+    with pytest.raises(UserError, match="has ended"):
+        await RankRounds.advance(left)
+    with pytest.raises(UserError, match="round 2 is over"):
+        await RankRounds._average(left, left._round, 1.0)
 
 
 async def test_the_ranks_make_one_call_at_a_time():

@@ -107,9 +107,9 @@ async def test_a_leader_without_the_last_state_makes_no_step():
 
 
 def test_a_loop_that_the_group_has_forgotten_has_no_model():
-    program = SimpleNamespace(begin_loop=lambda count: 1, member=SimpleNamespace(state=GroupState()))
+    program = Mock(begin_loop=lambda count: 1, member=Mock(state=GroupState()))
     with pytest.raises(UserError, match="run="):
-        _ = LoopCalls(program, SimpleNamespace(count=1)).common
+        _ = LoopCalls(program, Mock(count=1)).common
 
 
 # -- a script's mistakes -----------------------------------------------------------------------------------------------

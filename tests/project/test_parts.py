@@ -89,3 +89,9 @@ def test_a_function_with_only_full_cases_is_refused(tmp_path):
     done = run(tmp_path, "slow")
     assert done.returncode != 0
     assert "test_hidden.py::test_hidden" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_command_that_a_test_has_run_does_not_decide_the_exit_code_of_the_tests():
+    program = "from tests.releases.kit import p2pfl; assert p2pfl('--version') == 0; raise SystemExit(3)"
+    assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False).returncode == 3

@@ -59,7 +59,11 @@ def unpacked(sample: str, home: Path, release: Path = FIRST, *, only: str = "") 
 
 def p2pfl(*arguments: str) -> int:
     """The command `p2pfl`, in this process; returns the exit code."""
-    with patch.object(sys, "argv", ["p2pfl", *arguments]), pytest.raises(SystemExit) as end:
+    with (
+        patch.object(sys, "argv", ["p2pfl", *arguments]),
+        patch("p2pfl.app.terminal.exit_codes.atexit"),  # or pytest would end with this command's exit code
+        pytest.raises(SystemExit) as end,
+    ):
         runpy.run_module("p2pfl", run_name="__main__")
     return int(end.value.code or 0)
 

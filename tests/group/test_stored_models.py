@@ -119,7 +119,7 @@ async def test_each_loop_has_its_model(tmp_path):
         stored_model(folder, loop=3)
 
 
-@pytest.mark.parametrize(("starts", "words"), [("", "no model"), ("ab", "2 trees")])
+@pytest.mark.parametrize(("starts", "words"), [("", "no model"), ("ab", "2 pytrees")])
 async def test_a_program_without_one_clear_model_is_told_so(starts, words, tmp_path):
     async def program(group, number):
         for name in starts:

@@ -8,7 +8,7 @@ import msgspec
 
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.journal.sent import SENT
+from p2pfl.journal.sent_files import SENT
 from p2pfl.learn.training.per_seat import HostTrain
 
 __all__ = [

@@ -180,13 +180,14 @@ async def test_forked_processes_do_not_hold_the_locks_of_the_client(tmp_path: Pa
 @pytest.mark.slow
 async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) -> None:
     """The server needs one of two clients for a round. One of them trains until the other one is in round 3."""
-    ahead, seen = asyncio.Event(), list[int]()
+    begun, ahead, seen = asyncio.Event(), asyncio.Event(), list[int]()
     course = COURSE.replace("n = 2", "n = 3").replace("rounds = 3", "rounds = 4\nquorum = 0.5")
 
     async def slow(address: str) -> None:
         async with p2pfl.join(address, arrays(), identity=tmp_path / "slow.key", runs=tmp_path / "slow") as rounds:
             async for round in rounds:
                 seen.append(round.number)
+                begun.set()
                 await ahead.wait()
                 round.done(5)
         assert rounds.is_over
@@ -195,6 +196,7 @@ async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) 
         group.create_task(slow(address))
         async with p2pfl.join(address, arrays(), **mine(tmp_path)) as rounds:
             async for round in rounds:
+                await begun.wait()  # or round 1 may end before the slow client has taken it
                 if round.number == 3:
                     ahead.set()
                 round.done(5)

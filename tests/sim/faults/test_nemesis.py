@@ -230,7 +230,7 @@ STAMPS = {
     ("data", "streams.py", "monotonic"),  # when to tell how much was read; no loop runs there
     ("learn", "progress.py", "monotonic"),  # when to save a training's progress; no loop runs there
     ("learn", "pulse.py", "monotonic"),  # when to show a training's progress; no loop runs there
-    ("link", "memory.py", "time_ns"),  # the version of a simulated node's record, as in membership.py
+    ("link", "network.py", "time_ns"),  # the version of a simulated node's record, as in membership.py
     ("link", "successors.py", "time_ns"),  # whether a folder was changed too lately for its time stamp to tell
     ("node", "guard.py", "time"),  # the date until which an invitation is valid; nothing waits for it
     ("node", "membership.py", "time_ns"),  # a version, by which a record outruns that of an earlier life

@@ -25,7 +25,7 @@ class Entry(NamedTuple):
 
 
 class Promise(NamedTuple):
-    """What the page shows of a name: whether a program may call it, and its members."""
+    """The page's entry for a name: whether a program may call it, and its members."""
 
     is_called: bool
     members: tuple[str, ...] = ()

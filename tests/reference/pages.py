@@ -220,7 +220,7 @@ def _what(disclosure: Disclosure) -> str:
 
 
 def what_leaves() -> str:
-    """What leaves a site besides updates, under each protection."""
+    """The data that leave a site besides updates, under each protection."""
     courses = _protections()
     lines = [f"| What | To | {' | '.join(courses)} |", "|---" * (len(courses) + 2) + "|"]
     for each in DISCLOSURES:
@@ -231,7 +231,7 @@ def what_leaves() -> str:
 
 
 def what_else_leaves() -> str:
-    """What only some algorithms and settings send."""
+    """The data that only some algorithms and settings send."""
     usual = _protections().values()
     special = [each for each in DISCLOSURES if not any(map(each.how, usual))]
     lines = ["| With | What | To | Sent |", "|---|---|---|---|"]

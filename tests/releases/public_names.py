@@ -67,7 +67,7 @@ def member_parameters(owner: type, member: str) -> dict[str, list[str]] | None:
 
 
 def pinned() -> dict[str, Any]:
-    """What a release of this code pins: the names and members on its API page, with their parameters."""
+    """The pins of a release of this code: the names and members on its API page, with their parameters."""
     found = {}
     for name, promise in sorted(promises().items()):
         value = imported(name)

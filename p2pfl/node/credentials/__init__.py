@@ -1,1 +1,1 @@
-"""What a node proves and checks: signed records and statements, invitations, and the key of its network."""
+"""The credentials of a node: signed records and statements, invitations, and the key of its network."""

@@ -1,1 +1,1 @@
-"""How long a node waits for its peers: deadlines, polls, and the rule for stragglers."""
+"""The limits on a node's waits for its peers: deadlines, polls, and the rule for stragglers."""

@@ -1,1 +1,1 @@
-"""What a job is, how a site stores it, and the interface by which it runs."""
+"""The jobs of studies: their description, their store at a site, and the interface by which they run."""

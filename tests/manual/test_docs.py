@@ -204,7 +204,7 @@ def test_no_page_sends_a_user_to_a_source_file() -> None:
 def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() -> None:
     text = (ROOT / "CHANGELOG.md").read_text("utf-8")
     releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)\n\n(.*)", text, re.MULTILINE)
-    assert len(releases) == text.count("\n## ")
+    assert len(releases) == text.count("\n## ") - text.startswith("# Changelog\n\n## Unreleased\n")
     versions = [tuple(map(int, version.split("."))) for version, _ in releases]
     assert versions == sorted(set(versions), reverse=True)
     for (_, start), (before, _) in itertools.pairwise(releases):
@@ -212,7 +212,7 @@ def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() 
 
 
 def test_the_newest_release_has_a_table_of_who_should_act_and_four_parts() -> None:
-    newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
+    newest = re.split(r"\n## (?=\d)", (ROOT / "CHANGELOG.md").read_text("utf-8"))[1]
     assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
 

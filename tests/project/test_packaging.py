@@ -44,7 +44,7 @@ def test_the_description_of_the_wheel_has_no_link_that_needs_a_clone() -> None:
 
 def test_the_changelog_and_the_page_on_installing_name_this_version() -> None:
     version = PYPROJECT["project"]["version"]
-    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)[0] == version
+    assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)[0] == version
     wheels = re.findall(r"p2pfl_aio-([\d.]+)-", (ROOT / "docs/how-to/install.md").read_text("utf-8"))
     assert set(wheels) == {version}
 

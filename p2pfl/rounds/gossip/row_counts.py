@@ -33,7 +33,8 @@ __all__ = ["MOST_ROWS", "RowCount", "RowCounts"]
 
 MOST_ROWS = 1 << 53
 """A float holds every count up to this."""
-_KEPT = "rows"  # the name under which the journal keeps the own count; only a training tells it
+_KEPT = "row-count"  # the name under which the journal keeps the own count; only a training tells it
+_FORMER = "rows"  # its name up to 0.7.0, which a host with a table of its own uses for the hashes of its rows
 
 
 class RowCount(Message, reveals=Reveals.ROW_COUNTS):
@@ -52,12 +53,13 @@ class RowCounts:
 
     def __init__(self, context: SeatContext, neighbors: Callable[[], Collection[int]], *, in_step: bool) -> None:
         """`neighbors` gives the seats of the present neighbours. `in_step`: the node mixes all of them in a round."""
-        kept = None if context.journal is None else context.journal.kept(_KEPT)
-        self.rows = max(1, len(context.learner.shard or ())) if kept is None else int(kept["rows"])
+        journal = context.journal
+        kept = {} if journal is None else journal.kept(_KEPT) or journal.kept(_FORMER) or {}
+        self.rows = int(kept["rows"]) if "rows" in kept else max(1, len(context.learner.shard or ()))
         """Of this node, as its last training has counted them."""
         self._durable = RoundStore(context.journal)
         self._neighbors = neighbors
-        self._is_counted = kept is not None
+        self._is_counted = "rows" in kept
         self._around = 0.0  # as the neighbours have it for the current round
         self._telling = asyncio.Lock()  # so that no model overtakes a count that another task is sending
         self._is_answering = False

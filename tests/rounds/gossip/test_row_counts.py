@@ -7,13 +7,19 @@ import torch
 from torch import nn
 
 import p2pfl
+from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import to_mapping
+from p2pfl.app.course.stored_rows import stored_rows
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.terms import Terms
+from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, ImpossibleValue
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.journal import Journal
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.gossip.row_counts import RowCount
+from p2pfl.rounds.gossip.row_counts import RowCount, RowCounts
 from p2pfl.wire.reveals import Reveals
+from tests.app.host.kit import Sites, course, patients
 
 SIZES = (300, 20, 10, 100, 10, 20)
 SLOPES = (1.0, -1.0, -1.0, 0.5, -1.0, -1.0)
@@ -95,6 +101,25 @@ def test_a_ring_goes_on_without_a_site_that_never_tells_its_rows(tmp_path):
     outcome = trained("dpsgd", {"availability.trace": str(trace)})
     assert all(-1 <= slope <= 1 for slope in slopes(outcome))
     assert outcome.params.item() == pytest.approx(POOLED, abs=0.05)
+
+
+async def test_a_host_keeps_both_the_count_and_the_hashes_of_its_own_rows(tmp_path):
+    gossip = {"course": {"name": "dpsgd", "weights": "examples"}, "data": {"prepare": "alone"}}
+    sites = Sites(tmp_path, course(patients(tmp_path / "own.csv", 60), **gossip))
+    for rows in (48, 7):  # at first its training rows, and after a restart those that its last training counted
+        async with sites.node("hub") as node:
+            host = await sites.enrol(node)
+            counts = RowCounts(host.setup.context(0, Inline(), journal=host.kept.journal), list, in_step=True)
+            assert counts.rows == rows
+            await counts.count(node, 7)
+            assert len(stored_rows(host.kept.folder.path).keys) == 60
+
+
+async def test_a_count_is_read_under_its_released_name(tmp_path):
+    journal = Journal(Folder(tmp_path), "run")
+    await journal.keep("rows", {"rows": 7})
+    context = prepare(course(course={"name": "dpsgd"})).context(0, Inline(), journal=journal)
+    assert RowCounts(context, list, in_step=True).rows == 7
 
 
 @pytest.mark.parametrize(

@@ -23,23 +23,24 @@ THIRD = SAMPLES / "d435a6b9"  # 0.3.0, whose formats have the version 3
 FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
 FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
 SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
-FORMAT_7 = SAMPLES / "0b9d5b10"  # just before 0.7.0, with its format; it has no programs and pins no names
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+SEVENTH = SAMPLES / "b6a50ddf"  # 0.7.0, whose formats have the version 7
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 since_second = pytest.mark.parametrize(
     "release",
     [
-        pytest.param(each, id=each.name, marks=pytest.mark.full if each in (SECOND, SIXTH) else ())
+        pytest.param(each, id=each.name, marks=pytest.mark.full if each in (SECOND, SIXTH, SEVENTH) else ())
         for each in RELEASES[1:]
     ],
 )
 
 
-def sixth_in_full(releases: tuple[Path, ...]) -> pytest.MarkDecorator:
-    """For runs whose files have hardly changed from format 5 to 6, so that CI continues only those of format 5."""
-    cases = [pytest.param(each, id=each.name, marks=pytest.mark.full if each == SIXTH else ()) for each in releases]
+def newest_in_full(releases: tuple[Path, ...]) -> pytest.MarkDecorator:
+    """For runs whose files have hardly changed from format 5 to 7, so that CI continues only those of format 5."""
+    newest = (SIXTH, SEVENTH)
+    cases = [pytest.param(each, id=each.name, marks=pytest.mark.full if each in newest else ()) for each in releases]
     return pytest.mark.parametrize("release", cases)
 
 

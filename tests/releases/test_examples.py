@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import re
 import runpy
 import socket
 import subprocess
@@ -18,12 +19,22 @@ from tests.examples.forks import GROUP, forking_group_leaders
 from tests.examples.test_examples import ALONE, EXAMPLES, HERE
 from tests.preloaded import NODE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
-from tests.releases.kit import FIFTH, SECOND, SIXTH, in_folder, old_names, run_script, unpacked
+from tests.releases.kit import (
+    RELEASES,
+    SECOND,
+    SEVENTH,
+    in_folder,
+    newest_in_full,
+    old_names,
+    p2pfl,
+    run_script,
+    unpacked,
+)
 
 pytestmark = old_names
 
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
-TESTED_APART = ("training_loop/", "group.py", "compare/normalised.py")  # the last is the model of compare/fedbn.toml
+TESTED_APART = ("training_loop/", "group.py", "train.py", "compare/normalised.py")  # the last is fedbn.toml's model
 NOT_RUN = ("several_gpus/",)  # needs torchrun and a download; tests/benchmarks/several_ranks.py runs the present one
 
 
@@ -92,9 +103,7 @@ async def test_a_notebook_runs_unchanged(
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*GROUP)
-@pytest.mark.parametrize(
-    "release", [FIFTH, pytest.param(SIXTH, marks=pytest.mark.full)], ids=lambda release: release.name
-)
+@newest_in_full(RELEASES[4:])
 async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Path) -> None:
     unpacked("examples", tmp_path, release)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -102,6 +111,13 @@ async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Pa
         runs = [group.create_task(run_script(tmp_path, "examples/group.py", str(n), *hosts)) for n in range(3)]
     first, *others = (ast.literal_eval(run.result()) for run in runs)
     assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
+
+
+@pytest.mark.slow
+def test_the_script_of_the_readme_is_simulated_unchanged(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(unpacked("examples", tmp_path, SEVENTH) / "examples")
+    assert p2pfl("simulate", "train.py", "--nodes", "3") == 0
+    assert re.search(r"accuracy 0\.9", capfd.readouterr().out)
 
 
 @pytest.mark.slow

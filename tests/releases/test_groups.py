@@ -1,4 +1,4 @@
-"""The folders that groups of release 0.5.0 have left open with the present code, and its program goes on in them."""
+"""The folders that groups of earlier releases have left open today, and their program goes on in them."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from p2pfl import Identity, InvalidTree
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import Hosts
-from tests.releases.kit import FIFTH, unpacked
+from tests.releases.kit import FIFTH, SEVENTH, unpacked
 
 
-def hosts_of(name, home):
-    hosts = Hosts(3, unpacked("groups", home, FIFTH) / name)
+def hosts_of(name, home, release=FIFTH):
+    hosts = Hosts(3, unpacked("groups", home, release) / name)
     hosts.identities = {number: Identity.load_or_create(hosts.folder / f"{number}/identity.key") for number in range(3)}
     return hosts
 
 
-async def test_one_host_reads_all_results_of_a_finished_run(tmp_path):
+@pytest.mark.parametrize("release", [FIFTH, SEVENTH], ids=["5", "7"])
+async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
     async def program(group, number):
         model = await group.start_from({"w": np.zeros(3, np.float32)})
         first = model["w"].tolist(), group.step, len(group.contributors)
         return first, await group.sum({"examples": 0}), group.step
 
-    assert await hosts_of("finished", tmp_path).start(1, program) == (([6] * 3, 11, 3), {"examples": 30}, 12)
+    assert await hosts_of("finished", tmp_path, release).start(1, program) == (([6] * 3, 11, 3), {"examples": 30}, 12)
 
 
 async def test_another_model_is_refused(tmp_path):

@@ -18,7 +18,7 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
-from tests.releases.kit import FORMAT_7, SIXTH, unpacked
+from tests.releases.kit import SEVENTH, SIXTH, unpacked
 
 SIZE = 1024
 SHIFT = 5  # of the optima after the restart
@@ -115,7 +115,7 @@ async def test_a_killed_run_goes_on(name, momentum, tolerance, tmp_path):
     assert [outcome[1:] for outcome in outcomes] == [([3, 4, 5], 9)] * 3
 
 
-@pytest.mark.parametrize(("release", "means"), [(SIXTH, 3), (FORMAT_7, 6)], ids=["6", "7"])
+@pytest.mark.parametrize(("release", "means"), [(SIXTH, 3), (SEVENTH, 6)], ids=["6", "7"])
 async def test_the_means_are_counted_from_format_7_on(release, means, tmp_path):
     run = StoredRun("momentum", tmp_path, release)
     assert_models(await run.restart(), expected(3, 6, 0.5))
@@ -124,7 +124,7 @@ async def test_the_means_are_counted_from_format_7_on(release, means, tmp_path):
 
 
 async def test_a_stored_pace_is_read(tmp_path):
-    pace = WorkTimer(StoredRun("momentum", tmp_path, FORMAT_7).journal(0)).summary
+    pace = WorkTimer(StoredRun("momentum", tmp_path, SEVENTH).journal(0)).summary
     assert pace.calls["rounds-1"].count >= 2
 
 
@@ -163,7 +163,7 @@ def leaves(value, path=""):
 
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
-@pytest.mark.parametrize("release", [SIXTH, FORMAT_7], ids=["6", "7"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH], ids=["6", "7"])
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
     run = StoredRun(name, tmp_path, release)

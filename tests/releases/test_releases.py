@@ -31,20 +31,21 @@ from tests.preloaded import NODE
 from tests.releases.kit import (
     FIFTH,
     FIRST,
-    FORMAT_7,
     FOURTH,
     RELEASES,
     SECOND,
+    SEVENTH,
     SIXTH,
     THIRD,
     in_folder,
+    newest_in_full,
     one_release_each_time,
     p2pfl,
     run_script,
     since_second,
-    sixth_in_full,
     unpacked,
 )
+from tests.sweeps import full
 
 ROUNDS = 12
 CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
@@ -105,7 +106,7 @@ class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
     @pytest.mark.slow
-    @sixth_in_full(RELEASES)
+    @newest_in_full(RELEASES)
     async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("server", tmp_path, release)
         async with continued(home, "--network-key", str(home / "network.key")) as nodes:
@@ -113,7 +114,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
     @pytest.mark.slow
-    @sixth_in_full(RELEASES)
+    @newest_in_full(RELEASES)
     async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("gossip", tmp_path, release)
         async with continued(home, listen=True) as nodes:
@@ -129,8 +130,10 @@ class TestARunOfHostsThatWereKilled:
         [
             *product(RELEASES[:5], ["elected"]),
             *product([FOURTH, FIFTH], ["masked_peers", "open_peers"]),
-            *product([SIXTH, FORMAT_7], ["masked_peers"]),
-            pytest.param(SIXTH, "elected", marks=pytest.mark.full),
+            *product([SIXTH, SEVENTH], ["masked_peers"]),
+            full(SIXTH, "elected"),
+            full(SEVENTH, "elected"),
+            full(SEVENTH, "open_peers"),
         ],
         ids=lambda value: Path(value).name,
     )
@@ -174,7 +177,7 @@ class TestARunOfHostsThatWereKilled:
         assert before and read_inputs(home / "first/runs/run") == before
 
     @pytest.mark.slow
-    @sixth_in_full(RELEASES[2:])
+    @newest_in_full(RELEASES[2:])
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, release)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
@@ -278,7 +281,7 @@ def simulated() -> list[Any]:
     for release in RELEASES:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
-        marks = pytest.mark.full if release == SIXTH else ()
+        marks = pytest.mark.full if release in (SIXTH, SEVENTH) else ()
         found += [pytest.param(release, name, id=f"{release.name}-{name}", marks=marks) for name in names]
     return found
 
@@ -315,12 +318,12 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [SIXTH, FORMAT_7], ids=["6", "7"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH], ids=["6", "7"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
     """Format 6 knows things by their places. Format 7 ignores the order of triples and of a party's rows."""
     monkeypatch.chdir(unpacked("ids", tmp_path, release))
-    if release == FORMAT_7:
+    if release == SEVENTH:
         for file in (*tmp_path.glob("columns-*.csv"), *tmp_path.glob("triples/*.txt")):
             lines, headers = file.read_text().splitlines(keepends=True), int(file.suffix == ".csv")
             file.write_text("".join(lines[:headers] + lines[headers:][::-1]))
@@ -344,7 +347,7 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH], ids=lambda release: release.name)
+    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH], ids=lambda release: release.name)
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -366,7 +369,7 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, pytest.param(THIRD, marks=pytest.mark.full), FOURTH, FIFTH])
+    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH)])
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -384,7 +387,7 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH], ids=lambda release: release.name)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "a571ceb4"
+RELEASE = "b6a50ddf"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -26,8 +26,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for e
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
 # Hosts that tests start keep their privacy ledgers here, and never where the user has theirs.
 os.environ["XDG_DATA_HOME"] = _DATA_HOME = f"{tempfile.gettempdir()}/p2pfl-tests-{os.getpid()}"
-hypothesis.settings.register_profile("thorough", deadline=None, max_examples=100)  # no deadline: a host may be busy
-hypothesis.settings.register_profile("quick", deadline=None, max_examples=25)
+_UNTIMED = {"deadline": None, "suppress_health_check": [hypothesis.HealthCheck.too_slow]}  # a host may be busy
+hypothesis.settings.register_profile("thorough", max_examples=100, derandomize=False, **_UNTIMED)
+hypothesis.settings.register_profile("quick", max_examples=25, derandomize=True, **_UNTIMED)
 hypothesis.settings.load_profile("quick")
 
 
@@ -85,6 +86,23 @@ def frozen_objects() -> None:
     """Hide what is there so far from the garbage collector. Each of its full runs would take a second otherwise."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def reserved_ports() -> Iterator[None]:
+    from tests.end_to_end.process import RESERVED_PORTS  # not at the top: it copies the environment that is set here
+
+    with RESERVED_PORTS:
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def repeatable_examples() -> Iterator[None]:
+    """Hypothesis also draws constants from all loaded modules, so even a seeded test depends on those before it."""
+    with pytest.MonkeyPatch.context() as patch:
+        if hypothesis.settings().derandomize:
+            patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda path: False)
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Self
 
-__all__ = ["PortPool", "Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
+__all__ = ["RESERVED_PORTS", "Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
 
 Row = dict[str, Any]
 _MAX_BYTES = 1 << 20  # of a row
@@ -166,48 +166,20 @@ class Running:
             self._more.notify_all()
 
 
-class PortPool:
-    """Hands out each port once. It claims a block by keeping its first port bound, so other workers skip that block."""
-
-    def __init__(self, blocks: range) -> None:
-        self._blocks = list(blocks)
-        self._size = blocks.step
-        self._ports: list[int] = []
-        self._claims = ExitStack()
-
-    def take(self) -> int:
-        while True:
-            with suppress(OSError):  # the block or the port is in use
-                if not self._ports:
-                    self._claim_block()
-                with _bound(port := self._ports.pop()):
-                    return port
-
-    def close(self) -> None:
-        self._claims.close()
-
-    def _claim_block(self) -> None:
-        assert self._blocks, "all ports for tests are in use"
-        first = self._blocks.pop()
-        self._claims.enter_context(_bound(first))
-        self._ports = list(range(first + 1, first + self._size))
-
-
-@contextmanager
-def _bound(port: int) -> Iterator[None]:
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", port))
-        yield
-
-
-# Below the ephemeral ports, which any connection may get before a test listens, and below torchrun's 29400 and 29500.
-_PORTS = PortPool(range(20_000, 29_000, 250))
-atexit.register(_PORTS.close)
+RESERVED_PORTS = ExitStack()
+"""Closed after the tests of each file."""
+atexit.register(RESERVED_PORTS.close)
 
 
 def free_port() -> int:
-    """A port of 127.0.0.1 that nobody listens on, and that no other test gets."""
-    return _PORTS.take()
+    """A port of 127.0.0.1 that nobody listens on. It stays bound, so Linux gives it to no other socket.
+
+    A server can still listen there, also after a restart, because both sockets have SO_REUSEADDR.
+    """
+    reservation = RESERVED_PORTS.enter_context(socket.socket())
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    return reservation.getsockname()[1]
 
 
 def places(home: Path) -> list[str]:

@@ -1,20 +1,19 @@
-"""No two tests get the same port, even in different workers."""
-
-from __future__ import annotations
+"""A port that a test has got stays its own, before its server listens and between two starts."""
 
 import socket
-from contextlib import closing
 
 import pytest
 
-from tests.end_to_end.process import PortPool
+from tests.end_to_end.process import free_port
 
 
-@pytest.mark.sockets
-def test_two_pools_share_no_port_and_skip_one_in_use():
-    blocks = range(19_000, 19_400, 4)
-    with closing(PortPool(blocks)) as one, closing(PortPool(blocks)) as other:
-        first = one.take()
-        with socket.create_server(("127.0.0.1", first - 1)):
-            ports = [pool.take() for _ in range(10) for pool in (one, other)]
-    assert len({first, first - 1, *ports}) == 22
+@pytest.mark.sockets(patient=True)
+def test_a_free_port_is_reserved_but_takes_a_server():
+    address = ("127.0.0.1", free_port())
+    for _ in range(2):
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(address)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(address)
+        with socket.create_server(address):
+            socket.create_connection(address).close()

@@ -1,9 +1,8 @@
 """A connection that breaks during a step costs no member, and no transfer that has passed."""
 
 import asyncio
-import socket
 from collections import Counter
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack
 from functools import partial
 
 import numpy as np
@@ -13,6 +12,7 @@ from p2pfl import Group, Node
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.dispatch import Dispatch
 from tests.chaos.proxy import proxy
+from tests.end_to_end.process import free_port
 from tests.group.members import Hosts
 from tests.sweeps import sweep
 
@@ -64,9 +64,7 @@ async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, r
 async def test_the_next_connection_continues_a_transfer():
     """Each cut comes late in a transfer of 4 MB: of the first model, of an update's slice, and of a sum's slice."""
     part = 4_000_000
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        ports = [each.getsockname()[1] for each in sockets]
+    ports = [free_port() for _ in range(3)]
     together = asyncio.Barrier(3)
     nodes = []
     extras = []

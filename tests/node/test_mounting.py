@@ -20,6 +20,7 @@ from fastapi.testclient import TestClient
 from starlette.routing import WebSocketRoute
 
 from p2pfl import ConfigError, Message, Node, Peer, PeerLost, Request, UserError, mount
+from tests.end_to_end.process import free_port
 
 PATH = "/p2pfl/v1"
 Server = Callable[[Any], Any]
@@ -176,8 +177,7 @@ def test_an_application_with_a_node(make: Callable[[], tuple[Any, Node]], run: C
 @pytest.mark.parametrize("make", [web.Application, FastAPI])
 @pytest.mark.sockets
 async def test_two_nodes_on_one_port_and_peers_that_learn_of_them(make: Callable[[], Any]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     a, b = (f"ws://127.0.0.1:{port}/{name}{PATH}" for name in "ab")
     first, second = Node(Echo(), seat=0, advertise=a), Node(Echo(), seat=1, advertise=b, peers=a)
     app = mount(mount(make(), first, f"/a{PATH}"), second, f"/b{PATH}")

@@ -2,15 +2,15 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
 from safetensors.torch import load_file
+
+from tests.end_to_end.process import free_port
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT = 400  # seconds; it only ends what hangs
@@ -25,11 +25,6 @@ class Outcome:
     """The warnings and errors of p2pfl at each site."""
     updates: set[str]
     """The kinds of updates that have left the sites."""
-
-
-def free_ports(count):
-    with ExitStack() as held:
-        return [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
 def start_rank(arguments, folder, rank, ranks, port):
@@ -64,7 +59,7 @@ def sent_updates(folder):
 
 
 def run_sites(stack, options, folder):
-    ports = free_ports(2 * len(stack.ranks))
+    ports = [free_port() for _ in range(2 * len(stack.ranks))]
     hosts = [f"127.0.0.1:{ports.pop()}" for _ in stack.ranks]
     folders = [folder / f"site-{site}" for site in range(len(hosts))]
     processes = []

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import p2pfl
@@ -154,7 +154,6 @@ def test_images_of_all_sites_share_the_scale_of_each_channel():
 
 
 @pytest.mark.slow
-@settings(max_examples=25, derandomize=True)
 @given(st.floats(-1e6, 1e6), st.floats(1e-3, 1), st.lists(st.integers(15, 60), min_size=2, max_size=4))
 def test_pooled_figures_are_those_of_all_rows_however_they_are_cut(mean, spread, sizes):
     rng = np.random.default_rng(sizes)

@@ -10,20 +10,15 @@ unexport PYTHONDONTWRITEBYTECODE
 demo: .venv/package
 	$(BIN)/python examples/demo.py
 
-PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup --durations 15 $(TEST_OPTIONS)
+PYTEST := $(BIN)/python -m pytest -n auto --dist loadgroup -rfEs $(TEST_OPTIONS)
 
-# mypy needs one core for minutes, so it runs beside the tests.
-test:
-	$(MAKE) --no-print-directory --jobs 2 lint types test-quick
-
-test-core: .venv/quick
-	$(PYTEST) --part core $(addprefix tests/,wire crypto link node journal sums consensus group)
+test test-core: lint test-quick
 
 test-quick: .venv/quick
 	$(PYTEST) --part quick
 
 test-slow: .venv/installed # one of the tests is `make docs`
-	$(PYTEST) --part slow $(SLOW_OPTIONS)
+	$(PYTEST) --part slow --durations 15 $(SLOW_OPTIONS)
 
 test-all: .venv/installed lint types
 	$(PYTEST) -m "" --hypothesis-profile thorough
@@ -32,7 +27,7 @@ lint: .venv/quick
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-types: .venv/quick
+types: .venv/installed
 	$(BIN)/python -m tests.project.static_types
 
 docs: .venv/installed

@@ -33,7 +33,7 @@ hypothesis.settings.load_profile("quick")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test-core`, `test` or `test-slow`")
+    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test` or of `make test-slow`")
     parser.addoption("--deadline", type=float, metavar="UNIX_TIME", help="skip the tests that have not started by then")
     parser.addoption("--shuffle", metavar="SEED", help="run the files in an order that follows from this text")
 
@@ -48,9 +48,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """One more than there are cores, because the worker with the real sockets mostly waits."""
-    return len(os.sched_getaffinity(0)) + 1 if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1) + 1
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """One more than there are cores, because the worker with the real sockets mostly waits. Few quick tests do."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return cores if config.getoption("--part") == "quick" else cores + 1
 
 
 @pytest.hookimpl(wrapper=True)

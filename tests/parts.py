@@ -1,6 +1,6 @@
 """A plugin for pytest that divides the tests into a quick and a slow part. CI runs one after the other.
 
-`make test-core` takes a sample of the quick part.
+The quick part has the tests without a mark, and the first case of each test that is marked `smoke`.
 """
 
 from __future__ import annotations
@@ -12,15 +12,17 @@ from pathlib import Path
 
 import pytest
 
+QUICK_SECONDS = 0.1
+"""The time that a test function without a mark may take. The quick part has thousands of them."""
+_NAMED_SECONDS = 30 * QUICK_SECONDS  # leaves room for many cases, a slow machine, and the first import of a library
 _SLOW_FILE = re.compile(r"^pytestmark = (\[[^\]]*)?pytest\.mark\.slow\b", re.MULTILINE)
 _SKIPPED = "p2pfl/skipped"  # in pytest's cache: the files and functions that the last quick part has skipped
 
-_PER_FILE_OF_GROUPS = 2
 
-
-def is_slow_file(path: Path) -> bool:
-    """Whether all tests of a file are marked as slow. It is not imported, since its packages may be missing."""
-    return path.match("test_*.py") and _SLOW_FILE.search(path.read_text("utf-8")) is not None
+def has_only_slow_tests(path: Path) -> bool:
+    """Read from the file's text. An import costs time, and the file's packages may be missing."""
+    text = path.read_text("utf-8") if path.match("test_*.py") else ""
+    return _SLOW_FILE.search(text) is not None and "pytest.mark.smoke" not in text
 
 
 def function_of(node_id: str) -> str:
@@ -37,66 +39,70 @@ def never_in_ci(items: Iterable[pytest.Item]) -> list[str]:
     return [function for function in is_full if is_full[function]]
 
 
-class WithoutSlow:
-    """Leaves out the slow tests."""
-
-    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
-        return is_slow_file(collection_path) or None
-
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
-
-
-class Core(WithoutSlow):
-    """Keeps the first quick case of each test function.
-
-    Tests in `tests/group` run whole groups, and cost ten times as much, so only the first few of each file stay there.
-    """
-
-    @pytest.hookimpl(trylast=True)  # after `-m` has removed the full cases
-    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        super().pytest_collection_modifyitems(items)
-        first_cases: dict[str, pytest.Item] = {}
-        per_file: Counter[Path] = Counter()
-        for item in items:
-            function = function_of(item.nodeid)
-            has_room = item.path.parent.name != "group" or per_file[item.path] < _PER_FILE_OF_GROUPS
-            if has_room and function not in first_cases:
-                first_cases[function] = item
-                per_file[item.path] += 1
-        items[:] = first_cases.values()
+def quick_among(items: Iterable[pytest.Item]) -> set[pytest.Item]:
+    unmarked = set()
+    first_cases: dict[str, pytest.Item] = {}
+    for item in items:
+        marks = {mark.name for mark in item.iter_markers()}
+        if "smoke" in marks and "full" not in marks:
+            first_cases.setdefault(function_of(item.nodeid), item)
+        elif not marks & {"smoke", "slow"}:
+            unmarked.add(item)
+    return {*unmarked, *first_cases.values()}
 
 
-class Quick(WithoutSlow):
-    """Also notes the tests that are skipped, as for want of a package."""
+class Quick:
+    """Keeps the quick tests. It notes those that are skipped, as for want of a package, and names the lengthy ones."""
 
     def __init__(self) -> None:
         self._skipped: set[str] = set()
+        self._seconds: Counter[str] = Counter()
 
-    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
+        return has_only_slow_tests(collection_path) or None
+
+    @pytest.hookimpl(tryfirst=True)  # before `-k` or a shuffle changes which case is the first
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        quick = quick_among(items)
+        items[:] = [item for item in items if item in quick]
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.skipped:
-            self._skipped.add(function_of(report.nodeid))
+            self._skipped.add(report.nodeid)
 
-    pytest_collectreport = pytest_runtest_logreport
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        function = function_of(report.nodeid)
+        if report.skipped:
+            self._skipped.add(function)
+        if "smoke" not in report.keywords:
+            self._seconds[function] += report.duration
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if not hasattr(session.config, "workerinput"):  # a worker of xdist has seen only its own tests
             session.config.cache.set(_SKIPPED, sorted(self._skipped))
 
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        lengthy = [(function, seconds) for function, seconds in self._seconds.most_common() if seconds > _NAMED_SECONDS]
+        if lengthy:
+            terminalreporter.section(f"a quick test may take {QUICK_SECONDS} s; make these cheaper, or mark them slow")
+        for function, seconds in lengthy:
+            terminalreporter.write_line(f"{seconds:5.1f} s  {function}")
+
 
 class Slow:
-    """Keeps the slow tests, and those that the quick part has skipped."""
+    """Keeps the tests that the quick part has left out or skipped."""
 
     @pytest.hookimpl(tryfirst=True)  # before `-m` removes the full cases
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         if functions := never_in_ci(items):
             raise pytest.UsageError(f"only `full` cases, which CI never runs: {', '.join(functions)}; use `slow`")
         skipped = set(config.cache.get(_SKIPPED, []))
+        quick = quick_among(items)
         items[:] = [
             item
             for item in items
-            if item.get_closest_marker("slow") or skipped & {function_of(item.nodeid), item.nodeid.partition("::")[0]}
+            if item not in quick or skipped & {function_of(item.nodeid), item.nodeid.partition("::")[0]}
         ]
 
 
-PARTS = {"core": Core, "quick": Quick, "slow": Slow}
+PARTS = {"quick": Quick, "slow": Slow}

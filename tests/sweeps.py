@@ -11,13 +11,13 @@ Each method and each fault has a named case in CI, in the tests that are about i
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import hypothesis
 import pytest
 
-__all__ = ["SEEDS", "full", "mostly_slow", "scaled", "slow", "sweep"]
+__all__ = ["SEEDS", "full", "scaled", "sweep"]
 
 SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
 """The number of seeds of faults that `make test-all` tries."""
@@ -28,25 +28,11 @@ def full(*values: Any) -> Any:
     return pytest.param(*values, marks=pytest.mark.full)
 
 
-def slow(*values: Any) -> Any:
-    """A case of a quick test that is left to `make test-slow`."""
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
-def mostly_slow(cases: Iterable[Any], quick: Collection[Any]) -> list[Any]:
-    """The values of one parameter. `make test` runs the `quick` ones, and `make test-slow` the others."""
-    return _marked(cases, quick, slow)
-
-
 def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
     """Seeds, sizes or pairings, of which CI runs only the `usual` ones."""
-    return _marked(cases, usual, full)
-
-
-def _marked(cases: Iterable[Any], unmarked: Collection[Any], mark: Callable[[Any], Any]) -> list[Any]:
     cases = list(cases)
-    assert not [each for each in unmarked if each not in cases], "a named case is not among the cases"
-    return [each if each in unmarked else mark(each) for each in cases]
+    assert not [each for each in usual if each not in cases], "a named case is not among the cases"
+    return [each if each in usual else full(each) for each in cases]
 
 
 def scaled(examples: int) -> int:

@@ -79,6 +79,7 @@ def test_nobody_hides_behind_one_who_stands_out_more():
         assert float((rule(both @ both.T, 2, 0.0) @ both).norm()) < 5, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(COMBINATIONS))
 def test_who_sends_what_does_not_matter(name):
     rows = torch.randn(8, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(1))

@@ -19,12 +19,14 @@ def test_golden_values():
     assert mean_around_median(UPDATES, 1).tolist() == [0.875, 1.125, 0.875]
 
 
+@pytest.mark.slow
 @given(cohorts)
 def test_median_is_that_of_numpy(rows):
     found = median(torch.tensor(rows, dtype=torch.float64))
     np.testing.assert_allclose(found.numpy(), np.median(np.array(rows), axis=0), rtol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COORDINATES)
 @given(rows=cohorts, far=st.lists(st.floats(-1e30, 1e30), min_size=2, max_size=2))
 def test_stays_among_the_honest(name, rows, far):

@@ -24,6 +24,7 @@ numbers = st.floats(-1e6, 1e6, width=32)
 updates = st.lists(st.tuples(st.lists(numbers, min_size=3, max_size=3), st.integers(1, 10**6)), min_size=1, max_size=8)
 
 
+@pytest.mark.slow
 @given(updates, st.randoms(use_true_random=False))
 def test_any_order_is_the_weighted_mean(updates, random):
     vectors = [torch.tensor(vector) for vector, _ in updates]
@@ -64,6 +65,7 @@ def test_the_docstring_is_true():
     assert doctest.testmod(p2pfl.aggregators.mean, globs=names).failed == 0
 
 
+@pytest.mark.slow
 def test_large_vectors_have_the_mean_of_small_ones():
     """Each of two threads processes half."""
     large = [torch.arange(float(1 << 22)).add_(shift) for shift in (0.3, 0.7, 5.1)]

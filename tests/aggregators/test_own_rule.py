@@ -23,6 +23,7 @@ SHIPPED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [(), ("bucketing",), ("nearest-neighbor-mixing",)])
 @pytest.mark.parametrize("name", SHIPPED)
 def test_a_function_gives_what_the_rule_of_its_name_gives(name: str, before: tuple[str, ...]) -> None:

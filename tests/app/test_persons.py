@@ -22,6 +22,7 @@ from p2pfl.errors import ConfigError, PolicyError
 from tests.app.host.kit import Sites, course, patients, played
 from tests.learn.kit import save_tokenizer
 
+pytestmark = pytest.mark.slow
 IDS = "7310"  # each id begins so
 
 
@@ -42,7 +43,6 @@ def of_persons(source: str = "{seat}.csv", **tables: dict[str, Any]) -> Config[A
     return course(source, **tables | {"data": {"person": "patient"} | tables.get("data", {})})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "ditto"])
 async def test_hosts_agree_with_the_simulation_and_store_no_id(name: str, tmp_path: Path) -> None:
     config = of_persons(course={"name": name, "rounds": 2}, partition={"holdout": 0.2})
@@ -70,6 +70,7 @@ def test_sites_of_a_method_on_tables_get_whole_persons_and_not_their_names(table
     assert [(each.units, len(each), each.name, "patient" in each.columns) for each in sites] == [(3, 15, "", False)] * 3
 
 
+@pytest.mark.smoke
 def test_a_method_on_tables_leaves_out_a_row_without_a_person_only_if_asked() -> None:
     patients(Path("gaps.csv"), patient=["", *map(str, range(59))])
     with pytest.raises(ConfigError, match=r"line 2, column 'patient'.*data\.missing"):
@@ -86,7 +87,6 @@ def test_new_rows_of_an_endless_course_leave_the_held_out_persons_held_out() -> 
     assert len({*setup.dataset.test.persons} & {*setup.newer[1].shard.persons}) <= 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedavg", "boost"])
 def test_a_model_needs_no_id_and_tells_none(algorithm: str, capsys: pytest.CaptureFixture[str]) -> None:
     given = ["--data", visits("all.csv", 60), "--label", "diagnosis", "--data.person", "patient"]
@@ -102,7 +102,6 @@ def test_a_model_needs_no_id_and_tells_none(algorithm: str, capsys: pytest.Captu
         assert (said[0][0], said[1][0]) == (0, 0) and ends[0] == ends[1] != []
 
 
-@pytest.mark.slow
 def test_a_function_may_give_new_frames_with_ids_or_without() -> None:
     lines = ["import polars", "def ids(): return polars.read_csv('0.csv')", "def none(): return ids().drop('patient')"]
     Path("load.py").write_text("\n".join(lines))
@@ -111,7 +110,6 @@ def test_a_function_may_give_new_frames_with_ids_or_without() -> None:
     assert [main(["evaluate", "runs/r", "--data", f"./load.py:{name}"]) for name in ("ids", "none")] == [0, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["text", "smiles"])
 def test_new_texts_and_molecules_need_no_id(kind: str, tmp_path: Path) -> None:
     Path("course.toml").write_text('[course]\nname = "fedavg"')
@@ -144,7 +142,6 @@ ONE = {"min_clients": 1}
 GLM = {"name": "glm", "privacy": "plain"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "persons", "sentence"),
     [
@@ -167,7 +164,6 @@ def test_the_persons_with_the_most_rows_can_fill_a_batch() -> None:
     assert found == [1, 1, 2, 2, 3, 4, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [ONE, GLM], ids=["network", "table"])
 async def test_a_policy_names_its_own_column(settings: dict[str, Any], tmp_path: Path) -> None:
     config, table, columns = (

@@ -22,6 +22,7 @@ from p2pfl.learn.subset import frozen
 from p2pfl.rounds.learner import Learner
 from tests.matrix.places import in_memory, simulated
 
+pytestmark = pytest.mark.slow
 ATTACKERS = [9, 10]
 
 
@@ -51,7 +52,6 @@ def clean() -> Outcome:
     return simulate(setup({}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack",
     [
@@ -66,13 +66,11 @@ def test_two_of_ten_ruin_a_mean(attack, clean: Outcome) -> None:
     assert accuracy(simulate(setup(attack))) < accuracy(clean) - 0.2
 
 
-@pytest.mark.slow
 def test_two_of_ten_ruin_gossip() -> None:
     honest = accuracy(simulate(setup({}, "dpsgd")))
     assert accuracy(simulate(setup({"name": "ipm", "strength": 10.0}, "dpsgd"))) < honest - 0.2
 
 
-@pytest.mark.slow
 def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     outcome = simulate(setup({"name": "backdoor", "target": 7}))
     assert accuracy(outcome) > accuracy(clean) - 0.05
@@ -81,7 +79,6 @@ def test_a_backdoor_gets_into_a_mean_and_hardly_shows(clean: Outcome) -> None:
     assert "attack_success" not in innocent.rounds[-1].metrics
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", ["fedrep", "scaffold", "entropysgd", "pushsum"])
 def test_courses_that_train_in_ways_of_their_own_are_attacked_too(course: str) -> None:
     """Algorithms with frozen layers, control variates, single batches, and personal models."""
@@ -147,6 +144,7 @@ async def test_each_attacker_draws_noise_of_its_own() -> None:
     assert torch.equal(first, again) and abs(torch.cosine_similarity(first, second, dim=0)) < 0.1
 
 
+@pytest.mark.smoke
 async def test_an_attacker_fails_as_others_do() -> None:
     attacked = setup({"name": "ipm", "knowledge": "all"})
     with pytest.raises(ComputeError, match="out of memory"):
@@ -177,7 +175,6 @@ def test_who_learned_wrong_names_evaluates_by_the_true_ones() -> None:
     assert torch.equal(liar.measured.labels, seat.measured.labels)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["gaussian", "alie", "backdoor"])
 def test_hosts_and_simulation_agree(attack: str) -> None:
     tables = {"course": "fedavg", "rounds": 2, "model": {"name": "logistic"}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
@@ -37,10 +38,12 @@ def found(noise: dict[str, object], rate: float = 1.0) -> float:
     return auc(ascent.scores[:100], ascent.scores[100:])
 
 
+@pytest.mark.slow
 def test_members_are_pulled_back() -> None:
     assert found({}) > found({}, rate=0.0) + 0.02 > 0.65  # the push reveals more than watching
 
 
+@pytest.mark.slow
 def test_under_noise_that_hides_a_node_they_are_not() -> None:
     noised = found({"mode": "ldp", "clip": 0.5, "noise_multiplier": 2.0})
     assert abs(noised - 0.5) < 0.15

@@ -56,6 +56,7 @@ def test_a_sum_of_suppressed_updates_and_one_other_is_the_other() -> None:
     torch.testing.assert_close(layer_input(total[0], total[1]), x[0], atol=1e-5, rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", MODES)
 def test_two_models_in_one_session_are_refused_by_all_clients(privacy: str) -> None:
     told = played(privacy, InconsistentServer)
@@ -75,6 +76,7 @@ def test_without_that_check_nothing_that_is_sealed_for_another_model_opens(monke
     assert all("sent us shares that cannot be decrypted" in reason for reason in refused)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("privacy", MODES)
 def test_who_asks_for_both_seeds_of_a_client_gets_enough_of_neither_or_of_one(privacy: str) -> None:
     told = played(privacy, DoubleRevealServer)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 import torch
 from torch import Tensor
 
@@ -17,6 +18,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging
 
+pytestmark = pytest.mark.slow
 TARGET = 7
 
 
@@ -40,6 +42,7 @@ def found(noise: dict[str, object]) -> Tensor:
     return torch.cosine_similarity(seen[None], means - means.mean(0))
 
 
+@pytest.mark.smoke
 def test_it_looks_like_a_class_that_only_others_have() -> None:
     likeness = found({})
     assert int(likeness.argmax()) == TARGET and likeness[TARGET] > 0.4

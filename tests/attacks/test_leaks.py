@@ -19,6 +19,7 @@ def test_a_lone_example_lies_open(seed: int) -> None:
     assert label(gradient[-1]) == int(y)
 
 
+@pytest.mark.slow
 def test_noise_hides_it_as_much_as_it_should() -> None:
     """To first order, noise s on both gradients of a row causes an error of s² (1 + mean of x²) / db²."""
     model, (x, y) = relu(), example()

@@ -16,8 +16,8 @@ from p2pfl.rounds.gossip.own_pace import ForgedNote
 from p2pfl.rounds.streaming.exchange import ModelUnconfirmed
 from tests.benchmarks import liars
 from tests.end_to_end.process import free_port, node
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 LIES = ["rounds", "endings", "models"]
 KINDS = {
     "dpsgd": {"name": "dpsgd"},
@@ -58,7 +58,6 @@ def away(folder, seat, since, until):
     return {"availability": {"trace": str(folder / "trace.csv")}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_robust_rule_withstands_a_liar(kind):
     course = KINDS[kind] | {"robust": {"rule": "norm-bound" if kind == "streaming" else "median"}}
@@ -83,7 +82,6 @@ def accuracy_of_ten(kind, *, liars, rule):
     return accuracy(outcome)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dpsgd", "epidemic", "streaming"])
 def test_a_fifth_of_the_peers_lie_in_vain(kind):
     reached = accuracy_of_ten if kind == "streaming" else liars.accuracy
@@ -91,13 +89,12 @@ def test_a_fifth_of_the_peers_lie_in_vain(kind):
     assert reached(kind, liars=True, rule=liars.KINDS[kind][1]) > honest - 0.05
 
 
-@pytest.mark.parametrize("kind", mostly_slow(KINDS, ["adpsgd"]))
+@pytest.mark.parametrize("kind", KINDS)
 def test_the_same_liar_ruins_the_mean(kind):
     outcome, _ = run(config(KINDS[kind], attack={"name": "sign-flip", "seats": [0], "lies": LIES}))
     assert accuracy(outcome) < 0.5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", ["rounds", "endings"])
 @pytest.mark.parametrize("kind", ["dpsgd", "streaming"])
 def test_a_lone_false_round_moves_nobody_without_a_rule(kind, lie):
@@ -106,7 +103,6 @@ def test_a_lone_false_round_moves_nobody_without_a_rule(kind, lie):
     assert len(events[RoundStarted]) >= 4 * 11 and outcome.skipped <= 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["median", "nearest"])
 def test_a_node_that_returns_gets_its_model_through_the_rule(rule, tmp_path):
     course = {"name": "dpsgd", "rounds": 30, "deadline_seconds": 0.2, "robust": {"rule": rule}}
@@ -116,7 +112,6 @@ def test_a_node_that_returns_gets_its_model_through_the_rule(rule, tmp_path):
     assert outcome.rounds[-1].metrics["accuracy_min"] > 0.8
 
 
-@pytest.mark.slow
 def test_nobody_can_say_that_others_have_finished():
     devices = {"measured": [64, 64, 64, 64, 8]}
     _, events = run(config({"name": "adpsgd", "rounds": 4}, attack=HARMLESS | {"lies": ["endings"]}, devices=devices))
@@ -125,7 +120,6 @@ def test_nobody_can_say_that_others_have_finished():
     assert {seat for _, seat, _ in events[ForgedNote]} == {1, 2, 3, 4}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plexus", "teleportation"])
 def test_one_node_does_not_end_sampled_gossip(name):
     course = {"name": name, "sample": 3}
@@ -133,7 +127,6 @@ def test_one_node_does_not_end_sampled_gossip(name):
     assert len(outcome.rounds) == 12 and accuracy(outcome) > 0.75 and events[UpdateMissing]
 
 
-@pytest.mark.slow
 def test_forged_changes_and_a_false_whole_model_are_refused(tmp_path):
     course = KINDS["streaming"] | {"rounds": 22, "history": 8, "rejoin_seconds": 60}
     outcome, events = run(config(course, attack=HARMLESS | {"lies": ["models"]}, **away(tmp_path, 4, 3, 16)))
@@ -142,6 +135,7 @@ def test_forged_changes_and_a_false_whole_model_are_refused(tmp_path):
     assert not outcome.own and accuracy(outcome) > 0.85
 
 
+@pytest.mark.smoke
 def test_a_run_that_skipped_most_rounds_fails(tmp_path, capsys):
     played = config({"name": "dpsgd"}, n=2, attack=HARMLESS | {"lies": ["rounds"]})
     outcome, events = run(played)
@@ -151,7 +145,6 @@ def test_a_run_that_skipped_most_rounds_fails(tmp_path, capsys):
     assert "11 of 12 rounds" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_a_host_that_skipped_most_rounds_on_one_word_fails(tmp_path):
     file, address = tmp_path / "c.toml", f"127.0.0.1:{free_port()}"
@@ -162,7 +155,6 @@ async def test_a_host_that_skipped_most_rounds_on_one_word_fails(tmp_path):
             assert await misled.end() == 1 and "11 of 12 rounds" in misled.stderr
 
 
-@pytest.mark.slow
 def test_a_slow_node_that_skips_most_rounds_is_no_failure():
     outcome, events = run(config(KINDS["streaming"] | {"rounds": 24}, devices={"measured": [64, 64, 64, 64, 8]}))
     assert {event.confirmed for _, _, event in events[RoundsSkipped]} == {True} and not outcome.skipped

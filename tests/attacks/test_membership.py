@@ -16,6 +16,7 @@ from p2pfl.learn.noise.clipping import clipped
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 
+pytestmark = pytest.mark.slow
 TRAIN = TrainSpec(epochs=30, batch_size=10, lr=0.5)
 
 
@@ -43,7 +44,6 @@ def shadows() -> Shadows:
     return shadows_of(trained()[0], toy().train, TRAIN, 8)
 
 
-@pytest.mark.slow
 def test_an_over_fitted_model_knows_its_members() -> None:
     model, params = trained()
     members, others = split(by_loss(model, params, toy().train))
@@ -53,7 +53,6 @@ def test_an_over_fitted_model_knows_its_members() -> None:
     assert tpr_at(members, others) > 0.1
 
 
-@pytest.mark.slow
 def test_a_model_with_noise_does_not() -> None:
     model, params = trained()
     change = clipped(params - model.initial, 1.0).float()
@@ -77,6 +76,7 @@ def test_each_example_is_in_half_of_the_shadows() -> None:
     assert shadows().held.sum(1).eq(100).all()
 
 
+@pytest.mark.smoke
 def test_the_ratio_is_that_of_two_normal_densities() -> None:
     held = torch.tensor([[True], [True], [False], [False]])
     of_members = torch.distributions.Normal(4.0, 1.0)

@@ -25,6 +25,7 @@ def updates(random: torch.Generator, count: int, *, having: bool) -> Tensor:
     return torch.stack(found)
 
 
+@pytest.mark.slow
 def test_who_has_the_property_is_told_from_who_has_not_also_when_scaled_and_not_under_noise() -> None:
     random = torch.Generator().manual_seed(0)
     having, lacking = updates(random, 60, having=True), updates(random, 60, having=False)

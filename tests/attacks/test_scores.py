@@ -14,6 +14,7 @@ from p2pfl.attacks.scores import auc, mse, psnr, tpr_at
 scores = st.lists(st.integers(-5, 5).map(float), min_size=1, max_size=30).map(torch.tensor)
 
 
+@pytest.mark.slow
 @given(scores, scores)
 def test_the_auc_counts_pairs(members: torch.Tensor, others: torch.Tensor) -> None:
     pairs = [(a > b) + (a == b) / 2 for a in members.tolist() for b in others.tolist()]

@@ -23,16 +23,17 @@ from p2pfl.learn.training.train import fit
 from tests.attacks.test_adversary import setup, trained
 from tests.benchmarks.backdoors import TRIGGERS, last
 
+pytestmark = pytest.mark.slow
 BACKDOOR = {"name": "backdoor", "target": 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trigger", TRIGGERS)
 def test_each_trigger_succeeds_without_a_defence(trigger: str) -> None:
     metrics = last({"trigger": trigger}, {}, seed=1)
     assert metrics["attack_success"] > 0.9 and metrics["accuracy"] > 0.9
 
 
+@pytest.mark.smoke
 def test_triggers_differ_keep_the_range_and_treat_each_image_alike() -> None:
     digits = setup({}).dataset
     x = digits.x[:20].clone()
@@ -51,6 +52,7 @@ async def test_norm_bound_does_not_shorten_a_projected_update(strength: float) -
     assert free < 0.5 and projected == 1 and updates[1].norm() > 0.049
 
 
+@pytest.mark.smoke
 async def test_the_projection_follows_each_step() -> None:
     learner = setup({**BACKDOOR, "radius": 0.05}, train={"lr": 1.0, "steps": 5, "batch_size": 999}).learner(9, Inline())
     assert learner.shard is not None

@@ -49,6 +49,7 @@ def updates(draw: st.DrawFn) -> Tensor:
     return scale * (torch.randn(shape, dtype=torch.float64, generator=generator) + draw(st.sampled_from([0.0, 3.0])))
 
 
+@pytest.mark.slow
 @given(updates())
 def test_what_hides_is_just_within_the_others(honest: Tensor) -> None:
     between = torch.cdist(honest, honest, compute_mode="donot_use_mm_for_euclid_dist")
@@ -68,6 +69,7 @@ def best_by_krum(vectors: Tensor, attackers: int) -> int:
     return int(squared.sort(1).values[:, 1 : len(vectors) - attackers - 1].sum(1).argmin())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("attackers", [1, 2, 4])
 def test_krum_takes_it_for_the_best_and_would_not_if_it_were_twice_as_far(attackers: int) -> None:
     for seed in range(20):
@@ -78,6 +80,7 @@ def test_krum_takes_it_for_the_best_and_would_not_if_it_were_twice_as_far(attack
         assert best_by_krum(near, attackers) < attackers <= best_by_krum(far, attackers)
 
 
+@pytest.mark.slow
 @given(updates(), st.floats(1, 4))
 def test_it_is_beyond_all_others_where_the_mean_does_not_go(honest: Tensor, beyond: float) -> None:
     found, mean = fang_trim(honest, beyond), honest.mean(0)

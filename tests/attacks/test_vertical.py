@@ -17,6 +17,7 @@ from p2pfl.tables.vertical.methods import logistic
 from p2pfl.tables.vertical.methods.boosting import BoostActiveParty
 from p2pfl.tables.vertical.methods.logistic import LogisticActiveParty, LogisticPassiveParty, Weighed
 
+pytestmark = pytest.mark.slow
 Array = npt.NDArray[Any]
 OPEN = {"min_rows": 0, "rows_per_column": 0, "columns_per_score": 0}
 """Settings without the limits."""
@@ -101,7 +102,6 @@ def test_a_host_reads_a_label_with_two_columns_that_differ_in_one_row(
     assert (difference < 0) == labels[patient]
 
 
-@pytest.mark.slow
 def test_a_host_with_many_columns_solves_for_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By least squares. With the required number of rows, the result is hardly better than a guess."""
     rng = np.random.default_rng(2)
@@ -153,7 +153,6 @@ def fitting(factors: Array, totals: Array) -> list[Array]:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "columns", "unique"), [(40, 2, True), (20, 1, True), (32, 1, False)])
 def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, columns: int, unique: bool
@@ -178,7 +177,6 @@ def test_with_less_than_30_rows_for_each_column_only_one_set_of_labels_fits(
     assert (len(found) == 1) == unique
 
 
-@pytest.mark.slow
 def test_a_host_finds_the_only_row_with_a_label(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, sums = np.random.default_rng(8), gradients(monkeypatch)
     own, theirs = rng.normal(size=400), {name: rng.normal(size=400) for name in "abcdefgh"}
@@ -208,7 +206,6 @@ def test_a_host_that_hides_how_many_sums_it_asks_for_is_refused(
         simulate(shared(tmp_path / "a.csv", own, theirs, labels))
 
 
-@pytest.mark.slow
 def test_the_guest_solves_for_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has 40 of the patients itself, and so knows the host's values for them."""
     rng = np.random.default_rng(3)
@@ -232,6 +229,7 @@ def test_the_guest_solves_for_columns(tmp_path: Path, monkeypatch: pytest.Monkey
     assert solved() < 0.75
 
 
+@pytest.mark.smoke
 def test_the_guest_sees_in_a_split_who_has_a_rare_value(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(4)
     rare = (np.arange(300) % 60 == 0).astype(int)
@@ -254,7 +252,6 @@ def test_the_guest_sees_in_a_split_who_has_a_rare_value(tmp_path: Path, monkeypa
     assert set(told[0].tolist()) == set(np.flatnonzero(rare).tolist())
 
 
-@pytest.mark.slow
 def test_noise_on_labels_holds_against_a_host_that_reads_single_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

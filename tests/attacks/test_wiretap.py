@@ -14,7 +14,10 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.sums.masked.messages import Masked
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 def test_a_coordinator_hears_each_update_or_only_masked_ones(privacy: str) -> None:
     course = {"name": "fedavg", "rounds": 1, "weights": "equal", "evaluate": "none", "privacy": privacy}

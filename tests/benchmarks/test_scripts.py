@@ -9,7 +9,7 @@ import pytest
 
 from tests.benchmarks.scripts.usage import measure
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")]
 
 # As Ray does, the parent lets the kernel reap its worker, which lives in a process group of its own.
 UNWAITED_WORKER = """
@@ -28,7 +28,6 @@ else:
 """
 
 
-@pytest.mark.slow
 def test_a_worker_that_nobody_waits_for_is_counted(tmp_path: Path) -> None:
     usage = measure(["-c", UNWAITED_WORKER], tmp_path)
     assert usage.processes == 2
@@ -36,6 +35,7 @@ def test_a_worker_that_nobody_waits_for_is_counted(tmp_path: Path) -> None:
     assert usage.peak_bytes > 50_000_000
 
 
+@pytest.mark.smoke
 def test_a_failed_command_is_not_measured(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="exit code 1:\nno data"):
         measure(["-c", "raise SystemExit('no data')"], tmp_path)

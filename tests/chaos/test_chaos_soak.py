@@ -16,10 +16,9 @@ from tests.chaos.cluster import cluster
 from tests.chaos.record import undisturbed
 from tests.end_to_end.process import launch
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=120)
@@ -28,13 +27,13 @@ async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
     assert problems(ordeal, outcome, await asyncio.to_thread(undisturbed, ordeal.course, ordeal.rounds)) == []
 
 
-@pytest.mark.slow
 async def test_stops_and_cuts_change_no_model(tmp_path: Path) -> None:
     plan = [("client-1", endurance.Fault("stop", 0.5)), ("hub", endurance.Fault("cut", 0.5))]
     found = await endurance.endure(tmp_path, plan, 3, 1.0, launch)
     assert found.same_models and found.counted == 1 and found.rounds > len(plan)
 
 
+@pytest.mark.smoke
 def test_a_fault_costs_what_rounds_take_longer_than_usual() -> None:
     assert endurance.costs([0, 1, 2, 6, 7, 8, 10, 11], struck=[2.5, 8.5]) == [3, 1]
 
@@ -50,7 +49,6 @@ family = "full"
 """
 
 
-@pytest.mark.slow
 async def test_who_was_killed_plays_to_the_end_although_the_others_are_through(tmp_path: Path) -> None:
     async with cluster(tmp_path, STRAGGLER) as nodes:
         await (await nodes.start_hub()).row("node")

@@ -17,6 +17,7 @@ from p2pfl import Node
 from p2pfl.sums.sliced import slicing
 from tests.chaos.federations import LATENCY_SECONDS, CoursePeers, Federation, GroupMembers
 
+pytestmark = pytest.mark.slow
 SIZE = 4  # the fewest that outlive a death, so that none is to spare
 CALM_ROUNDS = 5  # from which followers, too, know the pace
 GRACE_SECONDS = 5.0
@@ -258,7 +259,6 @@ MOMENTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("subject", "settings", "fault"), MOMENTS.values(), ids=MOMENTS)
 async def test_a_death_costs_a_course_no_more_at_other_moments(federation_of, subject, settings, fault):
     await check(federation_of(subject, fault.rounds, **settings), fault)

@@ -99,6 +99,7 @@ async def test_a_rate_is_not_exceeded(echo: Proxy) -> None:
     assert seconds(start) >= 0.19
 
 
+@pytest.mark.slow
 async def test_who_stalls_makes_the_sender_wait(echo: Proxy) -> None:
     echo.up.stalled = True
     reader, writer = await dial(echo)
@@ -184,6 +185,7 @@ async def test_nobody_at_the_target_looks_like_a_reset(echo: Proxy) -> None:
         assert await echoed(carrier, b"hello") == b""
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(min_size=1, max_size=20), max_size=10), st.integers(0, 100))
 def test_bytes_are_counted_over_chunks(chunks: list[bytes], at: int) -> None:
     data = b"".join(chunks)

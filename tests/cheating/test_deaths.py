@@ -7,8 +7,9 @@ import pytest
 
 from p2pfl import run_virtual
 from tests.group.members import Hosts, until
-from tests.sweeps import full, slow
+from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 ENTRIES = 256  # enough for each member to add a slice
 
 
@@ -55,7 +56,7 @@ async def sum_with_a_death(victim, fatal, *, silently=False):
 
 
 @pytest.mark.parametrize("victim", range(4))
-@pytest.mark.parametrize("silently", [slow(False), full(True)])
+@pytest.mark.parametrize("silently", [False, full(True)])
 def test_no_sum_is_lost_whenever_one_of_four_hosts_dies(victim, silently, is_sliced):
     tags = run_virtual(sum_with_a_death(victim, None))
     assert {"group/begin", "Masked", "Seeds"} <= set(tags)

@@ -5,8 +5,9 @@ import pytest
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.masked.pledges import Pledges
 from tests.cheating.exploration import breach
-from tests.sweeps import full, slow
+from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 STEPS = {"group": (0, 1), "course": (None,)}
 
 WITHOUT = {
@@ -24,12 +25,13 @@ WITHOUT = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("hosts", [3, 4, 5, *map(slow, (6, 7, 8)), *map(full, range(9, 13))])
+@pytest.mark.parametrize("hosts", [*range(3, 9), *map(full, range(9, 13))])
 @pytest.mark.parametrize("setting", STEPS)
 async def test_no_sessions_and_restarts_break_the_promise(setting, hosts):
     assert breach(hosts, STEPS[setting]) is None
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("guard", WITHOUT)
 async def test_the_promise_breaks_without_any_one_guard(guard, monkeypatch):
     owner, name, weakened = WITHOUT[guard]

@@ -16,6 +16,7 @@ from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.ranges import own_and_others
 from tests.cheating.settings import ENTRIES, in_group
 
+pytestmark = pytest.mark.slow
 WEIGHT = 10
 UNREACHED_SECONDS = 5.0  # in place of ten minutes
 
@@ -58,7 +59,8 @@ def forge(leader, by_member):
     return withdrawn
 
 
-@pytest.mark.parametrize("size", [4, pytest.param(5, marks=pytest.mark.slow), pytest.param(8, marks=pytest.mark.full)])
+@pytest.mark.smoke
+@pytest.mark.parametrize("size", [4, 5, pytest.param(8, marks=pytest.mark.full)])
 def test_a_leader_that_drives_members_out_reads_no_member_and_no_value_twice(size, is_sliced, monkeypatch):
     async def script(leader):
         forged = {}
@@ -131,6 +133,7 @@ def test_a_withdrawn_host_gives_no_reason_to_fall_back_and_is_insisted_on_in_the
     in_group(skipping, script, 4, False, monkeypatch)
 
 
+@pytest.mark.smoke
 def test_a_leader_can_neither_leave_out_the_totals_nor_order_a_member_to_sit_out(monkeypatch):
     async def script(leader):
         victim = leader.honest[0]

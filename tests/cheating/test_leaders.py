@@ -8,6 +8,7 @@ from p2pfl.sim.register import id_of
 from tests.cheating.settings import ENTRIES, SETTINGS, in_group
 from tests.sums.protocols.test_copied_keys import with_top_bit
 
+pytestmark = pytest.mark.slow
 LEADERS = {}
 
 
@@ -249,6 +250,7 @@ def test_a_leader_reads_no_member_and_no_value_twice(leader, setting, size, is_s
     assert not SETTINGS[setting](script, size, is_sliced, monkeypatch, **options).breaches()
 
 
+@pytest.mark.smoke
 def test_no_update_is_added_after_the_leader_has_replaced_its_first_model(monkeypatch):
     """Members that come later would train from the new one."""
 

@@ -19,6 +19,7 @@ from p2pfl.sums.sliced.space import WordSpace
 from p2pfl.sums.vectors import vector_hash, words_of
 from tests.cheating import settings
 
+pytestmark = pytest.mark.slow
 ENTRIES = (1 << 22) + 1000  # enough to travel in pieces
 FILLER = 7
 SAMPLE = slice(1, 101)
@@ -54,7 +55,6 @@ async def stalling_adder(node, size):
     return StallingAdder(slices, proof, words)
 
 
-@pytest.mark.slow
 def test_a_leader_gets_no_words_that_it_has_not_sent(monkeypatch):
     values, spaces, fetched = set(), set(), []
 

@@ -30,8 +30,8 @@ from p2pfl.learn.training.backends import tier_of
 from p2pfl.learn.training.train import FitResult
 from tests.compute.kit import check_compute
 from tests.learn.pretend_device import BACKEND, DEVICE
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 COMPUTES = {"inline": Inline, "cohort": CohortCompute, "threads": Threads}
 
 
@@ -39,7 +39,6 @@ def on_device(compute: Compute) -> Compute:
     return Accelerated(compute, Accelerator(DEVICE))
 
 
-@pytest.mark.slow
 @check_compute
 @pytest.mark.parametrize("make", COMPUTES.values(), ids=COMPUTES)
 async def test_conformance(check: Any, make: Any) -> None:
@@ -112,7 +111,6 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_the_result_is_that_of_the_cpu(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     name, train = CASES[case]
@@ -170,8 +168,7 @@ def greedy(name: str, most: int) -> tuple[Model, Dataset]:
     return Model.of(Greedy(made.copy().module, most), nn.functional.cross_entropy, *batch), dataset
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["mlp", slow("transformer")])
+@pytest.mark.parametrize("name", ["mlp", "transformer"])
 async def test_a_batch_that_does_not_fit_is_divided(name: str, caplog: pytest.LogCaptureFixture) -> None:
     made, dataset = greedy(name, 2)
     if dataset.vocabulary:
@@ -195,6 +192,7 @@ async def test_a_batch_that_does_not_fit_is_divided(name: str, caplog: pytest.Lo
         assert (await compute.run(score)).figures == pytest.approx(score().figures, rel=1e-5)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "advice"),
     [
@@ -234,6 +232,7 @@ async def test_models_and_examples_are_copied_once_and_freed_with_the_original()
     assert [ghost() for ghost in ghosts] == [None, None]
 
 
+@pytest.mark.smoke
 async def test_small_models_stay_on_the_cpu() -> None:
     made, dataset = model("mlp")
     compute = Accelerated(Inline(), Accelerator(DEVICE), least=made.layout.numel + 1)
@@ -250,7 +249,6 @@ def clients(made: Model, dataset: Dataset, count: int, **train: Any) -> list[Fit
     return [FitJob(made.initial, made, dataset.train, spec, seed) for seed in range(count)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "count", "tier", "there"),
     [
@@ -280,7 +278,6 @@ async def waits_for(compute: Compute, jobs: list[Any]) -> int:
     return BACKEND.waits - before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_no_step_waits_for_the_device(case: str) -> None:
     name, train = CASES[case]
@@ -297,7 +294,6 @@ async def test_no_batch_of_an_evaluation_waits_for_the_device() -> None:
     assert 0 < short == long
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["cohort", "functional"])
 @pytest.mark.parametrize("known", [True, False], ids=["estimated", "found out"])
 async def test_cohorts_fit_into_memory_and_come_back_while_the_next_trains(
@@ -345,6 +341,7 @@ class Scattered(nn.Module):
         return self.head(self.base(x.flatten(1).bfloat16()) * self.scales)
 
 
+@pytest.mark.smoke
 async def test_all_tensors_of_a_model_and_its_loss_go_there() -> None:
     dataset, loss = images(), nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))
     (job,) = clients(Model.of(Scattered(), loss, *dataset.batch(torch.arange(4))), dataset, 1)
@@ -373,6 +370,7 @@ class Recurrent(nn.Module):
         return self.rnn(rows, state=rows.new_zeros(1, len(x), 3))[0][-1].float() * 1e-8
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
 def test_a_recurrent_layer_trains_without_float16_and_without_futile_advice(precision: str) -> None:
     torch.manual_seed(0)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.compute.inline import Inline
 from tests.compute.kit import Check, check_compute
 
 
+@pytest.mark.slow
 @check_compute
 async def test_conformance(check: Check) -> None:
     await check(lambda: ComputeDecorator(Inline()))

@@ -78,20 +78,21 @@ def on_running_actors(actors: list[Any]) -> Callable[[], Ray]:
     return make
 
 
-pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarning", "ignore::FutureWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarning", "ignore::FutureWarning"),
+]
 
 
 @needs_ray
 @pytest.mark.xdist_group("ray")  # one worker starts the cluster
 @pytest.mark.usefixtures("cluster")
 class TestOnTwoWorkers:
-    @pytest.mark.slow
     @check_compute
     async def test_conformance(self, check, on_running_actors):
         ends_actors = check in (can_be_cancelled, closes)
         await check((lambda: Ray(workers=2)) if ends_actors else on_running_actors)
 
-    @pytest.mark.slow
     async def test_many_jobs_give_the_bytes_and_the_errors_of_inline(self, on_running_actors):
         compute, jobs = on_running_actors(), jobs_of_one_model(12)
         mindful = TrainSpec(momentum=0.5)
@@ -108,7 +109,6 @@ class TestOnTwoWorkers:
         assert isinstance(bad, ConfigError)
         await compute.close()
 
-    @pytest.mark.slow
     async def test_what_many_jobs_share_is_sent_once(self, on_running_actors, monkeypatch):
         import ray
 
@@ -125,7 +125,6 @@ class TestOnTwoWorkers:
         assert sent.count("ndarray") == 3
         await compute.close()
 
-    @pytest.mark.slow
     async def test_the_jobs_of_a_worker_that_dies_run_again(self, tmp_path):
         compute, jobs = Ray(workers=2), deadly_jobs(6, 3, tmp_path / "died")
         found = await compute.run_all(jobs)

@@ -44,5 +44,6 @@ def test_what_has_not_begun_can_be_cancelled() -> None:
     assert not done
 
 
+@pytest.mark.slow
 def test_a_process_ends_while_a_thread_hangs() -> None:
     subprocess.run([sys.executable, "-c", HANGS], check=True, timeout=60)

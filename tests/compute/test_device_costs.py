@@ -20,6 +20,7 @@ from p2pfl.learn.training.private import PrivateSteps
 from tests.compute.test_accelerated import images
 from tests.learn.pretend_device import BACKEND, DEVICE, peak_memory
 
+pytestmark = pytest.mark.slow
 DATA = images()
 ADAMW: dict[str, Any] = {"optimizer": "AdamW"}
 PRIVATE = PrivateSteps(1.0, 1.0, bytes(32))
@@ -68,7 +69,6 @@ TRAININGS: dict[str, tuple[str, int, dict[str, Any], tuple[str, ...]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", TRAININGS)
 def test_a_course_peaks_within_half_a_model_of_a_plain_loop(case: str) -> None:
     loop, vectors, train, names = TRAININGS[case]
@@ -96,6 +96,7 @@ def the_first_weights(model: Model) -> tuple[Tensor, int, float]:
     return model.initial, 1, 0.0
 
 
+@pytest.mark.smoke
 def test_a_function_finds_the_first_weights_after_other_jobs() -> None:
     model, accelerator = bound(layers(4, 0)), Accelerator(DEVICE)
     job = FitJob(model.initial + 1, model, DATA.train, TrainSpec(steps=1), 0, accelerator=accelerator)
@@ -125,7 +126,6 @@ def hooked() -> nn.Module:
 WAYS: dict[str, Callable[[], nn.Module]] = {"ghost": partial(layers, 384, 1), "func": Scaled, "single": hooked}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_step_of_dp_sgd_waits_at_most_three_times_and_equals_that_of_the_cpu(way: str) -> None:
     data = replace(DATA, x=DATA.x.clone())
@@ -149,7 +149,6 @@ class Remembering(Scaled):
         return super().forward(x)
 
 
-@pytest.mark.slow
 def test_dp_sgd_refuses_a_forward_that_writes_on_the_device() -> None:
     model, spec = bound(Remembering()), TrainSpec(batch_size=24, steps=1)
     with pytest.raises(ConfigError, match="changes its weights or buffers"):

@@ -28,7 +28,10 @@ from tests.compute.test_processes import deadly_jobs
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
 
-pytestmark = pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarning", "ignore::FutureWarning")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("default:::ray", "ignore::ResourceWarning", "ignore::FutureWarning"),
+]
 
 OWN_MODEL = """
 from torch import nn
@@ -87,7 +90,6 @@ async def shares_after_training(compute: Compute, folder: Path) -> list[tuple[st
     return [(worker["device"], worker["memory_bytes"] / BACKEND.total) for worker in workers]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     before = set(multiprocessing.active_children())
@@ -98,7 +100,6 @@ async def test_three_processes_share_two_devices(tmp_path: Path) -> None:
     assert set(multiprocessing.active_children()) <= before
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_death(tmp_path: Path) -> None:
     compute = DeviceProcesses(["pretend:1"])
@@ -112,7 +113,6 @@ async def test_a_worker_goes_on_after_a_model_that_cannot_be_sent_and_after_its_
     assert (tmp_path / "died").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @check_compute
 async def test_conformance(check: Any) -> None:
@@ -125,7 +125,6 @@ def cluster_with_a_gpu(tmp_path: Path) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
 @needs_ray
 @pytest.mark.usefixtures("cluster_with_a_gpu")
 async def test_two_actors_share_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,6 +136,7 @@ async def test_two_actors_share_a_gpu(tmp_path: Path, monkeypatch: pytest.Monkey
         make_compute(ComputeOptions("ray", device="cuda"), auto="cohort")
 
 
+@pytest.mark.smoke
 def test_ray_chooses_the_gpus() -> None:
     with pytest.raises(ConfigError, match="is cuda:1, but Ray chooses the GPU of each worker; leave the number out"):
         make_compute(ComputeOptions("ray", device="cuda:1"), auto="cohort")

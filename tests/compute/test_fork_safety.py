@@ -25,9 +25,8 @@ from p2pfl.learn.tasks import Task
 from tests.compute.kit import fit_job
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
 
 async def trains_as_here(compute: Processes, job: FitJob) -> bool:
@@ -37,8 +36,7 @@ async def trains_as_here(compute: Processes, job: FitJob) -> bool:
         await compute.close()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("host", ["with a device", slow("macOS")])
+@pytest.mark.parametrize("host", ["with a device", "macOS"])
 async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     job = replace(fit_job(), spec=TrainSpec(optimizer="Adam"))
     if host == "macOS":
@@ -93,7 +91,6 @@ def output_of(script: str, folder: Path) -> list[str]:
     return done.stdout.split()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("device", "outcome"), [(False, "FitResult"), (True, "Unsendable")])
 def test_a_script_without_a_guard_runs_once(
     device: bool, outcome: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -132,6 +129,7 @@ def grouping_job() -> FitJob:
     return replace(job, model=model, params=model.initial)
 
 
+@pytest.mark.smoke
 def test_polars_is_found_only_in_jobs_that_can_reach_it(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(
         "from polars import read_csv\ndef reads(params):\n    read_csv('a')\ndef other(params):\n    pass\n"
@@ -143,12 +141,10 @@ def test_polars_is_found_only_in_jobs_that_can_reach_it(tmp_path: Path) -> None:
     assert not search.finds([fit_job(), other, with_loss(partial(scaled, [1]))])
 
 
-@pytest.mark.slow
 async def test_a_job_may_use_polars_after_its_parent() -> None:
     assert await trains_as_here(Processes(1), grouping_job())
 
 
-@pytest.mark.slow
 async def test_a_closure_over_polars_is_forked_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     frame = pl.Series([1])
     assert await trains_as_here(Processes(1), with_loss(lambda outputs, y: scaled(frame, outputs, y)))
@@ -170,7 +166,6 @@ print(threads(), asyncio.run(Processes(1).run(job)).num_examples)
 """
 
 
-@pytest.mark.slow
 def test_openmp_has_one_thread_in_a_fork(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("sklearn")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
@@ -178,7 +173,6 @@ def test_openmp_has_one_thread_in_a_fork(tmp_path: Path, monkeypatch: pytest.Mon
     assert output_of(OPENMP, tmp_path)[1] == "1"
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_a_fork_waits_for_a_thread_that_uses_the_model() -> None:
     job, using = replace(fit_job(), spec=TrainSpec(tier="plain")), threading.Event()

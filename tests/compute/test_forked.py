@@ -18,7 +18,7 @@ from p2pfl.compute.worker_pool import WorkerLost
 from p2pfl.sim.loop import VirtualLoop
 from tests.compute.kit import fit_job
 
-pytestmark = pytest.mark.sockets  # an answer takes real time, and nothing else waits here
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]  # an answer takes real time, and nothing else waits here
 
 
 @pytest.fixture
@@ -88,7 +88,6 @@ async def test_results_are_not_copied_and_their_places_are_used_again(worker):
     assert place in (third.params.data_ptr(), worker._arena.empty(kept.numel()).data_ptr())
 
 
-@pytest.mark.slow
 async def test_parcels_are_answered_in_their_order(worker):
     jobs = [replace(fit_job(), seed=seed) for seed in range(3)]
     futures = [worker.begin([job]) for job in jobs]
@@ -109,7 +108,6 @@ async def test_a_death_in_the_middle_of_work_is_told_and_the_next_parcel_has_a_n
     assert (await asyncio.wrap_future(after))[0].steps == 6
 
 
-@pytest.mark.slow
 async def test_who_is_through_first_takes_what_waits_for_any():
     known, arena, queue, job = Known(), SharedMemoryPool(), deque(), fit_job()
     workers = [Forked(known, arena, queue) for _ in range(2)]
@@ -145,7 +143,6 @@ async def test_a_process_that_cannot_be_forked_is_a_loss(worker, monkeypatch):
     assert (await computed(worker, fit_job()))[0].steps == 6
 
 
-@pytest.mark.slow
 def test_it_moves_from_one_loop_to_the_next_even_in_the_middle_of_work(worker):
     slow, quick = fit_job(epochs=400), fit_job()
 
@@ -160,13 +157,13 @@ def test_it_moves_from_one_loop_to_the_next_even_in_the_middle_of_work(worker):
     assert torch.equal(found.params, quick().params), "and not the answer that nobody took"
 
 
+@pytest.mark.smoke
 async def test_end_does_not_wait_for_work(worker):
     worker.begin([fit_job(epochs=10**7)])
     worker.end()
     assert worker.pid is None
 
 
-@pytest.mark.slow
 async def test_a_parcel_larger_than_a_pipe_holds(worker):
     job = fit_job()
     jobs = [replace(job, seed=2**62 + seed) for seed in range(6000)]

@@ -24,6 +24,7 @@ from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import places
 from tests.releases.kit import FIRST, SECOND, each_release, p2pfl, unpacked
 
+pytestmark = pytest.mark.slow
 MODEL = "tests.compute.test_former_tiers:small"
 
 
@@ -49,7 +50,6 @@ def model_in(tier: str, course: str) -> str:
     return model_hash(simulate(prepare(replace(config, train=replace(config.train, tier=tier)))).params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("width", "tier"), [(8, "plain"), (1000, "fused"), (8, "cohort")])
 def test_a_simulation_goes_on_in_its_tier(
     width: int, tier: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -75,6 +75,7 @@ def test_a_simulation_goes_on_in_its_tier(
     assert report["model_hash"] == model_in(tier, course) != model_in("plain" if tier == "cohort" else "auto", course)
 
 
+@pytest.mark.smoke
 @each_release
 def test_the_runs_of_hosts_of_releases_keep_their_tiers(release: Path, tmp_path: Path) -> None:
     assert read_mark(unpacked("server", tmp_path, release) / "ann/runs/run").former_tiers == (
@@ -82,7 +83,6 @@ def test_the_runs_of_hosts_of_releases_keep_their_tiers(release: Path, tmp_path:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("former", [False, True])
 async def test_hosts_train_in_the_tier_of_their_run(

@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from tests.learn.pretend_device import DEVICE
 
+pytestmark = pytest.mark.slow
 SMALL = {"topology.n": 3, "data.subsample": 0.05, "train.optimizer": "AdamW", "train.precision": "bfloat16"}
 
 
@@ -44,7 +45,6 @@ def simulated() -> Tensor:
     return next(outcome.module().parameters())
 
 
-@pytest.mark.slow
 def test_the_callers_modes_change_nothing_and_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     options = [word for name, value in SMALL.items() for word in (f"--{name}", str(value))]

@@ -37,12 +37,10 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.sim.backlog import Backlog
 from p2pfl.sim.devices import Device, DeviceSpec
 from tests.compute.kit import Call, blobs, check_compute, fit_job
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
 
-@pytest.mark.slow
 @check_compute
 async def test_conformance(check):
     await check(lambda: Processes(2))
@@ -101,7 +99,6 @@ async def test_results_stay_when_the_memory_is_used_again():
     await compute.close()
 
 
-@pytest.mark.slow
 async def test_workers_are_started_once_and_anew_only_for_what_they_do_not_know():
     compute = Processes(2)
     await compute.run_all(jobs_of_one_model(4)[:0])
@@ -173,6 +170,7 @@ def deadly_jobs(count: int, at: int, memory: Path | None = None) -> list[FitJob]
     return [FitJob(model.initial, model, shard, TrainSpec(tier="plain", lr=0.001), 0, 0) for shard in shards]
 
 
+@pytest.mark.smoke
 async def test_workers_see_whether_a_model_is_sound_and_a_message_carries_it_on(monkeypatch):
     job, compute = fit_job(), Processes(1)
     fine = await compute.run(job)
@@ -199,7 +197,6 @@ async def test_the_mean_of_results_lies_where_workers_see_it():
     await compute.close()
 
 
-@pytest.mark.slow
 async def test_the_jobs_of_a_worker_that_dies_run_again(tmp_path):
     compute, jobs = Processes(2), deadly_jobs(12, 5, tmp_path / "died")
     found = await compute.run_all(jobs)
@@ -208,7 +205,6 @@ async def test_the_jobs_of_a_worker_that_dies_run_again(tmp_path):
     await compute.close()
 
 
-@pytest.mark.slow
 async def test_a_job_that_kills_its_workers_is_given_up_and_the_others_are_not():
     compute, jobs = Processes(2), deadly_jobs(12, 5)
     found = await compute.run_all(jobs)
@@ -255,15 +251,14 @@ asyncio.run(main(), debug=True)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded
 @pytest.mark.parametrize(
     ("then", "number"),
     [
         ("os.kill(os.getpid(), 9)", -9),
-        slow("pass", 0),
-        slow("await compute.close()", 0),
-        slow("os.kill(os.getpid(), 2)", None),
+        ("pass", 0),
+        ("await compute.close()", 0),
+        ("os.kill(os.getpid(), 2)", None),
     ],
     ids=["killed", "forgotten", "closed", "interrupted"],
 )
@@ -290,7 +285,6 @@ def children() -> set[str]:
     return {pid for task in Path("/proc/self/task").glob("*/children") for pid in task.read_text().split()}
 
 
-@pytest.mark.slow
 async def test_nothing_is_left_of_it_here():
     gc.collect()  # what other tests have left
     compute = Processes(2)
@@ -333,6 +327,7 @@ def test_a_count_that_cannot_be(workers):
         Processes(workers)
 
 
+@pytest.mark.smoke
 def test_the_cpus_that_may_be_used():
     assert 1 <= available_cpus() <= len(os.sched_getaffinity(0))
 
@@ -352,7 +347,6 @@ def test_repr():
     assert repr(Processes(3)) == "<Processes 3>"
 
 
-@pytest.mark.slow
 async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_path: Path):
     (tmp_path / "mine.py").write_text(
         "from torch.utils.data import DataLoader\n"
@@ -366,8 +360,7 @@ async def test_a_training_function_may_start_the_workers_of_a_data_loader(tmp_pa
     assert found.num_examples == 7
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("spawned", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["forked", "spawned"])
+@pytest.mark.parametrize("spawned", [False, True], ids=["forked", "spawned"])
 def test_fedproto_leaves_all_its_jobs_to_the_workers(spawned, monkeypatch):
     tables = {"course": {"name": "fedproto", "rounds": 3}, "topology": {"n": 4}, "data": {"subsample": 0.2}}
     alone = p2pfl.simulate(from_mapping(tables))
@@ -400,7 +393,6 @@ class Net(nn.Sequential):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("then", "cause"), [("pass", ""), ("os._exit(7)", "exit code 7"), ("raise RuntimeError('no way')", "no way")]
 )

@@ -23,6 +23,7 @@ def place_is_free(arena: SharedMemoryPool, offset: int, numel: int) -> bool:
     return arena.offset(arena.empty(numel)) == offset
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 5000), max_size=20), st.randoms())
 def test_tensors_that_live_never_overlap(sizes: list[int], rng: random.Random) -> None:
     arena, living = SharedMemoryPool(), []
@@ -99,6 +100,7 @@ def test_places_begin_at_cache_lines() -> None:
     assert all(tensor.data_ptr() % 64 == 0 for tensor in kept)
 
 
+@pytest.mark.slow
 def test_large_vectors_lie_in_huge_pages() -> None:
     """Else each process that sees them has a page fault for every 4 KB, and worker processes are a tenth slower."""
     arena, ones = SharedMemoryPool(), torch.ones(8 * 2**20)

@@ -32,6 +32,7 @@ class Slow(Inline):
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "steps"),
     [

@@ -64,6 +64,7 @@ def jobs(sizes):
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 24), max_size=30), st.integers(1, 4))
 def test_each_job_is_done_once_and_has_its_own_outcome(sizes, count):
     workers = [Fake() for _ in range(count)]
@@ -72,6 +73,7 @@ def test_each_job_is_done_once_and_has_its_own_outcome(sizes, count):
     assert sorted(seed for worker in workers for parcel in worker.parcels for seed in parcel) == list(range(len(sizes)))
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 24), min_size=1, max_size=30), st.integers(1, 4))
 def test_no_worker_has_much_more_to_do_than_another(sizes, count):
     """A parcel is begun by who is through first, and has no more than half of a fair share: plus one job."""

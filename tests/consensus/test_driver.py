@@ -15,6 +15,7 @@ from p2pfl.node.node import Node
 from tests.consensus.voters import Counting, count
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 OTHERS = {1, 2, 3, 4}
 
 
@@ -203,6 +204,7 @@ def test_a_member_that_alone_does_not_see_the_coordinator_deposes_nobody():
     assert {term for _, _, term, _ in world.elected} == {1}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("step", range(16))
 def test_what_a_quorum_may_have_endorsed_is_what_the_next_coordinator_commits(step):
     """The server is killed at every moment of a certification, which takes about 60 ms."""

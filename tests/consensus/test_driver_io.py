@@ -230,6 +230,7 @@ async def test_the_work_of_a_leader_ends_with_its_term_and_passes_on_its_errors(
             await stage.driver.while_leading(stage.node, asyncio.sleep(100))
 
 
+@pytest.mark.slow
 async def test_a_second_run_only_waits_for_the_first():
     async with staged(0, [1, 2]) as stage:
         stage.driver.resign()

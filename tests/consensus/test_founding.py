@@ -58,6 +58,7 @@ async def hosts() -> AsyncIterator[Hosts]:
         await hosts.stop(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 1, 100])
 @pytest.mark.parametrize("order", list(itertools.permutations("abc")), ids="".join)
 async def test_any_order_of_starting_gives_one_founder(hosts: Hosts, order: tuple[str, ...], pause: int) -> None:
@@ -83,6 +84,7 @@ async def test_priority_comes_before_the_place_in_the_list(hosts: Hosts) -> None
     assert hosts.founders == ["c"]
 
 
+@pytest.mark.slow
 async def test_only_the_larger_side_of_a_partition_has_a_founder(hosts: Hosts) -> None:
     hosts.network.split(lambda name: name in "ab")
     for name in "abcde":

@@ -9,12 +9,14 @@ from p2pfl.consensus.actions import HoldState, SaveVote
 from p2pfl.consensus.messages import Endorse, Follow
 from tests.consensus.cluster import Cluster
 from tests.consensus.histories import Histories
-from tests.sweeps import full, slow
+from tests.sweeps import full
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(
     "terms",
-    [{1: 2}, {1: 2, 2: 2}, slow({0: 2, 1: 2}), slow({1: 3})],
+    [{1: 2}, {1: 2, 2: 2}, {0: 2, 1: 2}, {1: 3}],
     ids=["one candidate", "two candidates", "the first leader campaigns too", "three terms"],
 )
 def test_all_histories_of_three_voters_and_one_round(terms):
@@ -94,7 +96,7 @@ def batches(first, last):
 
 
 @pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])
-@pytest.mark.parametrize("seeds", [range(10), *map(slow, batches(10, 80)), *map(full, batches(80, 1000))], ids=str)
+@pytest.mark.parametrize("seeds", [range(10), *batches(10, 80), *map(full, batches(80, 1000))], ids=str)
 def test_five_members_keep_all_invariants_and_go_on_once_the_faults_stop(seeds, is_open, monkeypatch):
     monkeypatch.setattr(seating, "MOST_SEATS", 4)
     for seed in seeds:
@@ -114,6 +116,7 @@ def recover(cluster):
     cluster.run_until(lambda: cluster.all_vote() and all(host.vote.rounds >= goal for host in cluster.hosts))
 
 
+@pytest.mark.smoke
 def test_a_leader_does_not_go_on_with_voters_that_may_have_chosen_another_round():
     """The first term adds two voters at once. These and the old leader choose a round, unknown to the new leader."""
     cluster = Cluster(5, is_open=True)

@@ -74,6 +74,7 @@ def test_a_candidate_that_refuses_a_decided_round_lets_another_finish_it():
     assert cluster.ledger.chosen[0].state == "state 0"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True], ids=["closed", "open"])
 @pytest.mark.parametrize("seeds", [range(3), *map(full, batches(10, 200))], ids=str)
 def test_refusals_among_all_other_faults_never_let_two_values_be_chosen(seeds, is_open):

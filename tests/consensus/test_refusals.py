@@ -143,6 +143,7 @@ async def test_a_certificate_must_name_the_model_in_its_state():
 # -- recipes -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("fault", ["sign", "short mask", "no seed", "short seed", "other seed", "stranger"])
 def test_a_recipe_must_prove_its_masks(fault):
     session = play(5, lost={"mask": [4]}, active=False)

@@ -3,6 +3,8 @@
 import asyncio
 from collections import Counter
 
+import pytest
+
 from p2pfl.consensus.spread_sums import SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.consensus.spread_votes import SpreadFollow
 from p2pfl.node.dispatch import Dispatch
@@ -10,7 +12,10 @@ from p2pfl.node.spread import spreader
 from p2pfl.node.spread.pieces import FetchPieces
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 async def test_a_group_spreads_its_requests_and_gets_its_sums(monkeypatch):
     monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 4)
     tags = Counter()

@@ -131,6 +131,7 @@ async def test_a_long_chain_comes_in_pages(monkeypatch):
     assert await fetch_chain(ask, 0) == CHAIN and len(pages) == 3
 
 
+@pytest.mark.slow
 async def test_a_group_writes_its_chain_only_at_changes_and_shows_it_when_the_founder_is_gone(tmp_path, monkeypatch):
     async def program(group, number):
         while True:

@@ -24,6 +24,7 @@ needs_aes = pytest.mark.skipif(not aes_available(), reason="this processor has n
 both = pytest.mark.parametrize("aead", [pytest.param(AESGCM, marks=needs_aes), CHACHAPOLY], ids=lambda aead: aead.name)
 
 
+@pytest.mark.slow
 @both
 @given(key=st.binary(min_size=32, max_size=32), n=st.integers(0, 2**64 - 1), ad=st.binary(), plain=st.binary())
 def test_gives_the_same_bytes_as_the_public_wrappers(aead: Aead, key: bytes, n: int, ad: bytes, plain: bytes) -> None:

@@ -28,6 +28,7 @@ KEYED = settings(max_examples=30, deadline=None)
 PAIRS = st.lists(st.tuples(st.integers(-(2**40), 2**40), st.integers(-(2**25), 2**25)), min_size=1, max_size=40)
 
 
+@pytest.mark.slow
 @KEYED
 @given(PAIRS)
 def test_a_weighted_sum_is_that_of_the_numbers(pairs: list[tuple[int, int]]) -> None:
@@ -77,6 +78,7 @@ def test_sums_that_nobody_asked_for_are_refused() -> None:
         room(public, 255)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("uses", "short"), [(1, False), (10_000, False), (1, True), (10_000, True)])
 def test_noise_of_any_table_encrypts_zero_and_never_repeats(uses: int, short: bool) -> None:
     private = generate(768, Random(1).randbytes, insecure=True)

@@ -15,6 +15,7 @@ from p2pfl.errors import RemoteProtocolError
 NAMES = st.lists(st.text(max_size=8), max_size=12, unique=True)
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(NAMES, NAMES)
 def test_equal_names_have_equal_points_once_both_have_blinded_them(ours: list[str], theirs: list[str]) -> None:

@@ -191,6 +191,7 @@ def dissononce_end(pattern: str, aead: Aead, initiator: bool) -> tuple[Any, ...]
     )
 
 
+@pytest.mark.slow
 @patterns
 @ciphers
 @pytest.mark.parametrize("initiator", [True, False], ids=["we dial", "they dial"])

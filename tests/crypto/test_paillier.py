@@ -29,6 +29,7 @@ def test_what_is_encrypted_is_decrypted(number: int) -> None:
     assert key().decrypt(key().public.encrypt(number)) == number
 
 
+@pytest.mark.slow
 @KEYED
 @given(NUMBERS, NUMBERS)
 def test_sums_are_those_of_the_numbers(one: int, other: int) -> None:

@@ -57,6 +57,7 @@ def test_every_character_counts(place, character):
     assert verify_signed(ALICE.peer_id, b"x", altered) is (altered == signature)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=130))
 def test_any_text_is_taken(signature):
     assert not verify_signed(ALICE.peer_id, b"x", signature)

@@ -15,6 +15,8 @@ from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.errors import ConfigError
 from tests.learn.kit import WORDS, save_encoder
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,7 +92,6 @@ def test_none_is_missing_among_numbers_and_flags() -> None:
     assert found["read_as_missing", "dose"] == found["read_as_missing", "flag"] == 120
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("separator", [",", "\t", ";"])
 def test_a_header_may_lack_the_row_names(separator: str) -> None:
     patients().to_csv("t.csv", sep=separator, index_label=False)
@@ -101,7 +102,6 @@ def test_a_header_may_lack_the_row_names(separator: str) -> None:
         assert [*table.columns] == ["age", "pain", "label"] and table.numbers("age").tolist() == [*patients()["age"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("column", "usual", "odd", "setting"),
     [
@@ -134,6 +134,7 @@ def test_a_column_of_mostly_rare_values_is_refused_and_init_drops_it() -> None:
     assert load_config("course.toml").data.drop == ("", "town")
 
 
+@pytest.mark.smoke
 def test_init_keeps_an_index_that_measures_and_levels_that_sound_missing() -> None:
     mass, dose = np.linspace(18, 40, 120).round(), ["<5", *range(119)]
     table = patients(body_mass_index=mass, row_index=range(0, 600, 5), dose=dose, smoker=["unknown", "a", "b"] * 40)
@@ -155,7 +156,6 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
         of_sites([patients()] * 3, "glm", source=f"./load_{parameters}.py:pair")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("labels", [["no", "yes"], [0.5, 2.5]])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))

@@ -43,6 +43,7 @@ def column(dataset: Dataset, name: str, rows: torch.Tensor) -> set[float]:
     return set(dataset.x[rows, dataset.features.index(name)].tolist())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", range(3))
 def test_different_rows_keep_the_split_of_earlier_releases(tmp_path: Path, seed: int) -> None:
     dataset = loaded(tmp_path, series(), seed)
@@ -51,6 +52,7 @@ def test_different_rows_keep_the_split_of_earlier_releases(tmp_path: Path, seed:
     assert dataset.train.split(0.25, seed)[1].indices.tolist() == sorted(dataset.train_indices[order[240:]].tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_equal_rows_stay_on_one_side(tmp_path: Path, seed: int) -> None:
     dataset = loaded(tmp_path, pl.concat([series().unique("number", maintain_order=True)] * 3), seed)
@@ -129,6 +131,7 @@ def test_the_calendar_agrees_with_python(tmp_path: Path) -> None:
     assert flagged == [[f"weekday of day={day:%a}", f"season of day={day:%b}"] for day in frame["day"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "field"),
     [
@@ -148,6 +151,7 @@ def test_a_mistake_names_its_setting(tmp_path: Path, settings: dict[str, Any], f
         loaded(tmp_path, series(), **settings)
 
 
+@pytest.mark.slow
 def test_a_former_split_parts_equal_rows_and_is_no_part_of_the_course(tmp_path) -> None:
     rows = np.random.default_rng(0).normal(size=(100, 2)).repeat(3, axis=0)
     (file := tmp_path / "t.csv").write_text("a,b,label\n" + "".join(f"{a},{b},{int(a > b)}\n" for a, b in rows))

@@ -66,6 +66,7 @@ FORMS: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_examples(form: str) -> None:
     found = load(FORMS[form]())
@@ -130,6 +131,7 @@ def test_a_long_reading_tells_how_far_it_is(monkeypatch: pytest.MonkeyPatch, cap
     assert caplog.messages[1] == "load.py:patients: 50 examples, 0.0 GB so far; a generator must end after one pass"
 
 
+@pytest.mark.slow
 def test_data_frames() -> None:
     pandas = pytest.importorskip("pandas")
     frame = pandas.DataFrame(X, columns=list("abcd")).assign(sex=np.where(Y > 1, "f", "m"), label=NAMES[Y])

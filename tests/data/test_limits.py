@@ -62,6 +62,7 @@ def test_the_limit_follows_the_file_and_the_memory(
     assert SizeLimit.of(tmp_path / "a").max_bytes == SizeLimit.of(tmp_path).max_bytes == allowed * MIB
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces ulimit -v")
 def test_ulimit_lowers_the_limit(tmp_path: Path) -> None:
     program = (
@@ -104,6 +105,7 @@ def test_gzip_that_grows_too_much(
     assert cause in refusal(tmp_path if "idx" in name else path)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_limit")
 def test_categories_that_make_too_many_features(tmp_path: Path) -> None:
     rows = b"".join(b"v%d,x\n" % (row // 2) for row in range(1000))

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import pandas as pd
+import pytest
 import sklearn.datasets
 
 import p2pfl
 from tests.manual.test_docs import blocks
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 def test_the_function_for_openml(tmp_path, monkeypatch) -> None:
     def fetch_openml(name, *, version, return_X_y, as_frame):  # noqa: N803 - scikit-learn's name
         """Without a download: a frame with numbers and categories, and labels that are categories."""

@@ -73,6 +73,7 @@ def test_a_smaller_alpha_skews_more() -> None:
     assert distances[0] > 2 * distances[1] > 4 * distances[2]
 
 
+@pytest.mark.slow
 def test_dirichlet_shares_have_the_moments_of_the_distribution() -> None:
     """A share of Dirichlet(alpha 1_n) has mean 1/n and variance (n - 1) / (n^2 (n alpha + 1))."""
     spec = PartitionSpec(scheme="dirichlet", alpha=0.5, min_examples=0)
@@ -184,6 +185,7 @@ def test_shards_are_a_sequence() -> None:
     assert repr(shards) == "<4 Shards of digits>"
 
 
+@pytest.mark.slow
 @given(
     scheme=st.sampled_from(sorted(SCHEMES)),
     labels=st.lists(st.integers(0, 4), min_size=20, max_size=120),

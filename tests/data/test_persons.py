@@ -24,6 +24,7 @@ from p2pfl.data.withheld import unlisted_values
 from p2pfl.errors import ConfigError
 from tests.learn.kit import save_tokenizer
 
+pytestmark = pytest.mark.slow
 ROWS = range(200)
 VISITS = {
     "patient": [f"P{7310500 + row % 40}" for row in ROWS],
@@ -93,6 +94,7 @@ def test_schemes_deal_whole_persons(scheme: str) -> None:
         partition(dataset, spec, 33, 0)
 
 
+@pytest.mark.smoke
 def test_a_function_must_not_part_the_rows_of_a_person() -> None:
     dataset, spec = read(), PartitionSpec("./mine.py:halves")
     low = (dataset.x[dataset.train_indices, 0] < 20).numpy()
@@ -139,7 +141,6 @@ def test_frames_that_share_persons_get_a_note() -> None:
         assert sum("30 persons are in both" in note for note in dataset.notes) == notes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classification", "language", "molecules"])
 def test_texts_and_molecules_are_held_out_by_person(kind: str, tmp_path: Path) -> None:
     if kind == "molecules":

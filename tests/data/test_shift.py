@@ -72,6 +72,7 @@ def test_a_shifted_shard_is_a_copy_of_its_own_rows() -> None:
     assert plain.shifted() is plain
 
 
+@pytest.mark.slow
 @given(st.integers(2, 5), st.integers(0, 2**32), st.integers(2, 9))
 def test_concepts_go_in_turn_and_call_the_same_classes_by_other_names(concepts: int, seed: int, classes: int) -> None:
     spec, examples = PartitionSpec(concepts=concepts), ((4,), classes)

@@ -215,6 +215,7 @@ def test_standardise_by_the_training_part(tmp_path: Path) -> None:
     assert digits.x[digits.train_indices].std(correction=0).item() == pytest.approx(1, abs=1e-5)
 
 
+@pytest.mark.smoke
 def test_subsample_and_small_groups(tmp_path: Path) -> None:
     found = load_dataset(DataSpec(source=csv(tmp_path), group="site", subsample=0.25))
     assert (len(found.train), len(found.test)) == (12, 3)

@@ -52,6 +52,7 @@ def test_mistakes_name_the_field(kind: type, field: str, value: object, words: s
         kind(**{field: value})
 
 
+@pytest.mark.slow
 def test_importing_them_loads_no_torch() -> None:
     code = "import sys, p2pfl.data.specs; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -30,6 +30,7 @@ def test_a_text_to_be_classified_is_marked_cut_and_padded(words: str) -> None:
     assert long == [2, *numbers("to be or not"), 3]
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from(WORDS), max_size=20), min_size=1, max_size=4), st.integers(1, 6))
 def test_every_token_but_the_first_of_a_part_is_named_once(words: str, texts: list[list[str]], window: int) -> None:
     texts.append(["to", "be"])

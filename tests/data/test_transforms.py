@@ -45,6 +45,7 @@ def prepared(transform: str, more: str = "", course: str = COURSE) -> Setup:
     return prepare(load_config(Path("course.toml")))
 
 
+@pytest.mark.slow
 def test_each_party_changes_its_own_columns(x: Any) -> None:
     from sklearn.preprocessing import MinMaxScaler, normalize
 
@@ -60,6 +61,7 @@ def test_each_party_changes_its_own_columns(x: Any) -> None:
     assert set(first[:, 4:].ravel()) == {0, 1}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("more", ["", "standardise = true"])
 def test_new_rows_are_changed_like_those_of_the_training(more: str) -> None:
     setup = prepared(EACH, more)

@@ -93,10 +93,11 @@ FURTHER = [
     (tu, "T_node_attributes.txt"),
     (tu, "T_graph_attributes.txt"),
     (triples, "valid.txt"),
-    pytest.param(saved, "more.csv", marks=pytest.mark.slow),
+    (saved, "more.csv"),
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("write", "name"), FURTHER)
 def test_further_files_and_idle_settings_are_named(
     tmp_path: Path, write: Callable[[Path], dict[str, Any]], name: str
@@ -140,6 +141,7 @@ def test_of_several_citation_graphs_none_is_chosen_unless_a_run_has_begun(tmp_pa
 PARTS = {f"{part}_{role}": array for part in ("train", "val", "test") for role, array in (("images", X), ("labels", Y))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arrays", "settings", "named"),
     [
@@ -217,6 +219,7 @@ def test_texts_that_the_window_cuts_are_counted(tmp_path: Path) -> None:
     assert "cut off" not in told(tmp_path / "a.csv", window=8, **settings)
 
 
+@pytest.mark.slow
 def test_the_notes_of_every_site_reach_the_user_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -37,9 +37,8 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
 from tests.end_to_end.process import Running, execute, node, places
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 FEDAVG = """
 seed = 7
@@ -92,8 +91,9 @@ def blameless(*processes: Running) -> None:
         assert process.complaints == ""
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
-    ("text", "count"), [(FEDAVG, 3), slow(DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
+    ("text", "count"), [(FEDAVG, 3), (DPSGD, 2), (HIERARCHICAL, 3)], ids=["fedavg", "dpsgd", "hierarchical"]
 )
 async def test_nodes_on_hosts_end_with_the_models_of_the_simulation(text: str, count: int, tmp_path: Path) -> None:
     """`count` nodes are processes of their own; the others share this one."""
@@ -125,7 +125,6 @@ def contents(folders: list[Path], name: str) -> list[bytes]:
     return [(folder / name).read_bytes() for folder in folders]
 
 
-@pytest.mark.slow
 async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: Path) -> None:
     course = written(tmp_path, LONG)
     async with (
@@ -157,7 +156,6 @@ async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: 
     blameless(hub, second)
 
 
-@pytest.mark.slow
 async def test_code_that_a_course_names_runs_where_its_user_says_so(tmp_path: Path) -> None:
     path = "p2pfl.learn.models.builtin:logistic"
     text = FEDAVG.replace("n = 3", "n = 2") + f'[model]\nname = "{path}"\n[data]\nsource = "digits"\n'
@@ -169,7 +167,6 @@ async def test_code_that_a_course_names_runs_where_its_user_says_so(tmp_path: Pa
         assert await hub.end() == 0
 
 
-@pytest.mark.slow
 async def test_a_client_that_fails_in_every_round_does_not_end_as_if_it_had_trained(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("def fit(params):\n    raise ValueError('broken')\n")
     function = f"{tmp_path / 'broken.py'}:fit"
@@ -182,7 +179,6 @@ async def test_a_client_that_fails_in_every_round_does_not_end_as_if_it_had_trai
     assert "failed on this node in every round; the last error: ValueError: broken" in client.stderr
 
 
-@pytest.mark.slow
 async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tmp_path: Path) -> None:
     text = FEDAVG.replace("n = 3", "n = 2").replace("rounds = 3", 'rounds = 3\nkeep = "best"\nbest_by = "acuracy"')
     async with (
@@ -193,7 +189,6 @@ async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tm
     assert "course.best_by is 'acuracy', which is not measured" in hub.stderr
 
 
-@pytest.mark.slow
 async def test_an_interrupted_client_says_goodbye_even_in_the_midst_of_training(tmp_path: Path) -> None:
     course = written(tmp_path, BUSY)
     async with AsyncExitStack() as kept:
@@ -320,7 +315,6 @@ async def nonsense(address: str, *packets: Packet) -> LinkError:
 audited = partial(execute, module="tests.end_to_end.audited")
 
 
-@pytest.mark.slow
 async def test_a_course_goes_on_whatever_strangers_and_a_hostile_client_send(tmp_path: Path) -> None:
     course = written(tmp_path, FEDAVG.replace("rounds = 3", "rounds = 6\ndeadline_seconds = 1.5"))
     lies = [floats(*[math.nan] * 2410), None, floats(1, 2, 3)]
@@ -366,7 +360,6 @@ async def shown(capsys: pytest.CaptureFixture[str], words: str) -> str:
         await asyncio.sleep(0.05)
 
 
-@pytest.mark.slow
 async def test_who_may_not_join_is_told_why_and_the_node_lives_on(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

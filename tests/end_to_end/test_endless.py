@@ -34,6 +34,7 @@ from p2pfl.sim.world import World
 from tests.end_to_end.process import execute, free_port, node, places
 from tests.matrix.table import CONTRASTIVE
 
+pytestmark = pytest.mark.slow
 COURSE = """
 course = {{name = "{}", endless = true}}
 topology.n = 2
@@ -74,7 +75,6 @@ async def run_until(tmp_path, hub, rounds):
     return [tmp_path / name / "runs" / "run" for name in "ab"]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "dpsgd open"])
 async def test_a_stopped_node_reports_and_resumes_and_its_files_stay_small(tmp_path, monkeypatch, capsys, name):
@@ -128,6 +128,7 @@ async def test_an_array_client_joins_beyond_n_and_keeps_the_newest_model(tmp_pat
     assert all((each == report["stopped_after"]).all() for each in load_file(tmp_path / "b/model.safetensors").values())
 
 
+@pytest.mark.smoke
 @pytest.mark.sockets(patient=True)
 async def test_an_application_trains_on_its_new_data_until_it_stops(tmp_path):
     (file := tmp_path / "course.toml").write_text(
@@ -151,7 +152,6 @@ async def test_an_application_trains_on_its_new_data_until_it_stops(tmp_path):
     assert len(list(tmp_path.glob("*/runs/*/model.safetensors"))) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [name if name in ("adpsgd", "ditto") else pytest.param(name, marks=pytest.mark.full) for name in WITHOUT_END],

@@ -20,7 +20,7 @@ from p2pfl.crypto.identity import Identity, NetworkKey
 from tests.app.host.kit import patients
 from tests.end_to_end.process import Running, free_port, launch, node
 
-pytestmark = [pytest.mark.sockets, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
 
 PEERS = """\
 [course]
@@ -42,6 +42,7 @@ def three_addresses() -> list[str]:
     return [f"{host}:{free_port()}" for host in ("127.0.0.1", "localhost", "127.0.0.1")]
 
 
+@pytest.mark.smoke
 async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp_path: Path) -> None:
     (course := tmp_path / "course.toml").write_text(PEERS + '[model]\nname = "logistic"\n')
     NetworkKey.generate().save(key := tmp_path / "network.key")
@@ -64,7 +65,6 @@ async def test_one_command_founds_one_run_and_brings_the_killed_founder_back(tmp
     assert not [row for row in events if row.get("event") in ("HostsUnverified", "AggregationLeft")]
 
 
-@pytest.mark.slow
 async def test_the_same_command_survives_the_death_of_the_leader_and_then_of_all(tmp_path: Path) -> None:
     tables = '[data]\nlabel = "diagnosis"\n[partition]\nscheme = "own"\n[model]\nname = "logistic"\n'
     (course := tmp_path / "course.toml").write_text(PEERS + tables)
@@ -107,7 +107,6 @@ async def test_the_same_command_survives_the_death_of_the_leader_and_then_of_all
     assert told == ["a"]
 
 
-@pytest.mark.slow
 async def test_hosts_with_one_copied_identity_found_nothing(tmp_path: Path) -> None:
     (course := tmp_path / "course.toml").write_text(PEERS)
     Identity.load_or_create(key := tmp_path / "identity.key")
@@ -127,7 +126,6 @@ async def test_hosts_with_one_copied_identity_found_nothing(tmp_path: Path) -> N
     assert not any((tmp_path / name / "runs/run").exists() for name in "ab")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", [SERVER, ELECTED], ids=["server", "peers"])
 async def test_the_first_host_of_the_list_has_seat_0_although_it_starts_last(
     tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch
@@ -155,6 +153,7 @@ async def test_the_first_host_of_the_list_has_seat_0_although_it_starts_last(
     assert [task.result() for task in (late, *early)] == [(seat, pytest.approx(3)) for seat in range(3)]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("text", [ELECTED, GOSSIP], ids=["peers", "gossip"])
 async def test_one_script_trains_on_each_host(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -9,6 +9,8 @@ import pytest
 from p2pfl import Message, Node, Peer, Request
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
+
 
 class Answer(Message):
     number: int
@@ -24,7 +26,6 @@ class Echo:
         return Answer(ask.number)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("n", [30, full(200)])
 async def test_many_nodes_find_each_other_and_answer(n: int) -> None:

@@ -16,6 +16,7 @@ from p2pfl.app.host.service.event_loop import run_until_stopped
 from p2pfl.app.host.service.process import loop_factory
 from p2pfl.app.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
 
+pytestmark = pytest.mark.slow
 HANGING = """
 import pathlib, time
 def load():
@@ -57,7 +58,6 @@ def test_sigterm_reaches_process_1(tmp_path):
         assert process.wait(60) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="--restarts works only there")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGINT, 130)])
 def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, code):
@@ -68,7 +68,6 @@ def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, 
         assert process.wait(60) == code
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 def test_a_stopped_node_does_not_wait_for_its_data(tmp_path):
     (tmp_path / "hanging.py").write_text(HANGING)

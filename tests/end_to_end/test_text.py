@@ -24,6 +24,7 @@ HOSTILE = (
 HARMLESS = "ab 12:00 (bold)forged(/bold) (link=http://x)c(/link)"
 
 
+@pytest.mark.slow
 @given(st.text(st.characters() | st.sampled_from("\x1b\x9b[]/m;\n\r\u2028\u202ea")))
 def test_nothing_that_commands_a_terminal_is_left(text: str) -> None:
     assert not [each for each in printable(text) if unicodedata.category(each) in ("Cc", "Cf", "Cs") and each != "\n"]

@@ -285,6 +285,7 @@ def container(role: str) -> Any:
     return manifests(role)["Job"]["spec"]["template"]["spec"]["containers"][0]
 
 
+@pytest.mark.slow
 def test_a_client_in_kubernetes_only_dials_the_hubs_service() -> None:
     course = {"/etc/p2pfl/course.toml": "../digits.toml"}
     hub = host_command([_found_here(argument, course) for argument in container("hub")["args"]])[0]
@@ -298,6 +299,7 @@ def test_a_client_in_kubernetes_only_dials_the_hubs_service() -> None:
     assert objects["NetworkPolicy"]["spec"] == {"podSelector": pods, "policyTypes": ["Ingress"], "ingress": []}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["hub", "client"])
 def test_only_the_end_of_the_course_completes_a_job(role: str) -> None:
     evicted = "trap 'exit 0' TERM; kill $PPID; while sleep 0.1; do :; done"

@@ -7,7 +7,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.job import EvaluateJob
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 NOISE = {"epsilon": 8.0, "deterministic_noise": True}
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", **NOISE}, "train": {"steps": 3, "batch_size": 64, "lr": 2.0}}
@@ -22,7 +22,6 @@ def run(**tables):
     return outcome, accuracy
 
 
-@pytest.mark.slow
 def test_phones_with_fedadam_secure_sums_distributed_noise_and_compression():
     _, accuracy = run(
         world={"profile": "phones"},
@@ -43,7 +42,6 @@ def test_phones_with_fedadam_secure_sums_distributed_noise_and_compression():
     assert accuracy > 0.6
 
 
-@pytest.mark.slow
 def test_open_fedbuff_with_dp_sgd_compression_and_a_server_optimizer():
     _, accuracy = run(
         course={"name": "fedbuff", "rounds": 30, "server_optimizer": "adam"},
@@ -54,7 +52,6 @@ def test_open_fedbuff_with_dp_sgd_compression_and_a_server_optimizer():
     assert accuracy > 0.75
 
 
-@pytest.mark.slow
 def test_open_gossip_with_churn_an_attacker_a_robust_rule_dp_sgd_and_one_final_model():
     def with_rule(rule):
         return run(

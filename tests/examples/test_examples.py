@@ -14,6 +14,7 @@ import pytest
 from p2pfl.app.course.config import load_config
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
@@ -64,13 +65,13 @@ def test_each_example_has_its_telling_line() -> None:
     assert sorted([*TELLING, "group.py", "train.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", TELLING)
 def test_examples_say_what_they_show(name: str) -> None:
     text = (EXAMPLES / name).read_text(encoding="utf-8")
     assert text.startswith('"""')
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", sweep(TELLING, ALONE))
 def test_an_example_runs(name: str, tmp_path: Path) -> None:
@@ -85,7 +86,6 @@ def test_an_example_runs(name: str, tmp_path: Path) -> None:
     assert not [line for line in said if not line.startswith("note: ")]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", HERE)
 def test_an_example_runs_in_this_process(
@@ -99,7 +99,6 @@ def test_an_example_runs_in_this_process(
     assert re.search(TELLING[name], said, re.MULTILINE), said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(EXAMPLES.rglob("*.toml")), ids=lambda path: path.stem)
 def test_course_files_are_courses(path: Path) -> None:
     assert path.read_text(encoding="utf-8").startswith("# ")

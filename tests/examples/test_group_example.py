@@ -19,6 +19,7 @@ from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import all_of
 
+pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "examples" / "group.py"
 LINE = pytest.approx([1, -2, 3], abs=0.05)
 fit = runpy.run_path(str(EXAMPLE))["fit"]
@@ -119,13 +120,13 @@ def test_the_example_is_short():
     assert len(EXAMPLE.read_text("utf-8").splitlines()) <= 30
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_five_processes_run_the_example_without_torch(tmp_path):
     async with processes(AS_IT_IS, 5, tmp_path) as start:
         assert await last_words([await start(number) for number in range(5)]) == LINE
 
 
+@pytest.mark.smoke
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 async def test_the_leader_is_killed_and_taken_back(tmp_path):
@@ -138,7 +139,6 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
     assert last > 9 and weights == [last + 1] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
@@ -150,7 +150,6 @@ async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
     assert errors.decode().splitlines()[-1] == "KeyboardInterrupt"
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 @pytest.mark.parametrize("masked", [True, False])

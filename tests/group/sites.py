@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 
 from p2pfl.group.calls.misses import MeanMissed
-from tests.sweeps import slow
 
-both_ways = pytest.mark.parametrize("way", ["rounds", slow("bare")])
+both_ways = pytest.mark.parametrize("way", ["rounds", "bare"])
 
 
 def now():

@@ -26,6 +26,7 @@ def alone():
     return Group(peers=address, listen=address, masked=False)
 
 
+@pytest.mark.slow
 def test_three_scripts_train_and_stop_early():
     def script(number):
         model = {"w": 0.0}
@@ -93,6 +94,7 @@ def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, mo
         thread.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_ctrl_c_ends_the_wait_for_the_others_and_frees_the_folder(ctrl_c, tmp_path):
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]

@@ -16,6 +16,7 @@ from tests.end_to_end.process import free_port
 from tests.group.members import Hosts
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 SLICES = 2 * 4 * 3
 
 
@@ -51,6 +52,7 @@ async def step_with_cut(sent, seconds, ranks):
     return await hosts.run(program), hosts.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ranks", [(0, 1), (1, 2)], ids=["at the leader", "between followers"])
 @pytest.mark.parametrize("ms", sweep(range(25, 925, 15), usual=[55, 70, 295, 700, 850]))
 async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, ranks):
@@ -59,7 +61,6 @@ async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, r
     assert sent["MaskedSlice"] <= SLICES + 3
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_the_next_connection_continues_a_transfer():
     """Each cut comes late in a transfer of 4 MB: of the first model, of an update's slice, and of a sum's slice."""

@@ -19,6 +19,8 @@ from p2pfl.modules.meanings import meanings_of
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
+
 
 def layers():
     model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.Linear(1, 1, bias=False))
@@ -103,6 +105,7 @@ async def test_a_change_of_the_tensors_is_named_and_a_second_loop_cures_that(tmp
     assert await hosts.run(script([1, 1])) == [{4}]
 
 
+@pytest.mark.smoke
 async def test_a_restart_passes_finished_loops_and_warns_if_it_lengthens_one(tmp_path):
     def script(*counts):
         async def program(group, number):
@@ -151,6 +154,7 @@ def test_checksums_see_one_entry_and_a_regular_change_but_no_cast(dtype):
     assert checksums.changed(tensors | {"cast": tensors["cast"].half()}) == ["one", "all"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ending", ["count", "break", "error"])
 @pytest.mark.parametrize("edited", [(0, 1, 2), (2,)])
 async def test_an_edit_after_the_mean_is_named_once(ending, edited):
@@ -273,6 +277,7 @@ async def test_a_tied_tensor_whose_two_means_are_rounded_apart_is_no_edit():
     assert await hosts.run(program) == [False] * 3 and not hosts.told(ChangeDropped)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("holding", "names"),
     [
@@ -303,6 +308,7 @@ async def test_a_list_or_dict_of_modules_is_a_model(holding, names):
     assert await hosts.run(program) == [[4, 4, 2]] * 3 and hosts.troubles == []
 
 
+@pytest.mark.smoke
 def test_a_personal_head_may_have_its_own_labels():
     model = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2))
     model.config = type("Config", (), {"id2label": {0: "cat", 1: "dog"}})()

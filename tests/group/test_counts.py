@@ -18,7 +18,7 @@ from p2pfl.group.status.watching import GROUP_STATUS
 from tests.group.members import Hosts
 from tests.group.sites import Sites, both_ways, now
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def truth(sites, numbers=range(4)):
@@ -97,6 +97,7 @@ async def test_a_host_without_data_waits_for_sites_that_have_not_come(listed):
     assert await hosts.outcomes() == [2] * 4
 
 
+@pytest.mark.smoke
 async def test_policies_that_leave_too_few_end_the_rounds_with_that_reason():
     sites = Sites(Hosts(4, policy=Policy(require="secure-sum")), 4)
     sites.breaks = {3: 2}
@@ -105,6 +106,7 @@ async def test_policies_that_leave_too_few_end_the_rounds_with_that_reason():
     assert all("policies" in str(each) for each in sites.hosts.troubles)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("breakers", [2, 3])
 async def test_a_run_that_some_have_left_is_unfinished_and_goes_on(breakers, tmp_path):
     sites = Sites(Hosts(4, tmp_path), 4)

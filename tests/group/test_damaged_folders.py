@@ -15,6 +15,7 @@ from tests.group.folders import counting, finished, round_of
 from tests.group.members import Hosts
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 each_harm = pytest.mark.parametrize("harm", ["delete", "flip", full("cut")])
 
 
@@ -61,6 +62,7 @@ async def test_a_lost_promise_stops_the_member_until_it_joins_as_a_new_one(name,
     assert await hosts.run(counting(3)) == [3] * 3
 
 
+@pytest.mark.smoke
 @each_harm
 async def test_a_lone_member_says_that_its_state_is_lost_and_gets_it_from_one_other(harm, hosts, caplog):
     folder = damage(hosts, "kept-held-*", harm)
@@ -76,6 +78,7 @@ async def test_a_lone_member_says_that_its_state_is_lost_and_gets_it_from_one_ot
     assert round_of(stored_model(folder).tensors["w"]) == 2
 
 
+@pytest.mark.smoke
 async def test_a_state_that_cannot_be_decoded_is_an_error(hosts, monkeypatch):
     def refuse(state):
         raise RemoteProtocolError("a later format")
@@ -96,6 +99,7 @@ async def test_a_file_that_a_member_can_do_without_is_named(name, hosts, caplog)
     assert caplog.text.count(f"in {folder}, kept-{name}.safetensors") == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("harm", ["flip", "cut"])
 def test_a_damaged_older_model_is_named_and_the_others_stay(harm, hosts):
     folder = damage(hosts, "older-model-1-000001-*", harm)

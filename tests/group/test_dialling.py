@@ -13,7 +13,7 @@ from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
 from tests.group.members import Hosts, until
 from tests.group.test_guests import counted_dials
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 class Steps:
@@ -57,6 +57,7 @@ async def test_members_restart_when_no_founder_is_left(run, tmp_path):
         await hosts.kill(number)
 
 
+@pytest.mark.smoke
 async def test_a_damaged_file_of_addresses_is_named_and_replaced(tmp_path, caplog):
     async def program(group, number):
         await asyncio.sleep(5)

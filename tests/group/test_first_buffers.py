@@ -25,6 +25,7 @@ from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts, once, until
 
+pytestmark = pytest.mark.slow
 STRICT = Policy(require="secure-sum")
 
 
@@ -179,6 +180,7 @@ async def test_a_leader_may_die_within_the_mean(monkeypatch):
     assert await hosts.run(starting(DATA["one number"])) == [1.5] * 3
 
 
+@pytest.mark.smoke
 async def test_a_member_is_told_of_a_mean_only_if_the_sender_has_taken_it():
     hosts = Hosts(3)
     await hosts.run(starting(lambda number: torch.zeros(8, 16) + 0.01 if number else PATTERNS["random features"](0)))
@@ -227,6 +229,7 @@ async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tm
     assert [type(each) for each in found] == [UserError] * 3 if shape else found == [1.5] * 3
 
 
+@pytest.mark.smoke
 def test_a_latecomer_is_not_refused_if_the_others_begin_without_the_mean():
     calls = [CallId(operation, position=Position(1)) for operation in ("rounds", "rounds", "buffers")]
     reports = [SimpleNamespace(status=CallStatus("ready", 0, Position(1), False, call), fewest=3) for call in calls]

@@ -22,6 +22,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts, once
 
+pytestmark = pytest.mark.slow
 VALUES = np.random.default_rng(0).standard_normal((6, 500)).astype(np.float32)
 STRICT = Policy(require="secure-sum")
 
@@ -90,6 +91,7 @@ async def test_a_repeated_request_gets_the_same_noise(way, monkeypatch):
     assert len(signatures) == 2 and len(set(signatures)) == 1
 
 
+@pytest.mark.smoke
 async def test_members_do_not_commit_a_result_for_a_total_of_noise(way, monkeypatch):
     result = TreeEncoding.result
 

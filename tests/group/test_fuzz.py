@@ -3,8 +3,9 @@
 import pytest
 
 from tests.group.fuzz.trial import try_seed
-from tests.sweeps import full, slow
+from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 IN_CI = (
     67,  # kills with endless patience, and no masks
     151,  # overlap, a long periodic evaluation, an unnamed periodic call, and a partition
@@ -18,6 +19,6 @@ IN_CI = (
 )
 
 
-@pytest.mark.parametrize("seed", [*map(slow, IN_CI), *(full(seed) for seed in range(100) if seed not in IN_CI)])
+@pytest.mark.parametrize("seed", [*IN_CI, *(full(seed) for seed in range(100) if seed not in IN_CI)])
 async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)

@@ -16,6 +16,8 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
+
 
 async def test_one_two_and_three_give_two():
     async def program(group, number):
@@ -184,6 +186,7 @@ async def test_two_members_need_a_plain_sum_and_must_name_it():
     )
 
 
+@pytest.mark.smoke
 async def test_a_member_without_masks_is_not_admitted_to_a_masked_group():
     async def program(group, number):
         await asyncio.sleep(50)
@@ -241,6 +244,7 @@ async def test_a_weight_must_not_be_negative(weight):
     assert isinstance(refused, ConfigError) and str(refused).startswith("weight is")
 
 
+@pytest.mark.smoke
 async def test_a_group_is_called_within_its_context():
     with pytest.raises(UserError, match="has not been entered"):
         await Group(peers="host0").sum(1)

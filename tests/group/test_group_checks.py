@@ -26,6 +26,8 @@ from p2pfl.sums.vectors import tensors_of
 from p2pfl.wire.tensor import TensorSpec
 from tests.group.members import Hosts, once, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch):
@@ -249,6 +251,7 @@ async def test_a_member_takes_no_other_total_once_it_has_revealed(monkeypatch):
     assert not hosts.troubles
 
 
+@pytest.mark.smoke
 async def test_a_member_reveals_nothing_for_a_sum_with_a_false_commitment(monkeypatch):
     hold_request = FinishableSum._hold_request
 
@@ -281,6 +284,7 @@ def test_a_loop_begins_once_and_skips_no_round(operation, round, is_right):
     assert wrong_in_facts(base, result, "run", "hash") == ([] if is_right else ["the call"])
 
 
+@pytest.mark.smoke
 def test_the_facts_of_a_loop_follow_from_its_start_and_its_end():
     base = loop_state()
     assert wrong_in_facts(GroupState(), base.newest, "run", "another hash") == ["the loop"]

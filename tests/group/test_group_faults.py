@@ -25,9 +25,8 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import FetchSlice
 from p2pfl.sums.sliced.recipe import Slice
 from tests.group.members import Hosts, once, until
-from tests.sweeps import mostly_slow, slow
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def counting(steps, seen=None):
@@ -46,8 +45,8 @@ def counting(steps, seen=None):
     return program
 
 
-@pytest.mark.parametrize("keeps_folder", [True, slow(False)])
-@pytest.mark.parametrize("victim", ["leader", slow("follower")])
+@pytest.mark.parametrize("keeps_folder", [True, False])
+@pytest.mark.parametrize("victim", ["leader", "follower"])
 async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tmp_path):
     hosts = Hosts(5, tmp_path if keeps_folder else None)
     seen = []
@@ -166,6 +165,7 @@ async def test_a_node_that_keeps_its_identity_but_loses_its_folder_gets_a_new_se
     assert await hosts.outcomes() == [[10.0] * 3] * 3
 
 
+@pytest.mark.smoke
 async def test_a_folder_belongs_to_one_identity(tmp_path):
     hosts = Hosts(1, tmp_path, masked=False)
     await hosts.run(counting(1))
@@ -188,7 +188,7 @@ async def adding(group, number):
 
 
 @pytest.mark.parametrize("sliced", [False, True])
-@pytest.mark.parametrize("count", [4, slow(5)])
+@pytest.mark.parametrize("count", [4, 5])
 @pytest.mark.parametrize(
     ("owner", "stage", "counts"),
     [
@@ -372,7 +372,7 @@ async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
     assert isinstance(outcomes.pop(0), InvalidTree if fails else type(None)) and outcomes == [3] * 3
 
 
-@pytest.mark.parametrize("seed", mostly_slow(range(8), [1]))
+@pytest.mark.parametrize("seed", range(8))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)
     results = {}

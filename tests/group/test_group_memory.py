@@ -19,6 +19,7 @@ from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 WEIGHTS = 100_000
 MEMBERS = 4
 
@@ -115,6 +116,7 @@ async def test_the_slice_of_the_last_sum_is_gone_once_all_are_in_the_next(monkey
     assert kept == [0] * 2 * MEMBERS
 
 
+@pytest.mark.smoke
 async def test_idle_buffers_are_released_unless_another_call_follows_at_once(monkeypatch):
     async def program(group, number):
         for _ in range(5):

@@ -11,7 +11,7 @@ from p2pfl import ConfigError, Group, LinkError, MemoryNetwork, Message, Node, P
 from tests.group.members import Hosts, all_of, until
 from tests.node.kit import Log
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 NAMES = list("abc")
 
@@ -112,6 +112,7 @@ async def test_two_groups_on_a_node_need_two_names(run):
         assert await first.sum(1) == 1
 
 
+@pytest.mark.smoke
 async def test_a_host_that_has_not_entered_the_run_loses_no_link_and_is_named():
     async with running(NAMES) as nodes:
         logs = [Log(node) for node in nodes.values()]
@@ -124,6 +125,7 @@ async def test_a_host_that_has_not_entered_the_run_loses_no_link_and_is_named():
         assert not [event for log in logs for _, event in log.events if isinstance(event, PeerLost)]
 
 
+@pytest.mark.smoke
 async def test_a_guest_stops_with_its_host():
     async with running(NAMES) as nodes, Group(nodes["a"], peers=NAMES, run="first", wait=False) as group:
         await nodes["a"].stop()
@@ -132,6 +134,7 @@ async def test_a_guest_stops_with_its_host():
             await group.sum(1)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("run", ["", "first"])
 async def test_without_waiting_the_first_call_waits(run):
     async with running(NAMES) as nodes, Group(nodes["a"], peers=NAMES, run=run, wait=False) as group:
@@ -154,6 +157,7 @@ async def test_without_waiting_the_first_call_waits(run):
         assert await all_of(train(group), other("b"), other("c"), seconds=200) == [2.0] * 3
 
 
+@pytest.mark.smoke
 async def test_a_failed_admission_is_logged_and_raised_by_the_next_call(caplog):
     async with running("a") as nodes, Group(nodes["a"], peers=["a", "b"], wait=False) as group:
         await until(lambda: "cannot become a member" in caplog.text)
@@ -161,6 +165,7 @@ async def test_a_failed_admission_is_logged_and_raised_by_the_next_call(caplog):
             await group.sum(1)
 
 
+@pytest.mark.smoke
 async def test_leaving_ends_a_call_that_waits_for_the_admission():
     async with running("a") as nodes:
         async with Group(nodes["a"], peers=NAMES, wait=False) as group:

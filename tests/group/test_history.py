@@ -19,7 +19,7 @@ from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal import json_lines
 from tests.group.members import Hosts, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 THREE = ["host0", "host1", "host2"]
 
 
@@ -65,7 +65,6 @@ async def test_each_number_has_its_round_and_its_members_also_without_a_folder(o
     assert hosts.groups[0].history == first
 
 
-@pytest.mark.slow
 async def test_numbers_are_named_by_key_name_and_order_and_a_model_has_none():
     model = {"fc.weight": np.ones(3), **{f"bn{n}.num_batches_tracked": np.int64(1) for n in range(50)}}
 
@@ -109,7 +108,6 @@ async def test_a_program_without_rounds_has_each_step(tmp_path):
 
 
 @pytest.mark.parametrize("step", [5, 6, 7], ids=["before the mean", "after the mean", "after the loss"])
-@pytest.mark.slow
 async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, step):
     hosts = Hosts(3, tmp_path)
     for number in range(3):
@@ -129,7 +127,6 @@ async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, 
     assert len(lines) == len(stored(tmp_path / "0").results)
 
 
-@pytest.mark.slow
 async def test_a_member_that_was_away_has_a_gap_and_the_others_say_who_was_counted(tmp_path):
     hosts = Hosts(4, tmp_path)
     for number in range(4):
@@ -146,7 +143,6 @@ async def test_a_member_that_was_away_has_a_gap_and_the_others_say_who_was_count
     assert (counted[1], counted[3], counted[9]) == ([*THREE, "host3"], THREE, [*THREE, "host3"])
 
 
-@pytest.mark.slow
 async def test_a_damaged_or_missing_file_is_named_and_its_cure_works(tmp_path):
     hosts = Hosts(3, tmp_path)
     await hosts.run(training(2))
@@ -164,7 +160,6 @@ async def test_a_damaged_or_missing_file_is_named_and_its_cure_works(tmp_path):
     assert len(hosts.told(HistoryIncomplete)) == 2
 
 
-@pytest.mark.slow
 async def test_a_new_run_does_not_inherit_the_history_of_a_deleted_one(tmp_path):
     await Hosts(3, tmp_path).run(training(3))
     for file in tmp_path.glob("*/*"):
@@ -174,7 +169,6 @@ async def test_a_new_run_does_not_inherit_the_history_of_a_deleted_one(tmp_path)
     assert values(stored(tmp_path / "0").numbers(), "before") == [(1, 0)]
 
 
-@pytest.mark.slow
 async def test_the_history_outlasts_the_loss_of_a_majority(tmp_path):
     hosts = Hosts(6, tmp_path)
     await hosts.run(training(1))
@@ -206,6 +200,7 @@ async def test_a_full_disk_stops_only_the_file(tmp_path, monkeypatch, caplog, fa
     assert caplog.text.count(str(tmp_path / "0" / HISTORY)) == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["loss", "loss {}"])
 def test_the_file_is_bounded_and_keeps_the_latest_rounds_whole(tmp_path, monkeypatch, name):
     monkeypatch.setattr(pooled, "MOST_BYTES", 20_000)
@@ -225,6 +220,7 @@ def test_the_file_is_bounded_and_keeps_the_latest_rounds_whole(tmp_path, monkeyp
     assert (rounds[0] == 1) == (name == "loss")
 
 
+@pytest.mark.smoke
 def test_a_long_curve_is_bounded_and_keeps_its_jumps():
     curves = PooledCurves()
     for n in range(1, 5001):
@@ -236,7 +232,6 @@ def test_a_long_curve_is_bounded_and_keeps_its_jumps():
     assert (points[1], points[777], points[778], points[5000]) == ((1, ""), (1e29, "b"), (-3, ""), (1 / 5000, ""))
 
 
-@pytest.mark.slow
 async def test_a_file_that_has_lost_its_last_rounds_is_named(tmp_path):
     hosts = Hosts(3, tmp_path)
     await hosts.run(training(6))

@@ -12,6 +12,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.node.events import PeerLost
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 HOUR = 3600
 
 
@@ -74,7 +75,6 @@ async def seconds_until(hosts, kind):
     return times[0] - began
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
 def test_a_frozen_member_is_given_up_as_soon_as_with_pings(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # so that no link ends by itself
@@ -94,7 +94,6 @@ def test_a_frozen_member_is_given_up_as_soon_as_with_pings(leads, monkeypatch):
     assert run_virtual(seconds(rests=True)) == pytest.approx(run_virtual(seconds(rests=False)), abs=1.25)
 
 
-@pytest.mark.slow
 def test_a_stalled_leader_resigns_as_soon_as_with_pings(monkeypatch):
     propose = Commits.propose
 

@@ -15,7 +15,7 @@ from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.group.members import Hosts, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def now():
@@ -89,6 +89,7 @@ async def test_an_allow_list_takes_the_place_of_the_addresses(monkeypatch, thres
     assert thresholds == [3] and not hosts.troubles
 
 
+@pytest.mark.smoke
 def test_the_allowed_ids_are_those_that_every_list_has():
     one, two, three = (Identity.generate().peer_id for _ in range(3))
     assert allowed_ids(Open()) is None

@@ -11,6 +11,7 @@ import torch
 from p2pfl import InvalidTree
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 each_way = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
 
 
@@ -27,6 +28,7 @@ async def test_a_sum_that_overflows_is_invalid_and_the_group_goes_on(value, mask
     assert not hosts.troubles
 
 
+@pytest.mark.smoke
 @each_way
 async def test_a_momentum_that_overflows_ends_the_rounds(masked):
     async def program(group, number):
@@ -38,6 +40,7 @@ async def test_a_momentum_that_overflows_ends_the_rounds(masked):
         assert isinstance(outcome, InvalidTree) and "w grows too large" in str(outcome)
 
 
+@pytest.mark.smoke
 @each_way
 async def test_rounds_keep_an_attention_mask(masked):
     mask = torch.full((260, 260), -math.inf).triu(1)
@@ -53,6 +56,7 @@ async def test_rounds_keep_an_attention_mask(masked):
         assert torch.equal(state["mask"], mask) and torch.equal(state["row"], mask[0]) and state["w"] == 3.25
 
 
+@pytest.mark.smoke
 @each_way
 @pytest.mark.parametrize("shape", [(), (260, 260)], ids=["short", "large"])
 @pytest.mark.parametrize("is_started", [False, True])

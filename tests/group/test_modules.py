@@ -12,8 +12,9 @@ from tests.group.test_rounds import by_hand, network, train
 from tests.learn.pretend_device import DEVICE, peak_memory
 from tests.modules.wrappers import WRAPPERS
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # within torch.compile
 async def test_hosts_may_differ_in_their_wrappers():
     wrappers = list(WRAPPERS.values())
@@ -82,6 +83,7 @@ async def test_a_member_whose_update_is_zero_is_told_once():
     assert hosts.troubles == [ZeroUpdate(0)]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("form", [lambda model: model, lambda model: dict(model.named_parameters())])
 async def test_rounds_take_no_room_on_the_device(form):
     model = nn.Sequential(*(nn.Linear(32, 32) for _ in range(4))).to(DEVICE)

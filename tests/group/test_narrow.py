@@ -10,6 +10,7 @@ from torch import nn
 from p2pfl import ConfigError, InvalidTree, run_virtual
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 SIZE = 400_000
 
 
@@ -76,6 +77,7 @@ def test_buffers_and_small_tensors_stay_wide():
     assert [name for name in found if not torch.allclose(found[name].float(), means[name], atol=1e-5)] == ["0.weight"]
 
 
+@pytest.mark.smoke
 def test_running_statistics_of_a_tree_stay_wide():
     async def program(group, number):
         start = {"batch_stats": {"var": np.ones((64, 64), np.float32)}}
@@ -127,6 +129,7 @@ def test_too_few_bits_are_refused_with_the_least_that_works():
     assert run_virtual(run()) == pytest.approx([1] * 9, abs=0.1)
 
 
+@pytest.mark.smoke
 def test_listed_hosts_that_are_too_many_are_refused_before_the_first_round():
     async def program(group, number):
         group.rounds(np.zeros(3), 1, bits=4)
@@ -142,6 +145,7 @@ def test_listed_hosts_that_are_too_many_are_refused_before_the_first_round():
     assert "at least 5" in str(error)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("has_rounds", [False, True])
 def test_a_member_with_other_bits_is_told_so_and_the_others_go_on(has_rounds):
     async def program(group, number):

@@ -22,6 +22,8 @@ from p2pfl.journal.disk import Folder
 from tests.group.folders import LARGE, counting, finished, round_of
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
+
 
 def histories(rounds):
     """Each present round with the older ones, if a member never has more than the rule has chosen."""
@@ -41,6 +43,7 @@ def test_the_ages_are_as_the_page_says():
             assert least <= present - rounds <= most
 
 
+@pytest.mark.smoke
 @given(st.lists(st.integers(1, 12), min_size=1, max_size=300))
 @example([1] * 13 + [10] + [12] * 7 + [7, 12, 5, 1])
 def test_a_member_that_misses_rounds_still_has_a_model_from_before_an_accident(gaps):
@@ -51,7 +54,6 @@ def test_a_member_that_misses_rounds_still_has_a_model_from_before_an_accident(g
         assert present == seen[0] or kept[-1] <= max(seen[0], present - 31 + most_missed)
 
 
-@pytest.mark.slow
 async def test_the_folder_has_those_models_within_its_bound(tmp_path):
     ages = {}
 
@@ -68,7 +70,6 @@ async def test_the_folder_has_those_models_within_its_bound(tmp_path):
         assert round_of(stored_model(tmp_path / "1", rounds).tensors["w"]) == rounds
 
 
-@pytest.mark.slow
 async def test_keeping_them_writes_nothing(tmp_path, monkeypatch):
     written = []
     for name, method in (("_store", Folder._store), ("_store_over", Folder._store_over)):
@@ -112,6 +113,7 @@ async def test_a_new_run_has_none_of_the_run_whose_files_were_deleted(tmp_path):
     assert [model.rounds for model in older_models_in(tmp_path / "0")] == [0, 1]
 
 
+@pytest.mark.smoke
 async def test_without_hard_links_a_member_warns_once(tmp_path, monkeypatch, caplog):
     def refuse(*_):
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))

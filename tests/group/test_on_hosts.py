@@ -22,7 +22,7 @@ from tests.link import certificates
 from tests.node.kit import Log
 from tests.node.test_mounting import served
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 @pytest.fixture(autouse=True)
@@ -130,6 +130,7 @@ async def test_members_link_with_tls(key, tmp_path):
     assert results == [(3, sorted(f"{address}/p2pfl/v1" for address in peers))] * 3
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("as_file", [False, True])
 async def test_only_allowed_identities_join(as_file, key, tmp_path):
     ids = [Identity.load_or_create(tmp_path / name / "identity.key").peer_id for name in "ab"]
@@ -146,6 +147,7 @@ async def test_only_allowed_identities_join(as_file, key, tmp_path):
                 assert not stranger.members
 
 
+@pytest.mark.smoke
 async def test_a_copy_of_a_folder_is_found_and_stops(key, tmp_path):
     (address,) = addresses(1)
     options = {"peers": address, "network_key": key, "masked": False}
@@ -182,7 +184,6 @@ def aiohttp_service(node, entered):
     return app
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", ["", "first"])
 @pytest.mark.parametrize("service", [fastapi_service, aiohttp_service])
 async def test_services_enter_a_group_while_they_start_and_leave_it_in_order(service, run, key, tmp_path):
@@ -214,6 +215,7 @@ async def test_services_enter_a_group_while_they_start_and_leave_it_in_order(ser
             assert await all_of(*(group.sum(1) for group in groups.values())) == [3] * 3
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "said"),
     [

@@ -21,7 +21,7 @@ from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, until
 from tests.node.kit import Log
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 SHAPE = (64, 80)  # it gets fewer bits, and only a sample is checked
 PARTS = {"rate": "parameters", "variance": "buffers", "weight": "weight", "nan": "numbers", "overflow": "numbers"}
@@ -121,7 +121,6 @@ async def test_each_member_warns_once_of_an_accident(way, accident):
 
 
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.slow
 async def test_a_member_without_a_weight_warns_too_and_a_second_episode_is_told(masked):
     accidents = {(2, 3): "rate", (2, 9): "variance"}
     endings = await Hosts(4, masked=masked).run(script(accidents, 10, weights={1: 0}))
@@ -165,7 +164,6 @@ def fitted(model, number, round, _):
     ],
 )
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.slow
 async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, options, masked):
     async def program(group, number):
         model = {"w": np.zeros((4000, 16) if step is sparse else SHAPE, np.float32)}
@@ -182,6 +180,7 @@ async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, o
 # -- sitting out -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("way", "accident"), list(pairings(list(PARTS))))
 async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, accident):
     group_options, options = WAYS[way]
@@ -200,14 +199,12 @@ async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, a
         assert_models(endings, fedavg(7, {(2, 4)}), 0.02 if options else 1e-5)
 
 
-@pytest.mark.slow
 async def test_with_overlap_the_outlier_adds_no_zeros_after_it_has_loaded_the_whole_model():
     endings = await Hosts(4).run(script({(2, 1): "nan"}, 6, outliers="skip", overlap=True))
     assert endings[2].counted[1:] == [True, False, False, True, True]
 
 
 @pytest.mark.parametrize("road", ["whole", "sliced", "spread"])
-@pytest.mark.slow
 async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if road == "sliced" else math.inf)
     monkeypatch.setattr(Spreader, "are_many", lambda *_: road == "spread")
@@ -232,20 +229,17 @@ async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road,
 
 
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.slow
 async def test_an_outlier_is_found_behind_a_larger_one(masked):
     endings = await Hosts(6, masked=masked).run(script({(1, 1): "huge", (4, 1): "rate"}, outliers="skip"))
     assert_models(endings, fedavg(3, {(1, 1), (4, 1)}, sites=6))
 
 
-@pytest.mark.slow
 async def test_a_weight_that_a_policy_would_refuse_sits_out():
     hosts = Hosts(5, policy=Policy(require="secure-sum"))
     assert_models(await hosts.run(script({(1, 1): "weight"}, outliers="skip")), fedavg(3, {(1, 1)}, sites=5))
 
 
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.slow
 async def test_a_healthy_round_takes_the_same_messages_with_skip(masked):
     async def messages(outliers):
         tags = Counter()
@@ -262,7 +256,6 @@ async def test_a_healthy_round_takes_the_same_messages_with_skip(masked):
 
 
 @pytest.mark.parametrize("accident", ["rate", "nan"])
-@pytest.mark.slow
 async def test_an_outlier_that_the_others_need_raises_at_once_and_the_run_goes_on_after_its_restart(accident, tmp_path):
     hosts = Hosts(3, tmp_path, patience=math.inf)
     for number in range(3):
@@ -275,7 +268,6 @@ async def test_an_outlier_that_the_others_need_raises_at_once_and_the_run_goes_o
     assert_models(await hosts.outcomes(), fedavg(3, set(), sites=3))
 
 
-@pytest.mark.slow
 async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away():
     hosts = Hosts(4)
     for number in range(4):
@@ -289,7 +281,6 @@ async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away(
         await hosts.kill(number)
 
 
-@pytest.mark.slow
 async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_out():
     hosts = Hosts(3, patience=math.inf)
     program = script({(1, round): "rate" for round in range(3, 5)}, 5, outliers="skip")
@@ -303,7 +294,6 @@ async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_o
 
 
 @pytest.mark.parametrize("victim", ["leader", "outlier"])
-@pytest.mark.slow
 async def test_a_death_between_the_two_attempts_costs_no_more_than_a_restart(victim, tmp_path, monkeypatch):
     hosts = Hosts(4, tmp_path)
     make, is_between = StepMaker.make, asyncio.Event()
@@ -326,7 +316,6 @@ async def test_a_death_between_the_two_attempts_costs_no_more_than_a_restart(vic
     assert_models(await hosts.outcomes(), fedavg(3, {(2, 1)}))
 
 
-@pytest.mark.slow
 async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_switch_it_on(tmp_path):
     hosts = Hosts(4, tmp_path)
     for number in range(4):
@@ -337,7 +326,6 @@ async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_sw
     assert_models(endings, fedavg(3, {(3, 0), (1, 2)}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("masked", [True, False])
 async def test_the_model_from_before_the_first_accident_stays(tmp_path, masked):
     accidents = {(3, 7): "rate", (3, 13): "variance"}

@@ -13,7 +13,7 @@ from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.status.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 SIZE = 64
 
@@ -122,6 +122,7 @@ def test_nine_tenths_of_the_time_are_training_where_a_mean_takes_as_long():
     assert 12 * mean / seconds_of(12, mean, overlap=True) > 0.9
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("finishers", [{0, 1, 2}, {1}])
 def test_finish_averages_the_whole_model(finishers):
     async def finish(group, round, member):
@@ -176,6 +177,7 @@ def test_members_restart_while_a_fragment_travels(tmp_path, victim, seconds):
     assert list(last.values()) == [(23, True)] * 4
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("lost", [2, 4])
 def test_a_lost_fragment_is_sent_again_after_further_training(monkeypatch, lost):
     hosts = Hosts(3)

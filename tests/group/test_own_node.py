@@ -23,7 +23,7 @@ from p2pfl.node.settings import OF_HOSTS
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 @pytest.fixture
@@ -92,6 +92,7 @@ async def test_hosts_find_themselves_under_any_spelling_and_warn_of_nothing(key,
     assert warnings(caplog) == []
 
 
+@pytest.mark.smoke
 async def test_hosts_that_do_not_listen_join_by_an_invitation_as_a_text_or_a_file(key, tmp_path):
     (address,) = addresses(1)
     async with Group(peers=address, listen=address, network_key=key) as group:
@@ -158,7 +159,6 @@ async def test_a_wrong_key_is_named(key, tmp_path, caplog):
     await warned(caplog, [f"no link to {peers[0]}", "network key"], *members)
 
 
-@pytest.mark.slow
 async def test_a_member_that_blocks_its_event_loop_is_waited_for():
     hosts = addresses(4)
 

@@ -25,6 +25,7 @@ from p2pfl.sums.trees import flat
 from p2pfl.sums.vectors import tensors_of
 from tests.group.members import Hosts, once, until
 
+pytestmark = pytest.mark.slow
 WEIGHTS = 2 * CHUNK_ENTRIES + 1000
 MEMBERS = 4
 
@@ -161,6 +162,7 @@ async def test_a_member_dies_between_two_pieces(monkeypatch, remade, seat, is_su
     assert len(remade) == (3 if seat else 0)  # the next leader begins a new session
 
 
+@pytest.mark.smoke
 async def test_a_value_that_has_changed_is_not_given_out_under_the_same_masks(monkeypatch, remade):
     async def kill(slicer, peer, request, piece):
         if peer.seat == 2 and not changed:
@@ -195,6 +197,7 @@ async def test_a_garbled_piece_is_not_added(monkeypatch):
     assert garbled and not hosts.troubles
 
 
+@pytest.mark.smoke
 async def test_only_the_missing_slice_of_a_sum_comes_from_the_leader(monkeypatch):
     async def only_to_the_leader(slicer, node, wanted, cuts):
         return (
@@ -215,6 +218,7 @@ async def test_only_the_missing_slice_of_a_sum_comes_from_the_leader(monkeypatch
     assert set(passed_on) == {3} and not hosts.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("momentum", [0, 0.5])
 async def test_the_next_leader_finishes_a_sum_of_which_only_the_result_is_left(monkeypatch, momentum):
     async def die(go_on):
@@ -250,6 +254,7 @@ async def test_a_leader_that_has_decoded_wrongly_is_refused_and_its_sum_is_finis
     assert await Hosts(MEMBERS).run(training()) == [[(2.5, 4)] * 2] * 4
 
 
+@pytest.mark.smoke
 async def test_a_model_that_its_program_has_taken_back_is_not_added(monkeypatch):
     async def program(group, number):
         model = {"w": np.zeros(WEIGHTS, np.float32)}
@@ -296,6 +301,7 @@ async def test_a_state_does_not_stay_for_a_newcomer_that_has_it():
     assert set(held) == {1}
 
 
+@pytest.mark.smoke
 def test_words_that_are_being_sent_stay_and_none_is_read_twice(discarded):
     words = space.WordSpace(np.frombuffer(memoryview(bytearray(4 * WEIGHTS)), "<u4"))
     sending = words.lend(5, 10)
@@ -306,6 +312,7 @@ def test_words_that_are_being_sent_stay_and_none_is_read_twice(discarded):
         total[0:1]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("start", "stop"), [(9, 20), (20, 20), (10, 11 + MOST_PIECE_WORDS), (10**7, 10**7 + 1)])
 def test_a_piece_is_short_and_within_its_slice(start, stop):
     with pytest.raises(ImpossibleValue):

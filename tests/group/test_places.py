@@ -18,6 +18,8 @@ from tests.end_to_end.process import free_port
 from tests.group.members import Hosts, all_of
 from tests.manual.ways_in import free_addresses
 
+pytestmark = pytest.mark.slow
+
 
 async def place(group, number):
     await group.sum(1)
@@ -61,6 +63,7 @@ async def test_members_of_one_host_keep_their_index_after_the_shortest_stay(tmp_
         assert await all_of(*(index(number, 0.1 * (2 - first[number])) for number in range(3))) == first
 
 
+@pytest.mark.smoke
 async def test_a_member_outside_the_list_has_no_index():
     async def late(group, number):
         await asyncio.sleep(5)
@@ -84,6 +87,7 @@ def test_without_variables_nothing_changes():
     assert placed(options) == options
 
 
+@pytest.mark.smoke
 def test_each_variable_reaches_the_group_and_a_folder_is_the_default(monkeypatch):
     file = Path("/etc/site/file")
     files = dict.fromkeys(("network_key", "tls_cert", "tls_key", "tls_ca", "policy", "live_token"), file)
@@ -94,6 +98,7 @@ def test_each_variable_reaches_the_group_and_a_folder_is_the_default(monkeypatch
     assert options_with(monkeypatch, settings.environment) == expected
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("variable", "value", "argument", "same", "other"),
     [
@@ -128,6 +133,7 @@ def test_mistakes_in_variables(variable, value, said, monkeypatch):
         options_with(monkeypatch, {variable: value})
 
 
+@pytest.mark.smoke
 def test_mistakes_on_the_command_line(capsys):
     assert main(["node", "none.py", "--peers", "a:1"]) == main(["node", __file__, "--min-cohort", "3"]) == 2
     assert "-- --min-cohort" in capsys.readouterr().err
@@ -150,7 +156,6 @@ with p2pfl.Group({}) as group:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_tracker(tmp_path):
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
@@ -175,7 +180,6 @@ def test_hosts_run_a_script_by_options_or_variables_keep_their_index_and_feed_a_
     assert (tmp_path / "state" / "group.lock").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 def test_launch_replaces_real_hosts_resumes_and_ends_with_one_ctrl_c(tmp_path):
     real = 'peers=["north.invalid:1", "south.invalid:1"], network_key="none.key", folder="real"'

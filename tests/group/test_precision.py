@@ -10,6 +10,7 @@ from torch import nn
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 WEIGHTS = [100, 101, 102, 103]
 
 

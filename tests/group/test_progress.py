@@ -17,8 +17,8 @@ from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.waits.pace import PeerPaceChanged
 from tests.group.members import Hosts
 from tests.group.sites import Sites
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 HOURS = 6 * 3600.0
 
 
@@ -54,7 +54,7 @@ def is_odd(group, leads):
     return group.node.id == group.members[0 if leads else -1]
 
 
-@pytest.mark.parametrize("leads", [True, slow(False)])
+@pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_result(leads):
     program = Counting(20, lambda group, _: 70.5 if group.step == 3 and is_odd(group, leads) else 1.0)
     hosts = Hosts(4)
@@ -68,7 +68,7 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
     assert hosts.troubles[3:] == [MeanMissed("step 4", "late")]
 
 
-@pytest.mark.parametrize("leads", [True, slow(False)])
+@pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_that_hangs_within_a_sum_is_left_out(leads, monkeypatch):
     encoding = CallVector.encoding
     hosts = Hosts(5)
@@ -105,7 +105,6 @@ async def test_a_leader_that_cannot_commit_is_replaced(monkeypatch):
     assert terms(hosts) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "seconds"),
     [
@@ -125,7 +124,6 @@ async def test_a_healthy_group_leaves_nobody_out_and_keeps_its_leader(count, sec
     assert not hosts.troubles
 
 
-@pytest.mark.slow
 async def test_a_member_that_has_become_much_slower_contributes_again():
     program = Counting(32, lambda group, number: 100.0 if number == 3 and group.step >= 2 else 5.0)
     await Hosts(4).run(program, 3000)
@@ -133,7 +131,6 @@ async def test_a_member_that_has_become_much_slower_contributes_again():
     assert program.totals[-3:] == [4] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fifths_of_their_steps(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # as in a group's own node, so that no link ends by itself
@@ -179,6 +176,7 @@ async def test_a_member_gains_no_time_by_crashing_again_and_again(tmp_path):
     assert sites.length(2) == pytest.approx(64, abs=2)
 
 
+@pytest.mark.smoke
 async def test_calls_with_a_short_deadline_still_outlast_a_hung_member():
     async def program(group, number):
         while group.step < 3:

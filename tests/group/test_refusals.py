@@ -121,6 +121,7 @@ async def alone(program):
         raise outcome
 
 
+@pytest.mark.slow
 async def test_a_group_is_entered_once():
     with pytest.raises(UserError, match="only once"):
         await alone(lambda group, number: group.__aenter__())
@@ -176,6 +177,7 @@ async def test_overlap_is_a_switch():
         await alone(program)
 
 
+@pytest.mark.smoke
 async def test_a_loop_that_was_left_ends_the_wait_for_its_travelling_mean():
     async def program(group, number):
         rounds = aiter(group.rounds(np.zeros(8), 4, overlap=True))
@@ -304,6 +306,7 @@ async def test_a_folder_with_other_records_is_not_taken(tmp_path):
     assert isinstance(error, ConfigError) and "sent.jsonl" in str(error)
 
 
+@pytest.mark.slow
 async def test_a_run_stays_masked(tmp_path):
     hosts = Hosts(3, tmp_path)
     assert await hosts.run(lambda group, number: group.sum(1)) == [3] * 3
@@ -327,6 +330,7 @@ async def test_launch_moves_no_node_of_the_script(monkeypatch):
         placed(Group(Hosts(1).node(0), peers="north.invalid:7000")._options)
 
 
+@pytest.mark.slow
 async def test_a_call_ends_when_its_group_is_left():
     calls = []
 

@@ -14,6 +14,8 @@ from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, all_of
 
+pytestmark = pytest.mark.slow
+
 
 async def signatures_of_repeats(monkeypatch, *, is_concurrent):
     """Ask one member twice for its masked vector. A signature covers the vector's hash; None stands for a refusal."""
@@ -51,6 +53,7 @@ async def test_the_same_request_gets_the_same_vector(is_sliced, is_concurrent, m
     assert first and first == second
 
 
+@pytest.mark.smoke
 async def test_a_second_vector_does_not_leave(monkeypatch):
     encoding = CallVector.encoding
 

@@ -22,7 +22,7 @@ from p2pfl.group.calls.step_messages import BeginSum, CheckMembers, EndCall, Fet
 from p2pfl.sums.masked.messages import Mask
 from tests.group.members import Hosts, all_of, once, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 async def count_rows(group, number):
@@ -87,6 +87,7 @@ async def test_a_sum_in_a_round_that_a_restart_repeats_gets_its_stored_result(tm
     assert await hosts.outcomes() == [15] * 3
 
 
+@pytest.mark.smoke
 async def test_two_unnamed_calls_do_not_pass_one_stored_result_off_as_both(tmp_path):
     async def program(group, number):
         totals = await group.sum(1), await group.sum(2)
@@ -106,6 +107,7 @@ async def test_two_unnamed_calls_do_not_pass_one_stored_result_off_as_both(tmp_p
 # -- steps that pass ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 async def test_a_masked_value_is_lost_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
     async def lose_another(maker, *_):
         await maker.lose(LostSum("another", None, ""))
@@ -182,6 +184,7 @@ async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatc
     assert ends == [15] * 4 if kind is BeginSum else all(isinstance(end, SumLost) for end in ends)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seats", [[(0, 1)], [(100, 300)]], ids=["few", "many"])
 async def test_a_false_size_of_the_sum_excuses_no_host(seats, monkeypatch):
     check = StepMaker._check_members
@@ -211,6 +214,7 @@ async def test_a_live_host_that_fails_once_is_in_the_next_attempt(monkeypatch):
     assert not hosts.troubles
 
 
+@pytest.mark.smoke
 async def test_every_member_warns_before_it_goes_on_without_a_host_that_keeps_failing(monkeypatch):
     skipping(monkeypatch, Mask, times=1000)
     hosts = Hosts(4)
@@ -256,6 +260,7 @@ async def test_a_leader_gets_the_first_weights_of_one_other_member_at_most(is_at
     assert len({bytes(each.content) for each in fetched}) == (0 if is_at_once else 1)
 
 
+@pytest.mark.smoke
 async def test_ending_the_call_of_a_member_that_has_given_gets_no_further_weights(monkeypatch):
     fetched = []
 

@@ -17,7 +17,7 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.messages import Mask
 from tests.group.members import Hosts, once, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def start_all(hosts, program):
@@ -77,6 +77,7 @@ async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its
     assert not hosts.told(MeansCounted)
 
 
+@pytest.mark.smoke
 async def test_a_member_that_repeats_its_round_passes_the_earlier_calls_and_is_in_the_mean():
     async def program(group, number):
         timeouts = [1] if number == 3 else []

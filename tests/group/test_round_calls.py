@@ -12,11 +12,10 @@ from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.status.notices import MeanLost
 from tests.group.members import Hosts, once, until
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 ACCURACY, LOSS = 7.0, 2.0
-STYLES = pytest.mark.parametrize("style", ["lines", "helper", slow("names")])
+STYLES = pytest.mark.parametrize("style", ["lines", "helper", "names"])
 
 
 class Pooling:
@@ -71,8 +70,8 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
     assert script.lost == []
 
 
-@pytest.mark.parametrize("style", ["lines", "helper", slow("one name"), slow("names")])
-@pytest.mark.parametrize("evaluated", [slow(0), 2])
+@pytest.mark.parametrize("style", ["lines", "helper", "one name", "names"])
+@pytest.mark.parametrize("evaluated", [0, 2])
 async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_error(style, evaluated):
     async def cut_off(group, number, round):
         if (number, round) == (3, evaluated):
@@ -100,6 +99,7 @@ async def test_no_call_gets_another_ones_result_after_a_lost_mean(style, evaluat
     assert script.lost == [] or style == "helper"
 
 
+@pytest.mark.smoke
 @STYLES
 async def test_no_call_gets_another_ones_result_in_the_round_after_the_finish(style):
     async def finish(group, number, round):

@@ -7,6 +7,7 @@ import pytest
 from p2pfl.group.calls.steps import StepLeader
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 LATENCY = 0.05
 
 
@@ -23,6 +24,7 @@ async def test_a_masked_step_takes_seven_round_trips():
     assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
 
 
+@pytest.mark.smoke
 async def test_the_leader_hears_of_work_that_takes_a_while(monkeypatch):
     leaders = []
     lead = StepLeader.lead

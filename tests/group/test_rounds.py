@@ -25,9 +25,8 @@ from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, Run
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def now():
@@ -112,7 +111,7 @@ def by_hand(momentum, rounds, weights):
 
 
 @pytest.mark.parametrize(
-    ("momentum", "way"), [(0, "masked"), (0.7, "masked"), slow(0.7, "sliced"), (0.7, "plain"), slow(0, "plain")]
+    ("momentum", "way"), [(0, "masked"), (0.7, "masked"), (0.7, "sliced"), (0.7, "plain"), (0, "plain")]
 )
 async def test_a_module_is_trained_as_by_fedavg_and_diloco(momentum, way, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if way == "sliced" else math.inf)
@@ -149,6 +148,7 @@ async def test_frozen_parameters_stay_at_home_and_are_compared():
     assert shared[0][:3] == ["1.bias", "1.weight", "2.bias"] and "3.weight" not in shared[0]
 
 
+@pytest.mark.smoke
 async def test_the_statistics_in_a_tree_get_no_momentum():
     async def program(group, number):
         rounds = group.rounds({"w": 0.0, "bn.running_var": 1.0, "batch_stats": {"var": 1.0}}, 1, momentum=0.5)
@@ -173,7 +173,6 @@ async def test_a_tree_is_loaded_in_place_as_far_as_it_can_be():
     assert await Hosts(3).run(program) == [([1, 1], [1, 1], 1)] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(find_spec("jax") is None, reason="needs JAX")
 def test_arrays_of_jax_are_trees():
     subprocess.run([sys.executable, "-m", "tests.group.with_jax"], cwd=Path(__file__).parents[2], check=True)
@@ -214,7 +213,7 @@ async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
 
 
 @pytest.mark.parametrize("point", ["begun", "averaged", "evaluated"])
-@pytest.mark.parametrize(("count", "victims"), [(3, [2]), slow(4, [0]), slow(4, [0, 1]), (3, [0, 1, 2])])
+@pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [0]), (4, [0, 1]), (3, [0, 1, 2])])
 async def test_members_restart_at_any_point_of_a_round(count, victims, point, tmp_path):
     """The momentum comes back too: each round adds 2 - 2^-(n + 1)."""
     hosts = Hosts(count, tmp_path)
@@ -376,6 +375,7 @@ async def test_members_whose_first_weights_are_discarded_are_told_once(tmp_path)
         assert hosts.troubles == [WeightsDiscarded()]
 
 
+@pytest.mark.smoke
 async def test_a_restart_with_other_first_weights_of_the_same_shapes_is_warned(tmp_path):
     async def program(group, number):
         async for each in group.rounds({"w": 10.0 * count}, count):
@@ -506,6 +506,7 @@ async def test_members_that_have_left_the_loop_meet_the_others_after_it(early, r
     assert await Hosts(4).run(program) == [(4, rounds + 1, True)] * 4
 
 
+@pytest.mark.smoke
 async def test_a_latecomer_trains_no_round_after_the_others_have_stopped():
     async def program(group, number):
         weight = await counting(group, number)
@@ -567,6 +568,7 @@ async def test_a_member_that_makes_another_call_in_a_round_is_told():
     assert others == [None] * 3 and isinstance(refused, InvalidTree) and "name='accuracy'" in str(refused)
 
 
+@pytest.mark.smoke
 async def test_a_round_has_exactly_one_mean_of_the_same_tensors():
     async def program(group, number):
         with pytest.raises(UserError, match=r"round 0 has ended without round\.average"):

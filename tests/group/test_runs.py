@@ -12,9 +12,8 @@ from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
 from p2pfl.group.status.notices import OlderRelease, ResultsForgotten, RunJoined, StartReplaced
 from tests.group.members import Hosts, all_of, until
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def counting(steps, by=1.0, size=2, linger=lambda number: 0):
@@ -65,7 +64,7 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
     assert outcomes == [([0, 100], 103)] * 3 and isinstance(error, UserError) and "name=" in str(error)
 
 
-@pytest.mark.parametrize("delay", [5.5, 21, slow(22)])
+@pytest.mark.parametrize("delay", [5.5, 21, 22])
 @pytest.mark.parametrize("names", [("", ""), ("actor", "critic")])
 async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
     async def program(group, number):
@@ -89,7 +88,7 @@ async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
 
 
 @pytest.mark.parametrize("after", [5, 6], ids=["mean", "sum"])
-@pytest.mark.parametrize(("count", "victims"), [(3, [2]), slow(4, [2, 3]), (3, [0, 1, 2])])
+@pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [2, 3]), (3, [0, 1, 2])])
 async def test_a_loop_of_a_mean_and_metrics_outlives_restarts_and_gets_no_old_metric(count, victims, after, tmp_path):
     async def program(group, number):
         model = await group.start_from(np.zeros(2))
@@ -141,6 +140,7 @@ async def test_members_that_a_cancelled_call_has_split_come_together_again():
     assert await Hosts(3).run(program) == [True] * 3
 
 
+@pytest.mark.smoke
 async def test_a_member_is_led_to_the_others_if_they_have_skipped_a_call():
     async def program(group, number):
         while group.step < 3:
@@ -162,6 +162,7 @@ async def test_a_program_that_averages_changes_of_its_start_is_warned():
     assert await hosts.run(program) == [None] and hosts.troubles == [StartReplaced()]
 
 
+@pytest.mark.smoke
 async def test_a_forgotten_result_is_named_once_and_is_never_a_started_model(monkeypatch, tmp_path):
     async def program(group, number):
         model = await group.start_from(7.0 + group.step)
@@ -187,7 +188,7 @@ async def test_a_name_is_a_short_text(bad):
 
 
 @pytest.mark.parametrize("slow_hosts", [1, 3])
-@pytest.mark.parametrize("keeps_node", [True, slow(False)])
+@pytest.mark.parametrize("keeps_node", [True, False])
 async def test_folds_follow_each_other_in_one_folder(keeps_node, slow_hosts, tmp_path):
     async def host(number):
         found = []
@@ -219,6 +220,7 @@ async def test_a_member_that_enters_the_run_before_is_warned():
     assert [type(event) for event in hosts.troubles] == [RunJoined] and "run=" in str(hosts.troubles[0])
 
 
+@pytest.mark.smoke
 async def test_a_host_with_an_older_release_is_named_and_gets_no_seat():
     hosts = Hosts(1, masked=False)
     hosts.start(0, counting(30))
@@ -243,7 +245,7 @@ async def test_a_node_of_your_own_keeps_no_role_and_no_seat_of_its_group():
 
 
 @pytest.mark.parametrize(
-    ("count", "leavers", "masked"), [(6, {0, 1, 2}, True), slow(7, {3, 4, 5, 6}, True), (3, {0, 2}, False)]
+    ("count", "leavers", "masked"), [(6, {0, 1, 2}, True), (7, {3, 4, 5, 6}, True), (3, {0, 2}, False)]
 )
 async def test_members_that_leave_together_give_up_their_votes(count, leavers, masked):
     hosts = Hosts(count, latency=0.02, masked=masked)
@@ -310,6 +312,7 @@ async def test_survivors_go_on_from_the_latest_state_and_never_follow_the_old_ru
     assert await hosts.outcomes() == [8] * 4 + [125] * 3
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("gone", [["host9"], ["host0"]])
 async def test_gone_names_some_of_the_peers(gone):
     (error,) = await Hosts(1, gone=gone).run(counting(1))

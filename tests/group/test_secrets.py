@@ -21,15 +21,15 @@ from p2pfl.sums.trees.digits import WordFormat
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.rounding import ChunkMemory, UnitGrid
 from tests.group.members import Hosts
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 ROWS = np.array([1213, 3407, 2750, 571, 1894])
 SIZE = 1200
 SHAPES = {"short": (SIZE,), "large": (40, 30)}  # see `matrices_are_large`
 FLOATS = {"bf16": torch.bfloat16, "f16": torch.float16, "f32": torch.float32, "f64": torch.float64}
 INTEGERS = {"i8": torch.int8, "u8": torch.uint8, "i32": torch.int32, "i64": torch.int64}
 MEMBER = ContextVar("member", default=-1)
-each_size = pytest.mark.parametrize("members", mostly_slow([3, 5], [3]))
+each_size = pytest.mark.parametrize("members", [3, 5])
 
 
 @pytest.fixture(autouse=True)
@@ -115,6 +115,7 @@ def near(dtype, members, reach=3):
     return torch.tensor(base).to(dtype), [torch.tensor(base + unit * each).to(dtype) for each in moves], moves, unit
 
 
+@pytest.mark.smoke
 @each_size
 @pytest.mark.parametrize(
     ("name", "shape"), [*itertools.product(FLOATS, SHAPES), *itertools.product(INTEGERS, ["short"])]

@@ -14,6 +14,8 @@ from p2pfl.group.status.notices import ModelShared, VarianceNegative
 from tests.group.members import Hosts
 from tests.modules.quantized import adapted
 
+pytestmark = pytest.mark.slow
+
 
 def tuning(build, rounds=1):
     async def program(group, number):
@@ -26,6 +28,7 @@ def tuning(build, rounds=1):
     return program
 
 
+@pytest.mark.smoke
 async def test_the_scales_of_a_quantized_layer_are_compared_and_not_sent():
     *found, odd = await Hosts(4).run(tuning(lambda number: adapted(scale=2 + (number == 3))))
     assert found == [(["adapter"], 2)] * 3

@@ -14,6 +14,7 @@ from p2pfl import ConfigError, Group, MemoryNetwork, Node, Policy, PolicyError, 
 from p2pfl.group.member.site_rules import RowsUncounted
 from tests.group.members import Hosts
 
+pytestmark = pytest.mark.slow
 REFUSED = [
     ({"require": "noise"}, {}, 'require = "noise"'),
     ({"epsilon_max": 8.0}, {}, "epsilon_max"),
@@ -37,6 +38,7 @@ async def enter(*node, **options):
         pass
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("rules", "options", "named"), REFUSED)
 async def test_a_rule_that_the_group_cannot_keep_is_refused(rules, options, named):
     (refused,) = await Hosts(1, policy=Policy(**rules), **options).run(add_one)
@@ -132,12 +134,14 @@ async def test_other_files_in_the_folder_stay_as_they_are(name, tmp_path):
     assert (folder / name).read_text() == "mine"
 
 
+@pytest.mark.smoke
 async def test_a_file_is_no_folder(tmp_path):
     (tmp_path / "state").touch()
     with pytest.raises(ConfigError, match=r"folder: .* cannot be written"):
         await enter(peers=":1", folder=tmp_path / "state")
 
 
+@pytest.mark.smoke
 async def test_a_node_of_your_own_must_be_running_and_free():
     node = Node(transport=MemoryNetwork().transport(), listen="a")
     with pytest.raises(UserError, match="node is not running"):

@@ -29,7 +29,7 @@ from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
 from tests.group.members import Hosts, all_of, until
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 @pytest.fixture
@@ -244,6 +244,7 @@ def test_the_status_file_is_not_written_in_each_step(tmp_path, monkeypatch):
     assert writes == [False] * 6  # at the start and at the end
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("has_file", [True, False], ids=["with a status", "as an earlier release has left it"])
 @pytest.mark.parametrize("run", ["", "fold-1"])
 def test_the_command_reads_the_folder_of_a_finished_member(tmp_path, capsys, run, has_file):
@@ -257,6 +258,7 @@ def test_the_command_reads_the_folder_of_a_finished_member(tmp_path, capsys, run
     assert "after 3 rounds" in capsys.readouterr().out
 
 
+@pytest.mark.smoke
 def test_a_folder_does_not_silence_the_log_of_a_users_node(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("tests.group.members.Log", lambda node: type("Nothing", (), {})())
 
@@ -280,6 +282,7 @@ async def fetched(port: int, path: str, **headers: str) -> tuple[int, str]:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.smoke
 async def test_a_member_serves_its_pages_from_the_start_by_the_rules_of_a_course(
     tmp_path: Path, unused_tcp_port_factory
 ):
@@ -330,6 +333,7 @@ async def test_a_member_serves_its_pages_from_the_start_by_the_rules_of_a_course
     await all_of(reader(), *map(member, range(3)))
 
 
+@pytest.mark.smoke
 async def test_a_member_on_a_users_node_serves_its_pages_on_a_port_of_their_own(unused_tcp_port):
     async with Hosts(1).node(0) as node, Group(node, peers="host0", metrics_listen=f":{unused_tcp_port}"):
         code, body = await fetched(unused_tcp_port, "/healthz")
@@ -338,7 +342,6 @@ async def test_a_member_on_a_users_node_serves_its_pages_on_a_port_of_their_own(
         await asyncio.open_connection("127.0.0.1", unused_tcp_port)
 
 
-@pytest.mark.slow
 def test_a_member_without_a_port_loads_no_web_library(tmp_path):
     script = """
 import sys, p2pfl

@@ -22,6 +22,8 @@ from tests.group.members import Hosts, until
 from tests.releases.kit import FIFTH, SIXTH, unpacked
 from tests.releases.test_loops import expected
 
+pytestmark = pytest.mark.slow
+
 
 def rounds_in(path, **options):
     return round_of(stored_model(path, **options).tensors["w"])
@@ -80,6 +82,7 @@ async def test_frozen_and_tied_tensors_need_the_advice_that_is_given(tmp_path, c
     assert "frozen" in caplog.text and "strict=False" in caplog.text
 
 
+@pytest.mark.smoke
 async def test_each_leaf_of_a_pytree_has_a_name_of_its_own(tmp_path):
     async def program(group, number):
         tree = {"a": {"b": np.int8([1])}, "a.b": np.float64(2), "c": [np.ones((0, 2)), np.bool_([True])]}
@@ -179,6 +182,7 @@ async def test_the_survivors_of_a_loss_have_the_models_from_before_and_after_it(
     assert [rounds_in(tmp_path / "3", round=round) for round in (None, 5, 0)] == [7, 5, 0]
 
 
+@pytest.mark.smoke
 def test_the_folders_of_releases_give_their_models(tmp_path):
     loops = unpacked("loops", tmp_path / "6", SIXTH)
     for path, rounds, is_finished in (("finished/0/runs/no.name", 6, True), ("killed/0/runs/frozen", 3, False)):
@@ -216,7 +220,6 @@ def test_a_course_has_no_older_rounds(tmp_path, capsys):
         load_run(tmp_path, round=0)
 
 
-@pytest.mark.slow
 async def test_export_needs_no_torch(tmp_path):
     await finished(tmp_path, 2, run="first")
     code = "import sys, runpy; sys.modules['torch'] = None; runpy.run_module('p2pfl', run_name='__main__')"

@@ -14,6 +14,7 @@ from p2pfl.sums.sliced import pieces, slicing
 from tests.group.members import Hosts
 from tests.group.test_forged_ranges import forge
 
+pytestmark = pytest.mark.slow
 SIZE = 30_000
 
 
@@ -60,6 +61,7 @@ async def test_the_bytes_follow_the_tensors_that_anybody_has_changed():
     assert not hosts.told(StepRetried)
 
 
+@pytest.mark.smoke
 async def test_a_new_leader_finishes_a_shortened_sum(monkeypatch):
     lost = []
 

@@ -17,9 +17,8 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.leader import MaskedSum
 from tests.group.members import Hosts, once, until
 from tests.group.sites import Sites, both_ways, now
-from tests.sweeps import slow
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 LONG = 100_000
 
 
@@ -59,7 +58,6 @@ async def test_a_late_answer_becomes_the_pace(way):
     assert sites.missed_by(3) in ([2, 3, 4], [2, 3, 4, 5])  # those that end while it makes its first slow training
 
 
-@pytest.mark.slow
 @both_ways
 async def test_a_rare_long_evaluation_is_missed_only_once(way):
     sites = Sites(Hosts(4, masked=False), 31, odd_one(66, [3, 29]), way)
@@ -162,7 +160,7 @@ async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
     assert sites.members[2] == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("training", [4, slow(0.1)])
+@pytest.mark.parametrize("training", [4, 0.1])
 @both_ways
 async def test_a_member_that_returns_costs_the_others_one_download(way, training, tmp_path):
     size, download = 2000, 20
@@ -215,7 +213,7 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
 
 @both_ways
 @pytest.mark.parametrize("fault", ["slow", "dead", "dead leader", "left"])
-@pytest.mark.parametrize("patience", [slow(300), math.inf])
+@pytest.mark.parametrize("patience", [300, math.inf])
 async def test_with_patience_a_member_misses_nothing(way, fault, patience, tmp_path):
     hosts = Hosts(4, tmp_path)
     victim = 0 if fault == "dead leader" else 3
@@ -279,6 +277,7 @@ async def test_a_host_that_returns_without_a_folder_ends_the_wait_for_its_former
     assert sites.missed_by(3) == []
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("patience", [-1, math.nan, "1h", None, True])
 def test_a_bad_patience_names_its_field(patience):
     with pytest.raises(ConfigError, match=r"^patience"):

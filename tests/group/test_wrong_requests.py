@@ -15,7 +15,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.recipe import Slice
 from tests.group.members import Hosts, once
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 
 def errors_of(monkeypatch, kind, request=lambda honest: honest, reply=lambda honest: honest):
@@ -84,6 +84,7 @@ async def test_a_sum_whose_slices_have_all_been_lost_is_repeated(monkeypatch):
     assert lost and [set(total.tolist()) for total in totals] == [{3}] * 3
 
 
+@pytest.mark.smoke
 async def test_a_step_without_any_fitting_value_is_repeated(monkeypatch):
     ask, spoiled = StepMaker._ask, []
 

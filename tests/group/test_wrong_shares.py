@@ -16,6 +16,8 @@ from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts
 from tests.sums.wrong_shares import change_share, deal_wrongly, reveal_wrongly
 
+pytestmark = pytest.mark.slow
+
 
 class Faulty(Hosts):
     """All add 10 ** number, three times. The hosts are counted from the first leader on."""
@@ -75,6 +77,7 @@ async def test_the_sum_is_finished_and_one_warning_names_the_sender(monkeypatch,
     assert hosts.warned() == hosts.names()
 
 
+@pytest.mark.smoke
 async def test_malformed_shares_are_warned_of_too(monkeypatch):
     hosts = Faulty(4, 1)
     reveal = Client.reveal

@@ -13,11 +13,11 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the programs read /proc")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the programs read /proc")]
 
 
 def on_both_loops(program: str) -> list[object]:
-    return [(program, "asyncio"), pytest.param(program, "uvloop", marks=pytest.mark.slow)]
+    return [(program, "asyncio"), (program, "uvloop")]
 
 
 @pytest.mark.parametrize(
@@ -31,8 +31,8 @@ def on_both_loops(program: str) -> list[object]:
         ("reused_numbers_stay", "asyncio"),
         ("a_child_leaves_a_plain_with", "none"),
         *on_both_loops("a_child_leaves_async_with"),
-        pytest.param("forks_from_another_thread_get_nothing", "asyncio", marks=pytest.mark.slow),
-        pytest.param("a_killed_member_restarts_beside_its_worker", "asyncio", marks=pytest.mark.slow),
+        ("forks_from_another_thread_get_nothing", "asyncio"),
+        ("a_killed_member_restarts_beside_its_worker", "asyncio"),
     ],
 )
 def test_a_program_that_forks(program: str, loop: str, tmp_path: Path) -> None:

@@ -72,6 +72,7 @@ def test_the_journal_asks_sqlite_for_the_full_flush(tmp_path: Path) -> None:
         assert database.execute("pragma fullfsync").fetchone() == (1,)
 
 
+@pytest.mark.slow
 def test_no_other_module_flushes_or_opens_a_database_by_itself() -> None:
     package = Path(atomic.__file__).parent
     texts = {path.relative_to(package).as_posix(): path.read_text("utf-8") for path in package.rglob("*.py")}

@@ -104,6 +104,7 @@ async def test_nothing_relies_on_a_file_that_a_killed_process_may_not_have_synce
     assert models_in(disk) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("torn", [False, True])
 def test_a_crash_at_any_moment_leaves_the_last_saved_state(torn):
     async def lives(seed: int) -> None:

@@ -135,6 +135,7 @@ async def test_a_node_that_is_killed_as_it_commits_leaves_no_gap_in_its_ledger(
         assert database.execute("select round from rounds order by round").fetchall() == [(1,), (2,), (3,)]
 
 
+@pytest.mark.slow
 @given(st.integers(1, 6), st.floats(0, 0.03), st.booleans(), st.integers(0, 99))
 def test_a_crash_at_any_moment_loses_what_was_not_said_to_be_committed_and_nothing_else(
     rounds: int, seconds: float, torn: bool, seed: int

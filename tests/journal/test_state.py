@@ -33,6 +33,7 @@ def whole(state: State, about: object = None) -> bytes:
     return b"".join(dump(state, about))
 
 
+@pytest.mark.slow
 @given(states, st.integers() | st.lists(st.text()))
 def test_what_was_dumped_comes_back(state: State, about: object) -> None:
     found, told = parse(whole(state, about))
@@ -40,6 +41,7 @@ def test_what_was_dumped_comes_back(state: State, about: object) -> None:
     assert told == about
 
 
+@pytest.mark.slow
 @given(states.filter(bool), st.data())
 def test_one_turned_bit_is_noticed(state: State, data: st.DataObject) -> None:
     content = bytearray(whole(state))

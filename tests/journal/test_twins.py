@@ -25,6 +25,7 @@ async def voted(terms: int, seed: int = 0) -> SimulatedDisk:
     return disk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["vote", "update"])
 def test_a_crash_at_any_moment_leaves_the_last_saved_state_or_the_next(name):
     async def lives(seed: int) -> None:

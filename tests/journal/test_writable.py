@@ -33,6 +33,7 @@ async def add_one(group, number):
     return await group.sum(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", ["", "named"])
 @pytest.mark.parametrize("fault", [errno.EROFS, errno.ENOSPC, "kept-vote.twin.safetensors", "sent.jsonl"])
 def test_a_member_is_refused_before_it_votes(tmp_path, monkeypatch, fault, run):

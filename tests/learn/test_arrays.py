@@ -18,6 +18,7 @@ from p2pfl.learn.params import Layout, model_hash
 from p2pfl.sums.vectors import vector_hash
 
 
+@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(1, 4), st.integers(1, 3), st.booleans())
 def test_arrays_lie_where_torch_has_them(channels: int, width: int, kernel: int, channels_last: bool) -> None:
     module = nn.Sequential(nn.Conv2d(channels, width, kernel), nn.BatchNorm2d(width), nn.Linear(3, width))

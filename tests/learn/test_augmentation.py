@@ -22,6 +22,7 @@ from p2pfl.learn.augmentation import Augmentation
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.training.train import fit
 
+pytestmark = pytest.mark.slow
 DRAWN: list[float] = []
 
 
@@ -95,6 +96,7 @@ def test_a_change_that_does_not_suit_the_examples_is_refused(name: str, kind: Da
         Augmentation.of([name], kind)
 
 
+@pytest.mark.smoke
 def test_mistakes_are_found_before_the_course_begins() -> None:
     for name in ("forgetful", "broken"):
         with pytest.raises(ConfigError, match=r"data\.augment"):

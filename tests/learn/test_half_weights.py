@@ -20,6 +20,7 @@ from p2pfl.learn.tasks.calling import parameters_of
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum
 from tests.releases.kit import p2pfl as command
 
+pytestmark = pytest.mark.slow
 HALF = "tests.learn.wrapped_models:Half"
 FORMS = ("whole", "casts", "base", "adapter")
 
@@ -43,7 +44,6 @@ def distance(found: Tensor, expected: Tensor) -> float:
     return float((found - expected).norm() / expected.norm())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("dtype", "norm"), [("bfloat16", "BatchNorm1d"), ("float16", "LayerNorm")])
 def test_small_steps_are_kept(form: str, dtype: str, norm: str) -> None:
@@ -51,7 +51,6 @@ def test_small_steps_are_kept(form: str, dtype: str, norm: str) -> None:
     assert distance(found, expected) <= (0 if form == "whole" else 0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_dp_sgd_clips_the_same_gradients(form: str) -> None:
     setups = [setup_of(form, "bfloat16", twin=twin) for twin in (False, True)]
@@ -60,6 +59,7 @@ def test_dp_sgd_clips_the_same_gradients(form: str) -> None:
     assert distance(found, expected) < 0.05
 
 
+@pytest.mark.smoke
 def test_frozen_weights_keep_their_type_and_their_digest() -> None:
     setup = setup_of("adapter", "bfloat16", norm="BatchNorm1d")
     module: Any = setup.model.copy().module
@@ -69,12 +69,10 @@ def test_frozen_weights_keep_their_type_and_their_digest() -> None:
     assert setup.model.frozen_digest() == frozen_hash(as_built)
 
 
-@pytest.mark.slow
 def test_a_contrastive_course_takes_half_weights() -> None:
     assert progress(setup_of("casts", "bfloat16", {"task": "contrastive", "augment": ["noise"]})).any()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["whole", "adapter"])
 def test_a_run_loads_and_predicts(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -54,6 +54,7 @@ def test_the_mean_overwrites_a_donated_vector() -> None:
     assert mean.value() is first and first.item() == 2
 
 
+@pytest.mark.slow
 def test_initial_weights_on_disk_give_the_same_model(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     setup = prepared("fedavg", rounds=2)
     before, address = simulated(setup), setup.model.initial.data_ptr()

@@ -29,6 +29,7 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.training.batches import step_rows
 from p2pfl.learn.training.train import fit
 
+pytestmark = pytest.mark.slow
 DRAWN: list[float] = []
 
 
@@ -150,7 +151,6 @@ def test_a_training_is_the_loop_over_seeded_batches_and_leaves_the_generators_al
     assert before[1] == random.getstate()
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_threads_and_worker_processes_give_the_same_bytes() -> None:
     setup = prepare(config(source="noisy", live=True))
@@ -227,6 +227,7 @@ def test_the_model_of_a_live_run_takes_arrays(tmp_path: Path, monkeypatch: pytes
     assert main(["evaluate", "runs/run"]) == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("data", "value", "field"),
     [

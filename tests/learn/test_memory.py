@@ -61,6 +61,7 @@ def test_beside_a_vector_is_where_its_source_puts_it() -> None:
     assert len(given) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux is asked to")
 def test_a_vector_in_a_file_leaves_the_memory_and_keeps_its_numbers() -> None:
     def resident_kb() -> int:

@@ -90,6 +90,7 @@ WRAPPERS = [
 DEPTHS = [("",), ("conv",), ("conv", "norm", "last", "")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", DEPTHS)
 @pytest.mark.parametrize("wrap", WRAPPERS)
 def test_a_wrapped_module_is_the_bare_one(wrap: Any, names: tuple[str, ...]) -> None:
@@ -107,6 +108,7 @@ def test_a_wrapped_module_is_the_bare_one(wrap: Any, names: tuple[str, ...]) -> 
     assert np.array_equal(flatten(own).numpy(), vector)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", DEPTHS)
 @pytest.mark.parametrize("wrap", WRAPPERS)
 def test_a_course_of_a_release_has_the_levels_of_wrappers(wrap: Any, names: tuple[str, ...]) -> None:
@@ -179,6 +181,7 @@ def test_a_variance_in_bfloat16_stays_positive() -> None:
     assert arrays["norm.running_var"] == pytest.approx(0.001, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bfloat16", "float16", "arrays"])
 def test_half_weights_keep_their_progress(kind: str) -> None:
     """One of eight sites has a gradient, so the mean of a round is less than the half type can hold."""
@@ -204,6 +207,7 @@ def test_half_weights_keep_their_progress(kind: str) -> None:
     assert fedavg(half) == fedavg(nn.Linear(1, 1, bias=False)) == 1 + 20 * step / 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bfloat16", "float16", "arrays"])
 def test_a_masked_total_of_half_weights_does_not_show_each_sites_change(kind: str) -> None:
     """Without noise, the weighted total of three sites' moves tells them all. With it, the mean stays right."""

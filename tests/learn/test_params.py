@@ -28,6 +28,7 @@ layers = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(layers, min_size=1, max_size=5))
 def test_any_module_survives_flatten_and_bind(makers: list) -> None:
     module = nn.ModuleList([make() for make in makers])

@@ -83,6 +83,7 @@ def differentiate() -> None:
     torch.ones(1, requires_grad=True).sum().backward()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("present", [False, True])
 def test_a_fork_cannot_differentiate_on_a_host_with_a_device(present: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(BACKEND, "present", present)

@@ -51,6 +51,7 @@ def examples() -> Dataset:
     return Dataset("some", x, torch.arange(12) % 2, (), torch.arange(12), torch.arange(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", DRAWS.values(), ids=DRAWS)
 @pytest.mark.parametrize("kind", [Noisy, Dropped])
 def test_training_and_evaluation_can_be_repeated(draw, kind) -> None:
@@ -105,6 +106,7 @@ class Augmented(torch.utils.data.Dataset):
         return at + torch.rand(())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_round_with_persistent_workers_does_not_depend_on_the_rounds_before() -> None:
     class Loader(torch.utils.data.DataLoader):

@@ -78,6 +78,7 @@ def test_specs_are_frozen() -> None:
         TrainSpec().lr = 1.0  # type: ignore[misc]  # the point of the test
 
 
+@pytest.mark.slow
 def test_importing_the_package_or_the_specs_loads_no_torch() -> None:
     code = "import sys, p2pfl.learn, p2pfl.learn.specs; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

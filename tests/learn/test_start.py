@@ -22,6 +22,7 @@ def save(setup: Setup, path: Path) -> None:
     save_file({name: tensor.clone() for name, tensor in setup.model.module.state_dict().items()}, path)
 
 
+@pytest.mark.slow
 def test_weights_come_from_a_file_or_the_folder_of_a_run(tmp_path: Path) -> None:
     other = prepare(from_mapping({"course": {"name": "fedavg"}, "seed": 9, "data": {"subsample": 0.1}}))
     save(other, tmp_path / "model.safetensors")

@@ -96,6 +96,7 @@ def test_what_is_frozen_stays_to_the_last_bit_and_the_rest_trains(module, spec):
             assert torch.equal(before, after) != moved or entry.name not in names, entry.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ice", [HEAD, BODY, {"1.weight", "3.bias"}], ids=["head", "body", "across"])
 @pytest.mark.parametrize("spec", [PLAIN, PULLED], ids=["plain", "pulled"])
 def test_a_chain_of_which_parts_are_frozen_is_trained_in_a_cohort_as_it_is_alone(ice, spec):
@@ -118,6 +119,7 @@ def test_constants_of_another_kind_are_left_to_other_tiers():
     assert tier_of(frozen(model, frozenset({"1.bias"})).model, PLAIN).name == "plain"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", [Recurrent, Normalised])
 def test_with_nothing_frozen_it_is_the_model(module):
     whole = bound(module)

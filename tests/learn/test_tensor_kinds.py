@@ -35,6 +35,7 @@ from p2pfl.learn.training.batches import batches
 from p2pfl.learn.training.train import Fit
 from p2pfl.rounds.server.wrappers.noisy import check_model
 
+pytestmark = pytest.mark.slow
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(1))
 DATA = Dataset("some", X, torch.arange(24) % 3, (), torch.arange(24), torch.arange(0))
 SPEC = TrainSpec(batch_size=8, lr=0.1)
@@ -109,7 +110,6 @@ def test_what_the_forward_leaves_alone() -> None:
         check_model(model_of(nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3)), noised=True), "cdp")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("width", [3, 40_000], ids=["plain", "fused"])
 @pytest.mark.parametrize("act", [in_place, by_data, bounded, counting, initialising])
 def test_rounds_give_the_state_dict_of_an_ordinary_loop(act: Any, width: int) -> None:
@@ -127,6 +127,7 @@ def test_rounds_give_the_state_dict_of_an_ordinary_loop(act: Any, width: int) ->
         torch.testing.assert_close(model.module.state_dict(), alone.state_dict())
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("act", [in_place, counting])
 def test_the_kinds_hold_in_workers_and_in_parts_of_the_model(act: Any) -> None:
     model, worker = model_of(Net(act)), RemoteWorker.__new__(RemoteWorker)
@@ -138,6 +139,7 @@ def test_the_kinds_hold_in_workers_and_in_parts_of_the_model(act: Any) -> None:
     assert trained(part, part.initial).isfinite().all()
 
 
+@pytest.mark.smoke
 def test_flags_and_counters_are_rounded() -> None:
     model = model_of(Net(lambda net, x: (counting(net, x), initialising(net, x))))
     assert [entry.name for entry in model.layout.entries[-2:]] == ["ready", "steps"]
@@ -155,6 +157,7 @@ CHANGES: dict[str, Callable[[Net], object]] = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_constant_that_changes_later_is_named(name: str) -> None:
     model = model_of(Net(lambda net, x: len(x) > 2 and CHANGES[name](net), width=5000), noised=True)
@@ -176,6 +179,7 @@ def test_a_frozen_embedding_may_shorten_its_rows() -> None:
     assert [entry.name for entry in model.layout.entries] == ["1.weight", "1.bias"]
 
 
+@pytest.mark.smoke
 def test_files_with_and_without_the_written_tensors(tmp_path: Path) -> None:
     source, file = Net(), tmp_path / "model.safetensors"
     source.ready.fill_(True)
@@ -205,7 +209,6 @@ def test_the_cure_for_a_complex_parameter_works() -> None:
     assert trained(model, model.initial)[-3:].any()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), random.random, np.random.random])
 def test_draws_that_the_trial_batch_does_not_show_are_seeded(draw: Any) -> None:
     class Late(nn.Linear):
@@ -231,7 +234,6 @@ def test_a_model_that_does_not_draw_leaves_the_numbers_of_a_training_function_al
             assert torch.equal(torch.cat((first, torch.rand(1))), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # of torch's Adagrad
 @pytest.mark.parametrize(
     "settings",

@@ -21,7 +21,7 @@ from p2pfl.link.web.binary import MAX_MESSAGE
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.wire.frame import OversizeError
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 NODE = Identity.from_seed(bytes(32))
 CONTINUATION, BINARY = 0x0, 0x2
@@ -91,7 +91,6 @@ async def visitor(patience_seconds: float = 600) -> AsyncIterator[Visitor]:
         await listener.close()
 
 
-@pytest.mark.slow
 async def test_nothing_is_unpacked() -> None:
     """A deflate bomb: 200 MB of zeros in 200 kB. Compression was offered and not agreed upon."""
     press = zlib.compressobj(9, wbits=-15)
@@ -121,6 +120,7 @@ async def test_pieces_without_anything_in_them_do_not_go_on_for_ever() -> None:
         assert "handshake" in str(await stranger.refusal())
 
 
+@pytest.mark.smoke
 async def test_a_claimed_length_is_enough_to_be_refused() -> None:
     async with visitor() as stranger:
         await stranger.say(bytes([FIN | BINARY]) + struct.pack("!BQ", 0x80 | 127, 1 << 40) + bytes(4))

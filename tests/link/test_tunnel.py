@@ -24,6 +24,7 @@ from tests.link.carrying import ALICE, BOB, LIMITS, RELAY, Line, security, tunne
 from tests.link.kit import Check, Inbox, Pair, link_checks
 
 
+@pytest.mark.slow
 def test_docstrings() -> None:
     assert doctest.testmod(module).failed == 0
 
@@ -53,6 +54,7 @@ async def connect() -> AsyncIterator[Pair]:
             await link.wait_ended()
 
 
+@pytest.mark.slow
 @link_checks
 async def test_conformance(check: Check) -> None:
     await check(connect)
@@ -77,6 +79,7 @@ async def test_a_message_that_comes_twice_ends_the_tunnel(number: int) -> None:
         await socket.receive()
 
 
+@pytest.mark.slow
 @given(window=st.integers(1, 20_000), sizes=st.lists(st.integers(0, 9_000), max_size=30), seed=st.randoms())
 def test_what_is_under_way_keeps_within_the_window_and_all_arrives(window, sizes, seed) -> None:
     async def play() -> None:

@@ -9,6 +9,7 @@ from p2pfl.link.ways import shown, through, way
 IDS = st.text("abcdefghijklmnopqrstuvwxyz234567", min_size=1)
 
 
+@pytest.mark.slow
 @given(IDS, IDS)
 def test_a_way_is_read_as_it_was_written(relay: str, peer: str) -> None:
     assert through(way(relay, peer)) == (relay, peer)

@@ -22,6 +22,7 @@ from tests.manual.test_docs import MANUAL
 from tests.project.test_architecture import MODULES
 from tests.reference.api_names import INTERNAL, OPAQUE, RETURNED, TABLES, public
 
+pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text("utf-8")
 
 
@@ -86,7 +87,6 @@ def events_and_errors() -> set[str]:
     return found & bases.keys()
 
 
-@pytest.mark.slow
 def test_every_event_and_error_that_a_page_names_is_on_the_page() -> None:
     """To add one, export it from `p2pfl`."""
     kinds = events_and_errors()
@@ -100,6 +100,7 @@ def test_every_event_and_error_that_a_page_names_is_on_the_page() -> None:
     assert not missing
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["Group", "Node", "join", "simulate", "study"])
 def test_every_keyword_is_explained(name: str) -> None:
     further = {"join": set(NodeKeywords.__annotations__), "simulate": parameters(simulate_setup) - {"setup"}}

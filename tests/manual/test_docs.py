@@ -33,6 +33,7 @@ from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK
 from tests.reference.pages import described, written
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "topologies")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -68,7 +69,6 @@ PARSERS: dict[str, Callable[[list[str]], object]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", commands())
 def test_a_command_line_is_taken(
     line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -124,7 +124,6 @@ def decorators(path: Path) -> dict[str, str]:
     return {node.name: " ".join(map(ast.unparse, node.decorator_list)) for node in functions}
 
 
-@pytest.mark.slow
 def test_every_test_that_a_comment_names_exists_and_runs() -> None:
     def runs(page: Path, path: str, name: str) -> bool:
         excuses = "xfail" if page.name == "faults.md" else "xfail|skip"  # not every system can cause every fault
@@ -211,13 +210,13 @@ def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() 
         assert start in ("| If you | then |", "### Breaking", f"**To upgrade from {before}**")
 
 
+@pytest.mark.smoke
 def test_the_newest_release_has_a_table_of_who_should_act_and_four_parts() -> None:
     newest = re.split(r"\n## (?=\d)", (ROOT / "CHANGELOG.md").read_text("utf-8"))[1]
     assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
 
 
-@pytest.mark.slow
 def test_reference_tables_are_current() -> None:
     texts = {page.name: page.read_text("utf-8") for page in DOCS}
     none_of(f"{name} is stale; run python -m tests.reference" for name, text in texts.items() if written(text) != text)

@@ -48,7 +48,7 @@ asyncio.run(main())
 
 STRICT = ("-X", "dev", "-W", "error")
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 preloaded = pytest.mark.preloaded(*NODE, *GROUP, "fastapi", "uvicorn", options=STRICT)
 
 
@@ -105,11 +105,11 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
             await process.communicate()
 
 
-@pytest.mark.slow
 def test_each_program_of_the_page_is_tested() -> None:
     assert sorted(FILES) == sorted(["chat.py", "mean.py", "learning.py", *WEB])
 
 
+@pytest.mark.smoke
 async def test_three_terminals_chat(tmp_path: Path) -> None:
     command = r"^Others join with: python (chat\.py NAME .*)"
     async with running(tmp_path, "chat.py", "Ada") as ada:
@@ -129,7 +129,6 @@ async def test_three_terminals_chat(tmp_path: Path) -> None:
         await ada.ends()
 
 
-@pytest.mark.slow
 @preloaded
 async def test_three_terminals_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [text] = FILES["mean.py"]
@@ -150,7 +149,6 @@ async def heard(speaker: Program, listener: Program, name: str) -> None:
     await hearing
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WEB)
 async def test_a_web_application_takes_part_in_the_chat(name: str, tmp_path: Path) -> None:
     port = free_port()
@@ -179,7 +177,6 @@ async def fetch(port: int, query: str = "", method: str = "GET") -> str:
     return await asyncio.to_thread(read)
 
 
-@pytest.mark.slow
 async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     NetworkKey.generate().save("network.key")
@@ -194,14 +191,12 @@ async def test_nodes_with_one_key_link(tmp_path: Path, monkeypatch: pytest.Monke
         assert [peer.id for peer in await other.linked()] == [hub.id]
 
 
-@pytest.mark.slow
 async def test_the_cells_of_a_notebook(tmp_path: Path) -> None:
     async with running(tmp_path, "-c", NOTEBOOK, *BLOCKS["A notebook"]) as notebook:
         await notebook.says(r"^Temperature\(celsius=180\.0\)$")
         await notebook.ends()
 
 
-@pytest.mark.slow
 @preloaded
 async def test_applications_train_together_and_answer_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

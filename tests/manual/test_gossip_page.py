@@ -12,6 +12,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from tests.end_to_end.process import free_port, node
 
+pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).parents[2] / "docs/how-to/gossip.md").read_text("utf-8")
 COMMANDS = re.findall(r"^    p2pfl (.+)$", PAGE, re.MULTILINE)
 
@@ -23,13 +24,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).write_text(text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", COMMANDS)
 def test_a_command_runs(line: str) -> None:
     assert main(shlex.split(line)) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_the_ring_ends_with_one_model_although_a_host_is_killed(tmp_path: Path) -> None:
     assert main(["key", "network.key"]) == 0

@@ -21,6 +21,7 @@ from tests.link import certificates
 from tests.manual.test_docs import blocks
 from tests.node.test_mounting import served
 
+pytestmark = pytest.mark.slow
 *DEFINITIONS, IN_ONE_PROCESS = blocks("docs/how-to/group.md", "python")
 
 
@@ -91,7 +92,6 @@ def test_a_tree_is_trained_by_assignment(monkeypatch: pytest.MonkeyPatch) -> Non
     assert on_this_host(monkeypatch, script, count=1) == [(100.0,)]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 def test_the_loops_for_slow_links_train(monkeypatch: pytest.MonkeyPatch) -> None:
     def script(number: int) -> Any:
@@ -135,7 +135,6 @@ async def test_a_deadline_ends_a_call() -> None:
     assert await Hosts(3).run(program) == [7.0, None, None]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_services_train_while_they_answer(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -159,6 +158,7 @@ async def test_services_train_while_they_answer(tmp_path, monkeypatch):
         assert weight == pytest.approx(round(weight), abs=1e-4)
 
 
+@pytest.mark.smoke
 @pytest.mark.sockets
 async def test_a_script_behind_a_proxy_listens_without_tls(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -186,7 +186,6 @@ def test_five_members_in_one_process(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.messages == []
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler")
 def test_the_local_state_of_the_page_returns_and_its_schedule_follows_the_rounds(tmp_path) -> None:

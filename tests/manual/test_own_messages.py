@@ -17,6 +17,7 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from tests.manual.test_docs import blocks
 
+pytestmark = pytest.mark.slow
 CODE = "\n\n".join(each for each in blocks("docs/how-to/extending.md", "python") if "rounds_from" in each)
 SMALL = "--topology.n 4 --compare-alone never"
 
@@ -64,11 +65,13 @@ def test_roles_without_a_state_do_not_resume(capsys: pytest.CaptureFixture[str])
     assert "`state` and `resume`" in capsys.readouterr().err and report("one")["rounds"] == 2
 
 
+@pytest.mark.smoke
 def test_roles_need_no_model(capsys: pytest.CaptureFixture[str]) -> None:
     assert simulated("STAR", "--course.rounds 1 --run one", CODE.replace("self.params", "self.weights")) == 0
     assert "no global model" in "".join(capsys.readouterr()) and "model_hash" not in report("one")
 
 
+@pytest.mark.smoke
 def test_a_host_resumes_after_the_round_that_has_ended(tmp_path: Path) -> None:
     Path("mine.py").write_text(CODE)
     setup = prepare(from_mapping({"course": {"name": "./mine.py:STAR"}, "model": {"name": "logistic"}}))

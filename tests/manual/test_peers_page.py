@@ -12,10 +12,10 @@ import pytest
 from p2pfl.app.commands.main import main
 from tests.end_to_end.process import free_port, node
 
+pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).parents[2] / "docs/how-to/peers.md").read_text("utf-8")
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_the_same_command_gives_each_host_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

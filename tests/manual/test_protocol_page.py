@@ -10,9 +10,11 @@ import pytest
 
 from tests.manual.test_docs import ROOT, blocks
 
+pytestmark = pytest.mark.slow
 PAGE = "docs/how-to/simulate-a-protocol.md"
 
 
+@pytest.mark.smoke
 def test_the_programs_print_what_the_page_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -7,8 +7,9 @@ import pytest
 
 from tests.manual import ways_in
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.sockets
 @pytest.mark.preloaded
 @pytest.mark.parametrize("way", [ways_in.script, ways_in.hosts, ways_in.simulations, ways_in.program])

@@ -19,8 +19,8 @@ from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import all_of
 from tests.manual.test_docs import ROOT, blocks
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
 Start = Callable[..., "subprocess.Popen[str]"]
 
@@ -65,7 +65,8 @@ def start() -> Iterator[Start]:
 # -- your PyTorch model ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), slow(True, 4)])
+@pytest.mark.smoke
+@pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
 def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
     program, trainable, _ = blocks(MODEL, "python")
     if only_trainable:
@@ -90,7 +91,6 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
     assert await all_of(*map(host, "abc")) == [3] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
 @pytest.mark.preloaded(*GROUP)
@@ -149,14 +149,12 @@ async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixtu
 # -- simulate and compare ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_the_commands_simulate_and_compare(capsys: pytest.CaptureFixture[str]) -> None:
     for arguments in command_lines(SIMULATE, "p2pfl"):
         assert main(arguments) == 0
     assert "reaches 0.9" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")

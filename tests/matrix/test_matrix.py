@@ -16,6 +16,7 @@ from tests.matrix.places import Hashes, in_memory, on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, KNOWN, prepared
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 WAITING = {name for name, line in ALGORITHMS.items() if line.in_step and line.family in ("star", "hierarchy")}
 """Who lead these are waited for when they are killed: it changes nothing, which says more than an undisturbed run."""
 ROUNDS, PAUSE = 3, 1
@@ -45,12 +46,10 @@ def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
 
 
 class TestInASimulation:
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
         assert all(undisturbed(name, ROUNDS))
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name) | {"rounds": 6})  # here the node is lost at once after the first
@@ -60,11 +59,11 @@ class TestInASimulation:
 
 
 class TestOverLinksInMemory:
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_plain(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
 
+    @pytest.mark.smoke
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "dpsgd"]))
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name))
@@ -72,7 +71,6 @@ class TestOverLinksInMemory:
         found = in_memory(setup, lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_resumed_in_the_middle(self, name):
         agrees(name, in_memory(prepared(name, rounds=ROUNDS), pause=PAUSE))
@@ -80,13 +78,11 @@ class TestOverLinksInMemory:
 
 @pytest.mark.sockets(patient=True)
 class TestBetweenProcesses:
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(sorted(ALGORITHMS.keys() - WAITING), ["dpsgd", "fedbuff"]))
     async def test_plain(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=ROUNDS), tmp_path)
         await asyncio.to_thread(agrees, name, found)  # the simulation has a loop of its own
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "pushsum"]))
     async def test_a_node_is_lost(self, name, tmp_path: Path):
         setup = prepared(name, **tolerant(name))
@@ -94,7 +90,6 @@ class TestBetweenProcesses:
         found = await on_hosts(setup, tmp_path, lost=lost)
         assert [seat for seat, model in enumerate(found) if model is None] == [lost]
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["scaffold", "choco", "vertical-logistic"]))
     async def test_resumed_in_the_middle(self, name, tmp_path: Path):
         found = await on_hosts(prepared(name, rounds=MANY), tmp_path, again=0)

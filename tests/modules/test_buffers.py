@@ -5,7 +5,10 @@ import pytest
 
 from p2pfl.modules.buffers import survives_mean
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 @pytest.mark.parametrize("members", [2, 3, 5, 20, 128])
 @pytest.mark.parametrize("seed", range(5))
 def test_a_mean_spoils_only_random_features(members, seed):

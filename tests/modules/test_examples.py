@@ -47,6 +47,7 @@ def total(loader: Any, *, is_indexed: bool = True) -> float:
     return sum(counter.count(batch, loader, at if is_indexed else None) for at, batch in enumerate(loader))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(
     "kind", [pytest.param(kind, marks=[pytest.mark.slow] if kind == "graphs" else []) for kind in COLLATORS]

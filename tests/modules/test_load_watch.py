@@ -18,6 +18,8 @@ from tests.app.client.sites import files
 from tests.end_to_end.process import free_port
 from tests.modules import optimizers as ways
 
+pytestmark = pytest.mark.slow
+
 
 def foreign(kind, **settings):
     """As from another library, since the classes of torch.optim are trusted."""
@@ -170,7 +172,6 @@ def watching(model):
     return watch
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # within torch.compile
 def test_a_watched_module_can_be_copied_saved_and_compiled():
     model = nn.Linear(8, 4)
@@ -199,6 +200,7 @@ def test_nothing_is_left_behind(end):
     assert weight() is None
 
 
+@pytest.mark.smoke
 def test_sparse_gradients_lazy_layers_and_new_sizes_do_no_harm():
     model = nn.Embedding(8, 4, sparse=True)
     watch = watching(model)
@@ -208,6 +210,7 @@ def test_sparse_gradients_lazy_layers_and_new_sizes_do_no_harm():
     assert not watch.warning()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("form", [lambda model: model, nn.Module.state_dict, lambda model: [*model.parameters()]])
 def test_a_group_warns_only_the_member_with_a_copy(form, overlap, caplog):
@@ -233,7 +236,6 @@ def test_a_group_warns_only_the_member_with_a_copy(form, overlap, caplog):
     assert caplog.text.count("master weights") == 1
 
 
-@pytest.mark.slow
 def test_a_course_warns_only_the_site_with_a_copy(tmp_path, caplog):
     course, hub = tmp_path / "course.toml", f"127.0.0.1:{free_port()}"
     course.write_text('course = { name = "fedavg", rounds = 3, server_trains = true }\ntopology.n = 2\n')

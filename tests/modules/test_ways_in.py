@@ -122,6 +122,7 @@ def simulated(wrapper):
 WAYS = {"rounds": in_rounds, "join": in_join, "transformers": in_transformers, "lightning": in_lightning}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", [name for name in WRAPPERS if name != "bare"])
 @pytest.mark.parametrize("way", [*WAYS, "course"])
 def test_a_wrapped_model_is_trained_as_the_bare_one(way, wrapper, tmp_path):

@@ -377,6 +377,7 @@ async def test_to_cancel_an_ask_that_queues_frees_its_place_and_it_never_begins(
         assert a.peer("b").connection().session.idle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(8))
 async def test_an_ask_can_be_cancelled_at_any_moment(turns: int) -> None:
     """Before it leaves, on the wire, before the first step of its handler, in it, and when the reply is on its way."""
@@ -546,6 +547,7 @@ async def test_silence_ends_the_link_after_five_seconds() -> None:
         network.heal("a", "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("linked_again", [False, True])
 async def test_a_node_that_announces_pauses_is_kept_for_an_hour(linked_again: bool) -> None:
     """Its event loop is blocked, so it neither reads nor ends the link itself."""

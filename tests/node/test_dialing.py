@@ -108,6 +108,7 @@ class Unplugged(MemoryTransport):
         return await super().dial(address, expect)
 
 
+@pytest.mark.slow
 async def test_quick_redials_end_short_outages_at_once_and_slow_down_in_long_ones() -> None:
     network, settings = MemoryNetwork(), NodeSettings(steady_seconds=5, quick_redials=120)
     cable = Unplugged(network, "a")

@@ -48,6 +48,7 @@ def test_no_peer_puts_such_an_address_into_this_nodes_record(dialled: str) -> No
     assert ends.leading_to(Address("0.0.0.0", 7700)) == ["ws://10.0.0.2:7700/p2pfl/v1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [900_000, 5_000_000])
 async def test_a_slow_transfer_survives_the_hand_over(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     receive = TunnelSocket.receive

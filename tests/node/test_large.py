@@ -130,6 +130,7 @@ async def test_small_tensors_of_other_shapes_pass_after_an_agreement(linked: tup
         await peer.ask(Train(model(AT_ONCE + 1)))
 
 
+@pytest.mark.slow
 async def test_a_statement_that_can_never_fit_is_an_error_at_the_sender(linked: tuple[Peer, Node]) -> None:
     peer, _ = linked
     with pytest.raises(MessageError, match=FIX):

@@ -38,6 +38,7 @@ class Records:
             yield nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["star", "ring"])
 def test_the_bytes_of_linking_grow_with_the_links(shape: Shape) -> None:
     assert linking_cost(shape, 40).bytes_sent < 4.2 * linking_cost(shape, 10).bytes_sent

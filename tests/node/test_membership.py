@@ -171,6 +171,7 @@ def test_nobody_fills_the_table_for_others() -> None:
     assert members.learn([Member("honest", version=1)], "neighbour")
 
 
+@pytest.mark.slow
 def test_who_speaks_for_itself_has_room_and_takes_a_seat_from_hearsay() -> None:
     members = Membership(Member("own", seat=0))
     for liar in range(5):

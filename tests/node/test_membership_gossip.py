@@ -14,6 +14,7 @@ from p2pfl.node.node import Node
 from tests.node.kit import QUIET, Echo, Gated, Note, Stranger, linked, make, steps, until
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_given_one_address_learns_twenty_others() -> None:
     network = MemoryNetwork(delay=lambda *_: 0.05)
     async with AsyncExitStack() as stack:
@@ -43,6 +44,7 @@ async def test_who_is_back_before_its_death_was_noticed_is_told_who_is_who() -> 
             assert back.members.at(0) == hub.members.own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_in_any_graph_all_tables_become_equal_and_then_it_is_quiet(seed: int) -> None:
     rng = random.Random(seed)
@@ -64,6 +66,7 @@ async def test_in_any_graph_all_tables_become_equal_and_then_it_is_quiet(seed: i
         assert [node.statistics() for node in nodes] == before
 
 
+@pytest.mark.slow
 async def test_more_records_than_a_message_takes() -> None:
     network = MemoryNetwork()
     async with AsyncExitStack() as stack:
@@ -157,6 +160,7 @@ async def crowd(stack: AsyncExitStack, network: MemoryNetwork, size: int) -> lis
     return nodes
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("informants", ["honest", "silent", "lost"])
 async def test_in_a_crowd_all_learn_of_a_node_that_links_to_one_and_then_it_is_quiet(
     informants: str, monkeypatch: pytest.MonkeyPatch

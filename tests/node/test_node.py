@@ -453,5 +453,5 @@ async def ask_some(node: Node, takes: int) -> None:
             takes -= 1
 
 
-TestAnything = Anything.TestCase
+TestAnything = pytest.mark.slow(Anything.TestCase)
 TestAnything.settings = settings(max_examples=scaled(40), stateful_step_count=30, deadline=None)

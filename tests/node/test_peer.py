@@ -343,6 +343,7 @@ async def meet_head_on(seed: int) -> None:
         assert a.peer("b").connection().link.channel_id == b.peer("a").connection().link.channel_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [60, full(1000)])
 def test_two_nodes_dial_each_other_at_once(seeds: int) -> None:
     async def main() -> None:

@@ -76,6 +76,7 @@ async def test_two_that_only_dial_out_meet_through_a_third() -> None:
         assert not log.of(PeerUnreached)
 
 
+@pytest.mark.slow
 async def test_a_relay_limits_the_rate_of_each_sender() -> None:
     network, clock = MemoryNetwork(), asyncio.get_running_loop().time
     (carrying := hub(network)).settings = replace(QUIET, relayed_bytes_per_second=1e6)
@@ -86,6 +87,7 @@ async def test_a_relay_limits_the_rate_of_each_sender() -> None:
         assert 19.8 < clock() - began < 21
 
 
+@pytest.mark.slow
 async def test_the_smaller_id_dials_and_one_link_is_made_where_both_want_it() -> None:
     network = MemoryNetwork()
     carrying = hub(network)
@@ -99,6 +101,7 @@ async def test_the_smaller_id_dials_and_one_link_is_made_where_both_want_it() ->
         assert "1 tunnels" in repr(carrying.relay)
 
 
+@pytest.mark.slow
 async def test_many_that_only_dial_out_all_meet() -> None:
     network, count = MemoryNetwork(delay=lambda *_: 0.05), 7
     carrying = hub(network, seat=count)
@@ -359,6 +362,7 @@ async def test_old_links_through_others_are_replaced_in_time() -> None:
         assert not any(log.of(PeerLost) for log in logs)
 
 
+@pytest.mark.slow
 async def test_a_new_link_to_who_carries_harms_no_tunnel() -> None:
     network = MemoryNetwork()
     carrying = hub(network, settings=QUIET)
@@ -380,6 +384,7 @@ async def test_a_new_link_to_who_carries_harms_no_tunnel() -> None:
 # -- to lose -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_who_carries_is_lost_and_another_takes_over() -> None:
     network = MemoryNetwork()
     hubs = [hub(network), hub(network, BACKUP, seat=9)]
@@ -398,6 +403,7 @@ async def test_who_carries_is_lost_and_another_takes_over() -> None:
         assert (await peer.ask(Ping(1))).n == 2
 
 
+@pytest.mark.slow
 async def test_an_end_is_lost_and_the_other_is_told() -> None:
     network = MemoryNetwork()
     carrying = hub(network)
@@ -469,6 +475,7 @@ async def raw_pair(
     return (*nodes, near, far)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck", ["reader", "line"])
 async def test_a_slow_reader_bounds_what_waits_where_it_is_carried(stuck: str) -> None:
     network, window = MemoryNetwork(), 500_000
@@ -608,6 +615,7 @@ async def test_a_tunnel_that_cannot_be_is_not_taken(window: int) -> None:
             await opening
 
 
+@pytest.mark.slow
 async def test_a_carrier_that_alters_what_it_carries_delivers_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     network, echo = MemoryNetwork(), Echo()
     carrying = hub(network)
@@ -691,6 +699,7 @@ def host(*roles: object, **options: Any) -> Node:
     return Node(*roles, transport=WebSocketTransport(Identity.generate(), trust=Open()), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_three_hosts_of_which_one_listens() -> None:
     schema = marked(20_000_000).data.schema
@@ -712,6 +721,7 @@ async def test_three_hosts_of_which_one_listens() -> None:
         assert x.transport._spare() > 0
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("anywhere", ["nobody", "who is called", "who calls"])
 async def test_open_trust_makes_no_link_to_other_machines_through_others(anywhere: str) -> None:
@@ -730,6 +740,7 @@ async def test_open_trust_makes_no_link_to_other_machines_through_others(anywher
         await until(lambda: not (carrying.relay.routes or caller.relay.ends or called.relay.ends))
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_host_that_carries_dies_and_another_takes_over() -> None:
     settings = NodeSettings(backoff_first_seconds=0.05, backoff_most_seconds=0.1, yield_dial_seconds=0.1)

@@ -229,6 +229,7 @@ async def test_a_message_that_cannot_be_sent_asks_nobody(star: Star) -> None:
     assert sum(role.begun for role in star.roles) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(12))
 async def test_cancellation_at_any_moment_leaves_nothing_open(star: Star, turns: int) -> None:
     async def collect() -> None:

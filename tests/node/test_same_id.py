@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
+import pytest
+
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost
 from p2pfl.node.node import Node
 from tests.node.kit import Echo, Log, Ping, make, until
 
 
+@pytest.mark.slow
 async def test_of_two_that_live_under_one_id_the_one_that_has_proven_it_last_is_used() -> None:
     """To the others they are one peer. Each comes back when it is replaced, ever more seldom."""
     network = MemoryNetwork(delay=lambda *_: 0.01)

@@ -15,7 +15,6 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerLost, PeerRefused
 from p2pfl.node.peer import Peer
 from tests.node.kit import QUIET, Busy, Echo, Gated, Log, Note, Ping, linked, make, steps, until
-from tests.sweeps import slow
 
 
 def elapsed(start: float) -> float:
@@ -255,7 +254,8 @@ async def after_turns(work: Coroutine[Any, Any, None], turns: int, *, again: boo
     return early or turned < turns
 
 
-@pytest.mark.parametrize("again", [slow(False), True])
+@pytest.mark.slow
+@pytest.mark.parametrize("again", [False, True])
 async def test_cancellation_at_every_turn_of_the_loop_leaves_nothing(again: bool) -> None:
     before = asyncio.all_tasks()
     for turns in range(1, 2000):

@@ -9,7 +9,7 @@ from p2pfl.node.settings import NodeSettings
 from p2pfl.wire.session import SessionLimits
 from tests.chaos.proxy import proxy
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 class Size(Message):

@@ -12,6 +12,7 @@ from p2pfl.node.membership import MAX_RECORDS
 from p2pfl.node.node import Node
 from tests.node.kit import QUIET, Echo, Ping, Stranger, make, until
 
+pytestmark = pytest.mark.slow
 _TABLE = 500
 
 
@@ -30,6 +31,7 @@ async def storm(stranger: Stranger, rosters: int) -> None:
         stranger.send("tell", number + 1, "Roster", {"members": members})
 
 
+@pytest.mark.smoke
 async def test_a_storm_of_records_fills_no_memory_and_keeps_nobody_waiting() -> None:
     network = MemoryNetwork(delay=lambda *_: 0.01)
     async with AsyncExitStack() as stack:

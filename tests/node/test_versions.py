@@ -14,7 +14,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.node.kit import Log
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 MODEL = Tensors((TensorSpec("w", "u8", (2_000_000,)),), (memoryview(bytes(2_000_000)),))
 
 
@@ -59,6 +59,7 @@ class Library:
         return Answer(ask.text.upper())
 
 
+@pytest.mark.smoke
 async def test_an_older_program_serves_a_newer_one() -> None:
     async with Node(Library(), listen="127.0.0.1:0") as old, Node(peers=old.addresses) as new:
         [peer] = await new.linked()
@@ -78,7 +79,6 @@ async def test_an_older_program_serves_a_newer_one() -> None:
         assert peer.connected
 
 
-@pytest.mark.slow
 async def test_long_text_goes_there_and_back() -> None:
     """Also where the tensors of a course were agreed."""
     text = "straße " * 1_000_000

@@ -13,6 +13,7 @@ from p2pfl.node.settings import NodeSettings
 from tests.node.kit import QUIET, Gated, Log, Ping, linked, make, steps
 
 
+@pytest.mark.slow
 async def test_a_wait_that_is_cancelled_as_a_change_comes_does_not_keep_it_from_the_others() -> None:
     async with make(MemoryNetwork(), "a") as node:
         first, second = (asyncio.create_task(node.change()) for _ in range(2))

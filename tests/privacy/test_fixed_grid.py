@@ -74,6 +74,7 @@ def test_what_is_too_large_is_clipped_and_counted() -> None:
     assert words.max() <= encoding.top
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.integers(8, 24), st.lists(st.floats(-1e6, 1e6), max_size=20), st.floats(0, 1), st.floats())
 def test_whatever_is_encoded_is_in_range(bits: int, entries: list[float], weight: float, loss: float) -> None:

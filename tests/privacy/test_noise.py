@@ -30,6 +30,7 @@ def test_draws_are_independent() -> None:
         assert abs(float((one * other).mean())) < 4 / math.sqrt(len(one))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numel", [0, 1, 2, 5, (1 << 19) + 3])
 def test_any_length(numel: int) -> None:
     drawn = gaussian(Keyed(bytes(32)), numel, 1.0)

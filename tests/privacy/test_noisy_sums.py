@@ -16,6 +16,7 @@ from p2pfl.privacy.noise import Keyed
 from p2pfl.privacy.noisy_sums import CellTerms, NoisyTotal, ProductTerms, SumNoise, bounded_sums
 from p2pfl.privacy.spec import PrivacySpec
 
+pytestmark = pytest.mark.slow
 DELTA = 1e-5
 
 
@@ -46,7 +47,6 @@ def test_the_cost_is_the_epsilon_and_the_noise_near_that_of_the_gaussian_mechani
     assert 1 <= noise.multiplier * mu_for(epsilon, DELTA) < 1.4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "factor"), [({}, 3 / 2), ({"sites": 5, "colluders": 3}, 5 / 2), ({"mode": "ldp"}, 3)]
 )
@@ -79,7 +79,6 @@ def proven_epsilon(noise, sums=4, trials=20_000):
     return epsilon_of(mu, DELTA)
 
 
-@pytest.mark.slow
 def test_an_attack_proves_no_more_than_epsilon_and_more_if_the_noise_is_halved(monkeypatch):
     assert 0.6 < proven_epsilon(noise_of()) <= 1
     whole = integer_noise.skellam
@@ -87,6 +86,7 @@ def test_an_attack_proves_no_more_than_epsilon_and_more_if_the_noise_is_halved(m
     assert proven_epsilon(noise_of()) > 1.5
 
 
+@pytest.mark.smoke
 def test_noise_that_cannot_work_is_refused():
     with pytest.raises(ConfigError, match=r"privacy\.epsilon"):
         noise_of(0.001)

@@ -34,7 +34,7 @@ from p2pfl.tables.vertical.public_bins import public_cuts
 from tests.studies.kit import in_memory, usual_frames
 from tests.tables.methods.noisy import kit
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 ROWS = 60
 EXPRESSIONS = 150
@@ -336,6 +336,7 @@ def test_no_other_bin_of_a_passive_party_changes(tmp_path):
         assert bins(stranger | {"y": "no"}) == before, stranger
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("lacking", "setting"),
     [
@@ -385,6 +386,7 @@ def test_a_cell_is_read_as_it_is_written(tmp_path, separator, written, settings,
     np.testing.assert_array_equal(table.numbers("x")[: len(expected)], expected)
 
 
+@pytest.mark.smoke
 def test_expressions_mean_the_same_as_without_noise(tmp_path):
     text = "start,end,stage,ill,sex\n2024-01-01,2024-03-01,1,1,Male\n2023-05-05,2023-05-06,3,0,FEMALE\n,,,,\t\n"
     derive = {
@@ -428,6 +430,7 @@ def test_unlisted_classes_are_0_and_1_whatever_one_person_has(tmp_path):
         classes(ROWS // 3)
 
 
+@pytest.mark.smoke
 async def test_a_standing_site_answers_despite_a_cell_and_tells_only_its_user(tmp_path):
     """One patient of the north has the only cells of two columns, so the dictionary takes both for texts."""
     data = {"ranges": {"age": [20, 90]}, "derive": {"z": "coalesce(test, '1') == 'yes'"}}

@@ -22,6 +22,7 @@ def test_unpacking_gives_the_low_bits(ring, bits, size):
     assert np.array_equal(unpack(packed.data, bits, size, Ring(ring)), low_bits(words, bits))
 
 
+@pytest.mark.slow
 def test_packed_sums_of_neighbours_are_the_same_and_smaller():
     whole, packed = (
         simulate(setup_of(FULL, {"model": {}}, privacy="secagg-hood", secagg={"bits": 8, "clip": 0.25, "packed": each}))

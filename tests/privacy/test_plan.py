@@ -83,6 +83,7 @@ def test_noise_in_shares_may_be_given() -> None:
     assert plan.total == shared(2.0).cost(2.0) * 3
 
 
+@pytest.mark.slow
 def test_roundings_that_cost_more_than_is_there_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"epsilon is 0\.5, .*; raise course\.secagg\.bits"):
         shared_plan(

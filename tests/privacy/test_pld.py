@@ -10,6 +10,7 @@ from p2pfl.privacy.gaussian import epsilon_of
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spent import Spent
 
+pytestmark = pytest.mark.slow
 OPACUS = {
     Steps(2048 / 60000, 2.15, 1172): 2.3997,
     Steps(256 / 60000, 1.1, 14063): 2.3918,
@@ -32,7 +33,6 @@ def test_the_epsilon_is_that_of_opacus_default(steps: Steps, known: float) -> No
     assert known - 0.025 < pld.epsilon([steps], 1e-5) < known * 1.005  # Opacus adds about 0.01 for its own error
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("steps", [*OPACUS, Steps(0.3, 5.0, 90)])
 def test_opacus_itself_agrees(steps: Steps) -> None:
@@ -41,7 +41,6 @@ def test_opacus_itself_agrees(steps: Steps) -> None:
     assert pld.epsilon([steps], 1e-5) == pytest.approx(accountant.get_epsilon(1e-5), rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 12))])
 def test_mixed_steps_agree_with_dp_accounting(seed: int) -> None:
     draw = random.Random(seed)
@@ -71,7 +70,6 @@ def test_the_grid_is_never_below_the_exact_gaussian(sigma: float, times: int, de
     assert exact * (1 - 1e-9) <= found <= exact * (1.005 if delta > 1e-10 else 1.3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rate", [1e-9, 1e-3, 0.999])
 @pytest.mark.parametrize("sigma", [1e-12, 0.05, 0.3, 1e4, 1e12])
 def test_extreme_settings_give_a_number(rate: float, sigma: float) -> None:
@@ -95,6 +93,7 @@ def test_steps_add_up_with_every_other_cost() -> None:
     assert gaussian < renyi < 1.15 * gaussian
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("steps", [(0.0, 1.0, 1), (1.1, 1.0, 1), (0.5, 0.0, 1), (0.5, math.nan, 1), (0.5, 1.0, -1)])
 def test_impossible_steps_are_refused(steps: tuple[float, float, int]) -> None:
     with pytest.raises(ValueError, match="impossible"):

@@ -55,6 +55,7 @@ def test_is_the_published_sum(order: int) -> None:
     assert rdp.sampled_gaussian(rate, sigma)[order - 2] == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "rounds", "epsilon", "delta", "fractional"),
     [(0.01, 1000, 2, 1e-5, 1.02229), (0.1, 100, 8, 1e-5, 0.993726), (1, 100, 4, 1e-6, 12.67838)],

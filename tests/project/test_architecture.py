@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CORE = (
@@ -209,7 +210,6 @@ def each_module(check: Callable[[Module], None]) -> Callable[[], None]:
 # -- imports -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @each_module
 def test_imports_point_down(module: Module) -> None:
     if module.name in COMPOSITION_ROOTS:
@@ -230,7 +230,6 @@ def test_every_folder_has_a_layer() -> None:
 SEE_EACH_OTHER = {("node.peer", "node.node")}  # in types only: Peer.node is a Node, and Node.peers are Peers
 
 
-@pytest.mark.slow
 def test_no_import_cycles() -> None:
     """Imports within functions and for type checkers count, too."""
     graph = {
@@ -294,7 +293,6 @@ def test_libraries_stay_where_they_belong(module: Module) -> None:
             assert not (eager and library in LAZY), f"{module.name} imports {library} at its top; do so in a function"
 
 
-@pytest.mark.slow
 @each_module
 def test_nothing_banned(module: Module) -> None:
     aliases = {"np": "numpy"}
@@ -338,7 +336,6 @@ def _calls_at_import(node: ast.AST) -> Iterator[ast.Call]:
 # -- budgets -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @each_module
 def test_functions_take_few_parameters(module: Module) -> None:
     for function, is_method in module.functions:
@@ -403,6 +400,7 @@ def _bound(node: ast.AST) -> Iterator[str]:
                 yield from _bound(child)
 
 
+@pytest.mark.smoke
 def test_a_class_name_means_one_thing() -> None:
     names = Counter(
         node.name

@@ -6,8 +6,11 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from tests.project.test_architecture import COMPOSITION_ROOTS, CORE, MODULES
 
+pytestmark = pytest.mark.slow
 PROGRAM = """
 import importlib, json, sys
 sys.modules["torch"] = None

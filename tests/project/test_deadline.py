@@ -148,5 +148,5 @@ def test_ci_counts_from_its_start_and_only_ci_has_a_deadline(tmp_path):
         return re.findall(r"(ruff check|static_types|(?<=--part ).*\S)", done.stdout)
 
     slow = f"slow --deadline={1000 + 70 * 60} --shuffle=abc123"
-    assert steps(tmp_path / ".ci/run") == ["ruff check", "static_types", "quick", slow]
+    assert steps(tmp_path / ".ci/run") == ["ruff check", "quick", "static_types", slow]
     assert steps(tmp_path / "make", "test-slow") == ["slow"]

@@ -8,8 +8,11 @@ import re
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from p2pfl import errors
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 NOT_LISTED = {
     "pillow",  # comes with other packages of the extras
@@ -50,6 +53,7 @@ def test_hints_name_the_packages_of_the_extras() -> None:
     assert hinted() - NOT_LISTED <= listed
 
 
+@pytest.mark.smoke
 def test_no_hint_needs_a_clone_or_an_index_with_p2pfl() -> None:
     files = [path for folder in ("p2pfl", "docs", "examples") for path in (ROOT / folder).rglob("*.*")]
     texts = {path: path.read_text("utf-8") for path in files if path.suffix in (".py", ".md", ".toml")}

@@ -13,6 +13,7 @@ import pytest
 
 import p2pfl
 
+pytestmark = pytest.mark.slow
 METRIC = """
         Metric("misses", "lowest", ("classes",), class_counts, lambda n: float((n[0] - n[2]).sum()), title="Misses"),
 """
@@ -49,7 +50,6 @@ def python(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded
 def test_a_metric_is_one_row(copy: Path) -> None:
     insert(copy / "p2pfl/learn/metrics/definitions.py", '        Metric("rmse"', METRIC)
@@ -63,7 +63,6 @@ def test_a_metric_is_one_row(copy: Path) -> None:
     assert misses == round((1 - accuracy) * rows) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)

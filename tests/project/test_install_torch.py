@@ -12,7 +12,7 @@ from zipfile import ZipFile
 import pip
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has several builds")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux has several builds")]
 
 SCRIPT = Path(__file__).with_name("install_torch.py")
 CPU, ORDINARY = "2.13.0+cpu", "2.13.0"
@@ -57,7 +57,6 @@ def index(folder: Path, versions: list[str]) -> str:
     return folder.as_uri()
 
 
-@pytest.mark.slow
 def test_the_cpu_build_comes_from_the_sources_of_pip_first(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY, CPU, "2.14.0+cpu"], pytorch=[CPU])
     done = host.install()
@@ -65,7 +64,6 @@ def test_the_cpu_build_comes_from_the_sources_of_pip_first(tmp_path: Path) -> No
     assert host.pytorch not in done.stdout and WARNING not in done.stdout
 
 
-@pytest.mark.slow
 def test_else_it_comes_from_the_index_of_pytorch(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY], pytorch=[CPU])
     done = host.install()
@@ -73,7 +71,6 @@ def test_else_it_comes_from_the_index_of_pytorch(tmp_path: Path) -> None:
     assert WARNING not in done.stdout and "ERROR" not in done.stderr
 
 
-@pytest.mark.slow
 def test_else_the_ordinary_build_comes_after_its_size(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY], pytorch=["2.12.0+cpu"])
     done = host.install()
@@ -81,7 +78,6 @@ def test_else_the_ordinary_build_comes_after_its_size(tmp_path: Path) -> None:
     assert done.stdout.index(WARNING) < done.stdout.index(f"torch-{ORDINARY}-py3")
 
 
-@pytest.mark.slow
 def test_a_build_that_was_asked_for_replaces_the_other_and_stays(tmp_path: Path) -> None:
     host = Host(tmp_path, own=[ORDINARY, CPU], pytorch=[CPU])
     for build, expected in ((["cpu"], CPU), (["cuda"], ORDINARY), ([], ORDINARY)):
@@ -89,7 +85,6 @@ def test_a_build_that_was_asked_for_replaces_the_other_and_stays(tmp_path: Path)
         assert host.installed == [expected]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("build", "own"), [("cuda", [CPU]), ("gpu", [ORDINARY, CPU])], ids=["missing", "unknown"])
 def test_make_stops_if_the_build_cannot_be_had(tmp_path: Path, build: str, own: list[str]) -> None:
     host = Host(tmp_path, own=own, pytorch=[CPU])

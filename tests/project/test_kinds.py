@@ -14,6 +14,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.kinds import kind_of_algorithm, kind_of_family
 from tests.project.test_architecture import MODULES
 
+pytestmark = pytest.mark.slow
 DECLARING = {"app.course.catalogue", "app.course.shape", "app.course.kinds"}
 APP = [module for module in MODULES if module.folder == "app"]
 
@@ -30,13 +31,11 @@ def asks(node: ast.AST) -> bool:
     return False
 
 
-@pytest.mark.slow
 def test_the_app_does_not_ask_whether_a_course_is_on_tables():
     asking = [module for module in APP if module.name not in DECLARING and module.package != "app.tables"]
     assert not [f"{module.name}:{node.lineno}" for module in asking for node in module.nodes if asks(node)]
 
 
-@pytest.mark.slow
 def test_each_part_takes_the_place_of_one_function_with_the_same_parameters():
     for name, home in kind_of_family("tables").parts.items():
         (usual,) = (
@@ -50,12 +49,12 @@ def test_each_part_takes_the_place_of_one_function_with_the_same_parameters():
         assert any(f".own({name})" in module.text for module in APP), f"nothing asks for {name}"
 
 
-@pytest.mark.slow
 def test_a_name_and_its_algorithm_have_the_same_kind():
     for name, entry in CATALOGUE.items():
         assert kind_of_family(entry.kind) is kind_of_algorithm(ALGORITHMS[name])
 
 
+@pytest.mark.smoke
 def test_the_lookup_loads_neither_torch_nor_polars():
     program = (
         "import sys; from p2pfl.app.course.shape import CourseShape\n"

@@ -104,6 +104,7 @@ def readers(source: str) -> Iterator[str]:
                 yield function.name
 
 
+@pytest.mark.slow
 def test_only_the_listed_functions_read_a_message() -> None:
     files = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
     found = {f"{file}:{name}" for file, source in files.items() for name in readers(source)}

@@ -11,6 +11,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from tests.app.message_flow import test_check
 from tests.matrix import test_matrix
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure\n"
 FILES = {
@@ -23,6 +24,14 @@ def test_slow(): pass
 def test_seeds(seed): pass
 def test_optional(): pytest.importorskip("large_package")
 """,
+    "test_feature.py": """
+import pytest
+pytestmark = [pytest.mark.slow]
+@pytest.mark.smoke
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.full), 2, 3])
+def test_smoke(seed): pass
+def test_other(): pass
+""",
     "test_heavy.py": "import pytest, large_package\npytestmark = [pytest.mark.slow]\ndef test_heavy(): pass\n",
     "test_oracle.py": "import pytest\npytest.importorskip('large_package')\ndef test_oracle(): pass\n",
 }
@@ -30,7 +39,7 @@ def test_optional(): pytest.importorskip("large_package")
 
 def run(folder, part):
     (folder / "conftest.py").write_text(f"import sys\nsys.path.append({str(ROOT)!r})\n{CONFTEST}")
-    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-rp", "-m", "not full", f"--part={part}"]
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-rps", "-m", "not full", f"--part={part}"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
@@ -43,25 +52,26 @@ def passed(folder, part):
 def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
-    assert passed(tmp_path, "quick") == {"quick", "seeds[1]"}
+    assert passed(tmp_path, "quick") == {"quick", "seeds[1]", "smoke[2]"}
     (tmp_path / "large_package.py").touch()
-    assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle"}
+    assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle", "smoke[3]", "other"}
 
 
-def test_the_core_part_has_one_quick_case_of_each_function_and_fewer_of_groups(tmp_path):
+def test_the_quick_part_names_lengthy_and_skipped_tests_and_passes(tmp_path):
     text = """
-import pytest
-@pytest.mark.slow
-def test_{0}_slow(): pass
-@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.full), 2, 3])
-def test_{0}_seeds(seed): pass
-def test_{0}_second(): pass
-def test_{0}_third(): pass
+import pytest, time, tests.parts
+tests.parts._NAMED_SECONDS = 0.1
+@pytest.mark.parametrize("case", range(3))
+def test_lengthy(case): time.sleep(0.04)
+@pytest.mark.smoke
+def test_journey(): time.sleep(0.11)
+def test_page(): pytest.skip("no browser")
 """
-    for name in ("wire", "group"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / f"test_{name}.py").write_text(text.format(name))
-    assert passed(tmp_path, "core") == {"wire_seeds[2]", "wire_second", "wire_third", "group_seeds[2]", "group_second"}
+    (tmp_path / "test_times.py").write_text(text)
+    done = run(tmp_path, "quick")
+    assert done.returncode == 0 and "no browser" in done.stdout
+    named = re.findall(r"^ *[\d.]+ s  \S+::test_(\w+)$", done.stdout, re.MULTILINE)
+    assert "lengthy" in named and "journey" not in named
 
 
 def cases_in_ci(test):
@@ -71,7 +81,6 @@ def cases_in_ci(test):
     return {case.values[0] for case in cases if pytest.mark.full not in case.marks}
 
 
-@pytest.mark.slow
 def test_ci_checks_plays_and_resumes_each_algorithm_of_the_catalogue():
     assert cases_in_ci(test_check.test_shipped_courses_are_sound) >= set(ALGORITHMS)
     with_a_model = {name for name in ALGORITHMS if ALGORITHMS[name].has_model}
@@ -91,7 +100,6 @@ def test_a_function_with_only_full_cases_is_refused(tmp_path):
     assert "test_hidden.py::test_hidden" in done.stderr
 
 
-@pytest.mark.slow
 def test_a_command_that_a_test_has_run_does_not_decide_the_exit_code_of_the_tests():
     program = "from tests.releases.kit import p2pfl; assert p2pfl('--version') == 0; raise SystemExit(3)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False).returncode == 3

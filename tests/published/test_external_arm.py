@@ -16,6 +16,7 @@ from msgspec.structs import astuple
 import p2pfl
 from p2pfl.tables.regression.tails import NORMAL_95
 
+pytestmark = pytest.mark.slow
 R = Path(__file__).parent / "r"
 ARMS = ("control", "treated")
 CURVES = "Surv(months, status) ~ arm"
@@ -73,6 +74,7 @@ def test_curves_equal_survfit_with_robust_errors(study, min_rows):
     assert "errors are robust" in str(result)
 
 
+@pytest.mark.smoke
 def test_four_curves_have_the_robust_score_test(study):
     test = study.kaplan_meier(f"{CURVES} + sex", weight="weight").log_rank
     assert (test.statistic, test.freedom) == pytest.approx((stored("log-rank of four")[0], 3))
@@ -89,6 +91,7 @@ def test_cumulative_incidence_equals_survfit(study):
             assert astuple(step)[2:] == pytest.approx([value, value ** (1 / reach), value**reach])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "terms", "settings", "errors"),
     [

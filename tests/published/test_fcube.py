@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.published.fcube import PUBLISHED, played
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 ROUNDS = 3
 TOLERANCE = 0.015
 """The data are drawn, and so are the first model and the batches."""
 
 
-@pytest.mark.parametrize("algorithm", mostly_slow(PUBLISHED, list(PUBLISHED)[:1]))
+@pytest.mark.parametrize("algorithm", PUBLISHED)
 def test_an_algorithm_is_as_accurate_as_published(algorithm: str, tmp_path: Path) -> None:
     found = played(algorithm, 1, tmp_path, ROUNDS)[-1]
     assert found == pytest.approx(PUBLISHED[algorithm][ROUNDS], abs=TOLERANCE)

@@ -21,6 +21,7 @@ def test_each_image_is_dealt_once_but_for_a_tenth(partition: str, most: int) -> 
     assert max(len(set(LABELS[part].tolist())) for part in parts) == most
 
 
+@pytest.mark.slow
 def test_a_round_is_reported(tmp_path: Path) -> None:
     source, rng = tmp_path / "images.npz", np.random.default_rng(1)
     x, y = rng.integers(0, 256, (40, 28, 28), np.uint8), np.arange(40) % CLASSES

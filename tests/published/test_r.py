@@ -12,6 +12,7 @@ from p2pfl.app.commands.init import init_command
 from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.runs.method_results import result_of
 
+pytestmark = pytest.mark.slow
 FOLDER = Path(__file__).parent / "r"
 SURVIVAL = ["--label", "status", "--time", "time"]
 
@@ -49,11 +50,11 @@ def assert_equals_r(result, table, method):
     assert {name: each.error for name, each in found.items()} == pytest.approx(expected["error"].to_dict(), rel=1e-5)
 
 
+@pytest.mark.smoke
 def test_glm(run):
     assert_equals_r(run("birthwt", "glm", ["--label", "low"]), "birthwt", "glm")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "method", "options", "merged"),
     [
@@ -73,7 +74,6 @@ def test_only_values_that_no_site_may_name_differ_and_the_first_lines_say_so(
     assert_equals_r(stored("all"), table, method)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", ["lung", "colon"])
 def test_cox_equals_coxph_with_a_stratum_for_each_site(run, table):
     result = run(table, "cox", SURVIVAL)
@@ -81,7 +81,6 @@ def test_cox_equals_coxph_with_a_stratum_for_each_site(run, table):
     assert "stratified" in result.shown().sentence
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("table", "by"), [("lung", "sex"), ("veteran", "trt"), ("colon", "rx")])
 def test_kaplan_meier_equals_survfit_with_log_log_intervals(run, table, by):
     result = run(table, "kaplan-meier", SURVIVAL, "--course.by", by)

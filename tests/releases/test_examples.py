@@ -31,7 +31,7 @@ from tests.releases.kit import (
     unpacked,
 )
 
-pytestmark = old_names
+pytestmark = [pytest.mark.slow, old_names]
 
 SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
 TESTED_APART = ("training_loop/", "group.py", "train.py", "compare/normalised.py")  # the last is fedbn.toml's model
@@ -55,6 +55,7 @@ def examples(ending: str) -> list[Any]:
     return found
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "one", "same", "other"),
     [
@@ -67,7 +68,6 @@ def test_only_words_and_layout_make_no_new_edition(name: str, one: bytes, same: 
     assert meaning_of(name, one) == meaning_of(name, same) != meaning_of(name, other)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("release", "name"), examples(".py"))
 def test_a_program_runs_unchanged(
@@ -87,7 +87,6 @@ def test_a_program_runs_unchanged(
     assert capfd.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("release", "name"), examples(".ipynb"))
 async def test_a_notebook_runs_unchanged(
@@ -100,7 +99,6 @@ async def test_a_notebook_runs_unchanged(
     assert "was the best" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*GROUP)
 @newest_in_full(RELEASES[4:])
@@ -113,14 +111,12 @@ async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Pa
     assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
 
 
-@pytest.mark.slow
 def test_the_script_of_the_readme_is_simulated_unchanged(tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(unpacked("examples", tmp_path, SEVENTH) / "examples")
     assert p2pfl("simulate", "train.py", "--nodes", "3") == 0
     assert re.search(r"accuracy 0\.9", capfd.readouterr().out)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded("sklearn.datasets")
 async def test_the_training_scripts_run_unchanged(tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ async def test_one_host_reads_all_results_of_a_finished_run(release, tmp_path):
     assert await hosts_of("finished", tmp_path, release).start(1, program) == (([6] * 3, 11, 3), {"examples": 30}, 12)
 
 
+@pytest.mark.smoke
 async def test_another_model_is_refused(tmp_path):
     errors = await hosts_of("finished", tmp_path).run(lambda group, number: group.start_from({"w": np.zeros(4)}))
     assert all(isinstance(error, InvalidTree) and "f32[3] there" in str(error) for error in errors)

@@ -20,6 +20,7 @@ from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
 from tests.releases.kit import SEVENTH, SIXTH, unpacked
 
+pytestmark = pytest.mark.slow
 SIZE = 1024
 SHIFT = 5  # of the optima after the restart
 
@@ -84,6 +85,7 @@ each_finished = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.smoke
 @each_finished
 async def test_one_host_reads_the_results_of_a_finished_run(name, rounds, momentum, tmp_path):
     outcomes = await StoredRun(name, tmp_path).restart(members=[1])
@@ -99,7 +101,6 @@ async def test_a_finished_run_is_not_trained_again(name, rounds, momentum, tmp_p
     assert [trained for _, trained, _ in outcomes] == [[]] * 3
 
 
-@pytest.mark.slow
 @each_finished
 async def test_a_finished_run_goes_on_with_a_larger_count(name, rounds, momentum, tmp_path):
     assert_models(await StoredRun(name, tmp_path).restart(count=7), expected(rounds, 7, momentum))

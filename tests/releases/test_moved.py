@@ -25,6 +25,7 @@ from tests.releases.homes import Names, modules_of
 from tests.releases.kit import RELEASES, old_names
 from tests.releases.public_names import imported
 
+pytestmark = pytest.mark.slow
 SLOW = {"p2pfl.integrations.lightning", "p2pfl.integrations.transformers"}  # test_imports.py has them
 
 
@@ -80,16 +81,15 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.slow
 def test_the_table_lacks_no_line() -> None:
     assert sorted(set(missing_lines())) == []
 
 
-@pytest.mark.slow
 def test_nothing_is_left_at_an_old_place() -> None:
     assert [old for old in moves() if exists(*old.split(":"))] == []
 
 
+@pytest.mark.smoke
 @old_names
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_public_names_are_imported_from_the_modules_that_defined_them(release: Path) -> None:
@@ -167,7 +167,6 @@ def test_a_folder_that_an_upgrade_has_left_hides_no_old_module(tmp_path: Path) -
     assert "p2pfl.rounds.messages.Train" in python("-c", program, str(tmp_path)).stdout
 
 
-@pytest.mark.slow
 def test_a_moved_module_runs_as_a_program() -> None:
     old, new = (python("-m", f"p2pfl.app.{module}") for module in ("results.trackers", "runs.tracker_export"))
     assert "DeprecationWarning" in old.stderr and "p2pfl.app.runs.tracker_export" in old.stderr

@@ -47,6 +47,7 @@ from tests.releases.kit import (
 )
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 ROUNDS = 12
 CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
 launch_plainly = partial(launch, dev=False)  # development mode takes twice as long, and no test here reads its notes
@@ -105,7 +106,6 @@ async def assert_ends_as_if_uninterrupted(home: Path, server: Running) -> None:
 class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
-    @pytest.mark.slow
     @newest_in_full(RELEASES)
     async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("server", tmp_path, release)
@@ -113,7 +113,6 @@ class TestARunOfHostsThatWereKilled:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    @pytest.mark.slow
     @newest_in_full(RELEASES)
     async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("gossip", tmp_path, release)
@@ -124,7 +123,6 @@ class TestARunOfHostsThatWereKilled:
         found = [model(home / name / "runs/run/model.safetensors") for name in nodes]
         assert equal(np.mean(found, axis=0), model(home / "runs/uninterrupted/model.safetensors"))
 
-    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("release", "sample"),
         [
@@ -146,7 +144,6 @@ class TestARunOfHostsThatWereKilled:
             found = model(home / name / "runs/run/model.safetensors")
             assert equal(found, model(home / "runs/uninterrupted/model.safetensors"))
 
-    @pytest.mark.slow
     @one_release_each_time(FIRST)
     async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
         """At this limit 9 rounds may be charged, those before the kill included. The course ends with the next."""
@@ -157,7 +154,6 @@ class TestARunOfHostsThatWereKilled:
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
         assert [row["round"] for row in rows if not row["participants"]] == [10]
 
-    @pytest.mark.slow
     @since_second
     async def test_with_secure_aggregation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("secure", tmp_path, release)
@@ -165,7 +161,6 @@ class TestARunOfHostsThatWereKilled:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    @pytest.mark.slow
     @since_second
     async def test_on_own_tables_with_scaling_and_a_rare_category(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("tables", tmp_path, release)
@@ -176,7 +171,6 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
         assert before and read_inputs(home / "first/runs/run") == before
 
-    @pytest.mark.slow
     @newest_in_full(RELEASES[2:])
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, release)
@@ -190,7 +184,6 @@ class TestARunOfHostsThatWereKilled:
             )
             assert now.read_text() == (home / "predictions.csv").read_text()
 
-    @pytest.mark.slow
     @pytest.mark.preloaded(*NODE)
     @since_second
     async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
@@ -205,7 +198,6 @@ class TestARunOfHostsThatWereKilled:
             assert await first.end() == 0, first.stderr
         await assert_ends_as_if_uninterrupted(home, first)
 
-    @pytest.mark.slow
     @pytest.mark.preloaded(*NODE)
     @since_second
     async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
@@ -228,7 +220,6 @@ def test_a_hub_prints_the_invitation_that_it_printed_before(
     assert capsys.readouterr().out == (tmp_path / "invitation.txt").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @one_release_each_time(SECOND)
 async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Path) -> None:
@@ -244,7 +235,6 @@ async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Pat
     assert charged > 0 and updated == list(range(1, 9 - charged + 1))
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @one_release_each_time(FIRST)
 async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path, tmp_path: Path) -> None:
@@ -292,7 +282,6 @@ def simulations(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, Path]:
     return {each: unpacked("simulations", tmp_path_factory.mktemp(each.name), each) for each in RELEASES}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), simulated())
 def test_a_simulation_goes_on_from_a_checkpoint(
     release: Path, name: str, simulations: dict[Path, Path], monkeypatch: pytest.MonkeyPatch
@@ -317,7 +306,6 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
     assert not equal(model(Path("runs/new/model.safetensors")), then)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", [SIXTH, SEVENTH], ids=["6", "7"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
@@ -360,9 +348,11 @@ class TestAFinishedRunOnATable:
                 assert float(new.pop(name)) == pytest.approx(float(old.pop(name)), abs=2e-4)
             assert new == old
 
+    @pytest.mark.smoke
     def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert_evaluates_as_before(capsys, "--data", "new.csv")
 
+    @pytest.mark.smoke
     def test_computes_the_same_in_python(self) -> None:
         then = stored("outputs.json")
         assert equal(load_run("runs/run")(torch.tensor(then["inputs"])).detach().numpy(), then["outputs"])
@@ -373,7 +363,6 @@ class TestARunWithAdapters:
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
-    @pytest.mark.slow
     def test_is_evaluated_the_same(self, capsys: pytest.CaptureFixture[str]) -> None:
         assert_evaluates_as_before(capsys)
 
@@ -381,7 +370,6 @@ class TestARunWithAdapters:
         then = stored("outputs.json")
         assert equal(load_run("runs/run").model(torch.tensor(then["inputs"])).logits.detach().numpy(), then["outputs"])
 
-    @pytest.mark.slow
     def test_goes_on_from_a_checkpoint(self) -> None:
         assert p2pfl("simulate", "runs/killed", "--resume") == 0
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))

@@ -11,6 +11,7 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from tests.rounds.by_hand import small
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "train",
     [TrainSpec(epochs=2, batch_size=7), TrainSpec(steps=9, batch_size=7), TrainSpec(batch_size=7, drop_last=True)],

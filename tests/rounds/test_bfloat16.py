@@ -19,6 +19,7 @@ from p2pfl.sim.report import Unbalanced
 from tests.matrix.places import in_memory, on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, tables_of
 
+pytestmark = pytest.mark.slow
 REFUSED = (
     "fedsage",
     "choco",
@@ -65,13 +66,13 @@ def test_steps_below_the_precision_add_up() -> None:
     assert weights.std() < 0.04, "each round draws anew"
 
 
+@pytest.mark.smoke
 def test_rounding_neither_hides_nor_makes_numbers_that_are_not_finite() -> None:
     vector = np.array([0x7FFFFFFF, 0xFFFFFFFF, 0x7F800001, 0xFF800000, 0x7F7FFFFF], np.uint32).view(np.float32)
     found = received(vector)
     assert np.isnan(found[:3]).all() and found[3] == -np.inf and 3e38 < found[4] < np.inf
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in REFUSED])
 def test_each_algorithm_learns_nearly_the_same_in_fewer_bytes(name: str) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
@@ -92,7 +93,6 @@ def test_algorithms_with_a_format_of_their_own_say_so(name: str) -> None:
         course(name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), ENGINES)
 def test_nodes_end_with_the_model_of_the_simulation(name: str, settings: dict[str, Any]) -> None:
     hashes = simulated(course(name, **settings))
@@ -100,7 +100,6 @@ def test_nodes_end_with_the_model_of_the_simulation(name: str, settings: dict[st
     assert name == "gradtrack" or len(set(hashes)) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("name", "settings"), ENGINES)
 async def test_hosts_end_with_the_model_of_the_simulation(name: str, settings: dict[str, Any], tmp_path: Path) -> None:
@@ -108,7 +107,6 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, settings: d
     assert await on_hosts(setup, tmp_path) == await asyncio.to_thread(simulated, setup)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_with_a_huge_model_end_with_that_of_the_simulation(tmp_path: Path) -> None:
     huge = {"model": {"hidden": [4100, 4100], "wire": "bfloat16"}, "topology": {"n": 2}, "train": {"steps": 1}}

@@ -62,6 +62,7 @@ def test_weighted_mean():
     assert weighted_mean([(1.0, 0)]) is None is weighted_mean([])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.none() | st.floats(-1e9, 1e9), st.integers(0, 1000))), st.randoms(use_true_random=False))
 def test_the_mean_of_what_is_there_is_the_same_in_any_order(weighted, random):
     mean = weighted_mean(weighted)

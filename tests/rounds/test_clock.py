@@ -20,6 +20,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.sim.faults.nemesis import Partition
 from p2pfl.sim.world import World
 
+pytestmark = pytest.mark.slow
 VERY_LONG = 700.0  # seconds: more than twice the least default deadline
 
 
@@ -68,7 +69,6 @@ def cut_off(side, seconds):
     return weather
 
 
-@pytest.mark.slow
 def test_a_fast_peer_that_was_cut_off_has_the_groups_model_within_two_rounds(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 40, "rejoin_seconds": 1}, {"open": True, "n": 4, "least": 4}
     run = Run(monkeypatch, course, topology, lambda seat, round: 0.3 if seat == 3 else 3.0, cut_off((3,), 60))
@@ -82,7 +82,6 @@ def test_a_fast_peer_that_was_cut_off_has_the_groups_model_within_two_rounds(mon
     assert any(event.participants == 4 for then, event in run.told(RoundEnded, 3) if at < then < linked + 2 * 3.0)
 
 
-@pytest.mark.slow
 def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monkeypatch):
     async def weather(run):
         await asyncio.sleep(5)
@@ -94,7 +93,6 @@ def test_a_peer_that_stays_cut_off_ends_alone_once_the_course_must_be_over(monke
     assert run.told(RoundEnded, 2)[-1][1].round == 40
 
 
-@pytest.mark.slow
 def test_a_fast_minority_mixes_in_the_round_of_the_majority(monkeypatch):
     course, topology = {"name": "dpsgd", "rounds": 110}, {"open": True, "n": 5, "least": 5}
 
@@ -123,7 +121,6 @@ def test_only_a_majority_that_is_far_behind_sets_the_round(rounds, liars, falls)
     assert 50 - pace.surplus == (6 if falls else 50)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     [
@@ -140,7 +137,6 @@ def test_round_seconds_paces_rounds(monkeypatch, course):
     assert not run.told(UpdateMissing)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "topology"), [("dpsgd", {"family": "full"}), ("dpsgd", {"open": True, "least": 4}), ("fedavg", {})]
 )
@@ -160,7 +156,6 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     assert [re.findall(r"\d+", what)[-1] for what in waits] == ["3"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
     "seconds", [lambda seat, round: VERY_LONG if seat == 3 else 1.0, lambda seat, round: VERY_LONG if round else 1.0]
@@ -170,7 +165,6 @@ def test_the_default_deadline_spares_a_node_that_is_always_slow_and_a_group_that
     assert not Run(monkeypatch, {"name": name, "rounds": 3}, topology, seconds).told(UpdateMissing)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "late_in", "usual", "length"),
     [
@@ -189,6 +183,7 @@ def test_a_late_neighbour_has_ten_rounds_or_no_limit(monkeypatch, course, late_i
     assert bool(run.told(UpdateMissing, 0)) == (length < VERY_LONG)
 
 
+@pytest.mark.smoke
 def test_closed_gossip_begins_without_a_known_neighbour_that_is_cut_off(monkeypatch):
     async def weather(run):
         await Partition(0, 0, (2,)).begin(run.world)

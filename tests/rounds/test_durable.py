@@ -17,7 +17,6 @@ from p2pfl.sim.faults.history import Wrote
 from p2pfl.sim.faults.nemesis import Crash
 from p2pfl.topology.families import build
 from tests.rounds.without_torch import MIXED
-from tests.sweeps import slow
 
 CERTIFICATE = Certificate("run", 0, 1, "hash", ())
 
@@ -79,16 +78,17 @@ async def test_without_a_journal_nothing_is_written_or_told():
     assert durable.run == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "seat", "settings"),
     [
         (FEDAVG, 0, {}),
         (FEDAVG, 1, {}),
-        slow(MIXED, 2, {}),
+        (MIXED, 2, {}),
         (FEDAVG, 2, {"coordinator": "elect"}),
-        slow(SCAFFOLD, 1, {}),
+        (SCAFFOLD, 1, {}),
         (HIERARCHICAL, 1, {}),
-        slow(HIERARCHICAL, 3, {}),
+        (HIERARCHICAL, 3, {}),
         (DPSGD, 1, {}),
     ],
 )

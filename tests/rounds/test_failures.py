@@ -38,8 +38,8 @@ from p2pfl.wire.message import Message, Request
 from tests.compute.kit import Gate
 from tests.node.kit import Echo, Ping, Pong, linked
 from tests.rounds.kit import Played
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
 LIMIT_SECONDS = 7.0
 SICK = 2  # the seat whose training fails
@@ -120,7 +120,6 @@ def rounds(played: Played) -> dict[int, list[int]]:
 # -- F25: training that fails ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ill", "words"),
     [
@@ -199,7 +198,7 @@ def test_a_coordinator_whose_own_training_fails_goes_on_to_coordinate() -> None:
     assert {event.reason for event in played.told(CourseEnded)} == {"all 4 rounds are done"}
 
 
-@pytest.mark.parametrize("name", mostly_slow(GOSSIP, ["dpsgd", "adpsgd", "pushsum"]))
+@pytest.mark.parametrize("name", GOSSIP)
 def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
     played = stricken(name, {round: OSError("no such file") for round in range(4)})
     with pytest.raises(
@@ -212,7 +211,6 @@ def test_a_node_that_has_never_trained_says_so_in_the_end(name: str) -> None:
 # -- why an update is missing, in one word ---------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "pushsum"])
 def test_who_is_slow_is_late_and_who_is_gone_is_lost(name: str) -> None:
     course, settings, family, n = ALGORITHMS[name]
@@ -237,6 +235,7 @@ def test_who_is_slow_is_late_and_who_is_gone_is_lost(name: str) -> None:
         assert causes == {cause}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "adpsgd"])
 def test_what_cannot_be_used_is_said_to_be_so(name: str) -> None:
     """A model that diverges: a rate of learning that is far too high."""
@@ -272,7 +271,6 @@ class Trains:
         return Pong(0)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_node_answers_and_pings_while_it_trains() -> None:
     """On a real loop: who trains on the loop itself answers nothing before the gate is open, and this hangs."""
@@ -310,7 +308,6 @@ class Stutters(Mixer):
         await super().run(node)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_a_model_that_comes_again_changes_nothing(order: str) -> None:
     def stuttering(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
@@ -333,7 +330,6 @@ def keep(seat: int, roles: tuple[object, ...]) -> tuple[object, ...]:
 # -- F21: clocks -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_been(name: str) -> None:
     """The loop of all of them stands still: nobody blames anybody for the silence, and nothing is lost."""
@@ -362,7 +358,6 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
         assert slept.bytes == plain.bytes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", "adpsgd", "pushsum"])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""

@@ -31,6 +31,8 @@ from tests.rounds.kit import Played, Roles
 from tests.rounds.test_bfloat16 import ENGINES
 from tests.rounds.test_bfloat16 import course as halved
 
+pytestmark = pytest.mark.slow
+
 
 async def test_only_what_is_huge_goes_to_another_thread() -> None:
     assert await offload.offload(offload.HUGE - 1, threading.get_ident) == threading.get_ident()
@@ -83,7 +85,6 @@ def test_the_loop_does_nothing_that_looks_at_a_whole_model(course: Any, monkeypa
     assert done == {name: {False} for _, name in places}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [*ENGINES, ("fedavg, compressed", {}), ("relaysgd", {})])
 def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     before, setup, threads = simulated(halved(name, **settings)), halved(name, **settings), set()
@@ -104,7 +105,6 @@ def test_the_loop_neither_encodes_nor_decodes(name: str, settings: Any, monkeypa
     assert threads and threading.main_thread() not in threads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["adpsgd", "epidemic", "gossip-learning", "pens", "swift"])
 def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     setup, threads, narrow = halved(name, rounds=20), set(), payload.narrow
@@ -114,6 +114,7 @@ def test_nodes_at_their_own_pace_encode_on_other_threads(name: str, monkeypatch:
     assert threads and threading.main_thread() not in threads
 
 
+@pytest.mark.smoke
 async def test_whoever_is_cancelled_leaves_the_call_to_its_end() -> None:
     going, ended = threading.Event(), threading.Event()
 

@@ -19,6 +19,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.worker_pool import WorkerMistake
 
+pytestmark = pytest.mark.slow
 HEAD = """
 import torch
 from dataclasses import dataclass
@@ -65,7 +66,6 @@ def own(folder: Path, base: str, *lines: str) -> str:
     return f"{file}:MINE"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("base", "hook"), HOOKS)
 def test_a_write_gives_the_model_of_a_copy(tmp_path: Path, base: str, hook: str) -> None:
     wrote, copied = (simulate(course(own(tmp_path, base, hook.format(x)))) for x in ("x *= 0.9", "x = x * 0.9"))
@@ -73,7 +73,6 @@ def test_a_write_gives_the_model_of_a_copy(tmp_path: Path, base: str, hook: str)
     torch.testing.assert_close(wrote.own, copied.own, rtol=0, atol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("base", "hook", "n"), [*((*each, 4) for each in HOOKS), ("Training", TRAIN, 1002)])
 def test_a_typo_stops_the_run(tmp_path: Path, caplog: pytest.LogCaptureFixture, base: str, hook: str, n: int) -> None:
     with pytest.raises(AttributeError, match="parms") as caught:
@@ -88,7 +87,6 @@ def test_a_course_error_fails_only_one_update(tmp_path: Path) -> None:
     assert len(simulate(course(name)).rounds) == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "step", "sleeps"),
     [
@@ -115,7 +113,6 @@ def test_a_state_that_cannot_be_saved_is_named(tmp_path: Path, caplog: pytest.Lo
         type("Half", (Training,), {"remembered": "seen"})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "stock"), [("CONTROLLED", "scaffold"), ("TRACKING", "gradtrack")])
 def test_the_examples_of_the_manual_equal_our_algorithms_and_resume(tmp_path: Path, name: str, stock: str) -> None:
     page = (Path(__file__).parents[2] / "docs/how-to/extending.md").read_text()
@@ -131,6 +128,7 @@ def test_the_examples_of_the_manual_equal_our_algorithms_and_resume(tmp_path: Pa
         torch.testing.assert_close(simulate(course(f"{file}:{name}", coordinator="elect")).params, whole)
 
 
+@pytest.mark.smoke
 def test_a_training_function_must_apply_what_the_algorithm_sets(tmp_path: Path) -> None:
     (file := tmp_path / "fit.py").write_text(FUNCTIONS)
     for function in ("blind", "deaf"):
@@ -149,6 +147,7 @@ def test_a_typo_in_a_training_stops_the_run(tmp_path: Path, name: str) -> None:
         simulate(course(name, 12, {"function": f"{file}:typo"}), ended=lambda done: pytest.fail("a round has ended"))
 
 
+@pytest.mark.smoke
 def test_a_typo_in_a_worker_stops_the_run(tmp_path: Path) -> None:
     (file := tmp_path / "fit.py").write_text(FUNCTIONS)
     workers = Processes(1)

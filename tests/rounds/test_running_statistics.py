@@ -36,6 +36,7 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.running_statistics import GossipStatistics
 from p2pfl.rounds.server.wrappers.partial import Partial
 
+pytestmark = pytest.mark.slow
 ROUNDS, ROWS, MOMENTUM = 3, 16, 0.9
 _DRAW = torch.Generator().manual_seed(0)
 SITES = [torch.randn(ROWS, 2, generator=_DRAW) * scale for scale in (0.05, 0.1, 0.3)]
@@ -165,6 +166,7 @@ def test_stale_changes_lead_to_no_variance_below_those_of_the_sites(name: str) -
     assert (found < 0.3).all()
 
 
+@pytest.mark.smoke
 def test_fedbuff_takes_those_of_a_stale_update_and_not_their_change() -> None:
     found = variances(run("fedbuff", 1, 2, course__goal=1, course__discount="constant"), 1)[0]
     assert any(torch.allclose(found, torch.ones(2).lerp(own, MOMENTUM)) for own in OWN)
@@ -191,6 +193,7 @@ def test_a_client_of_an_earlier_release_resumes_without_statistics_of_its_own() 
     assert half.state().keys() == {"kept"}
 
 
+@pytest.mark.smoke
 def test_in_another_format_a_negative_variance_is_replaced_by_the_trained_one() -> None:
     model = Model.of(net(), nn.functional.cross_entropy, SITES[0], torch.zeros(ROWS, dtype=torch.int64))
     rule = GossipStatistics(model, Payload(model, params=1), is_mean=True)
@@ -200,6 +203,7 @@ def test_in_another_format_a_negative_variance_is_replaced_by_the_trained_one() 
     assert taken[-2] == -1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "settings"),
     [

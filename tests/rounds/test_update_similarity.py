@@ -59,6 +59,7 @@ numbers = st.floats(0.125, 8.0, width=32)
 rounds = st.lists(st.tuples(st.tuples(numbers, numbers, numbers), st.integers(1, 50)), min_size=1, max_size=8)
 
 
+@pytest.mark.slow
 @given(rounds)
 def test_one_pass_gives_what_the_definitions_give(pairs):
     updates, weights = [list(update) for update, _ in pairs], [weight for _, weight in pairs]
@@ -101,6 +102,7 @@ def test_a_server_tells_how_alike_the_updates_were():
     assert {name: ended.metrics[name] for name in NAMES} == pytest.approx(defined(updates, weights), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_without_it_nothing_is_told_and_with_it_nothing_else_changes():
     star = build("star", 5)
     plain, told = (Played(FEDAVG, FedAvgSettings(rounds=2, diagnose=on), star).play() for on in (False, True))
@@ -108,6 +110,7 @@ def test_without_it_nothing_is_told_and_with_it_nothing_else_changes():
     assert not NAMES & set(plain.told(RoundEnded, 0)[0].metrics)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "settings"),
     [

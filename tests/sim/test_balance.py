@@ -21,6 +21,7 @@ from p2pfl.sim.balance import Balance
 from p2pfl.sim.report import Unbalanced
 from p2pfl.topology.graph import Topology
 
+pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
@@ -48,7 +49,6 @@ def run(
     return outcome.balance, told
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     ["dpsgd", "d2", "led", "gradtrack", "qgm", "dfedavgm", "choco", "deepsqueeze", "powergossip", "adpsgd", "pushsum"],
@@ -60,7 +60,6 @@ def test_the_mean_of_all_models_moves_by_what_is_learned_alone(course: str) -> N
     assert str(balance).startswith("averaging has kept the mean of all models to ")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", ["d2", "adpsgd", "pushsum"])
 def test_a_run_in_several_stretches_is_looked_at_in_each(course: str) -> None:
     balance, _ = run(course, start=Checkpoint(RunTotals(every=2)))
@@ -106,6 +105,7 @@ def test_weights_that_do_not_add_up_to_one_end_the_run(monkeypatch: pytest.Monke
         run("dpsgd")
 
 
+@pytest.mark.smoke
 def test_mass_that_is_lost_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PushSumAccount, "acknowledge", PushSumAccount._settle)  # and is not written down
     with pytest.raises(CourseError, match=r"round 1: seat \d holds a mass of 1.000000, .* by -\d"):

@@ -68,6 +68,7 @@ def test_a_world_that_begins_later_has_other_losses():
     assert later != pytest.approx([at for at, _ in ends(1, 20)])
 
 
+@pytest.mark.slow
 async def test_nodes_redial_by_themselves():
     memory, seen = MemoryNetwork(opened=Losses(60.0, 0)), []
 

@@ -133,6 +133,7 @@ def play(sends, seed=0, **spec):
     return run_virtual(run())
 
 
+@pytest.mark.slow
 @given(Sends, st.sampled_from([0, 4, 8, 30]), st.sampled_from([0, 4, 8, 30]), st.floats(0, 2))
 def test_nothing_arrives_before_its_latency_and_its_own_time_on_the_line(sends, up, down, jitter):
     found, _ = play(sends, uplink_mbps=up, downlink_mbps=down, jitter=jitter)
@@ -141,6 +142,7 @@ def test_nothing_arrives_before_its_latency_and_its_own_time_on_the_line(sends, 
         assert came >= sent + 0.02 + size * slower - 1e-9
 
 
+@pytest.mark.slow
 @given(Sends, st.sampled_from([4, 8, 30]), st.sampled_from([4, 8, 30]), st.booleans())
 def test_no_uplink_and_no_downlink_carries_more_than_it_can(sends, up, down, large):
     """Of packets of one kind, those that were sent after some time and came before another fit into what is between."""
@@ -156,6 +158,7 @@ def test_no_uplink_and_no_downlink_carries_more_than_it_can(sends, up, down, lar
                     assert within * 8e-6 / rate <= max(0.0, end - begin - 0.02) + 1e-6
 
 
+@pytest.mark.slow
 @given(Sends)
 def test_all_that_is_sent_is_counted(sends):
     _, wire = play(sends)
@@ -164,6 +167,7 @@ def test_all_that_is_sent_is_counted(sends):
     assert (wire.packets, wire.bytes) == (len(sends), sum(size for *_, size in sends))
 
 
+@pytest.mark.slow
 @given(Sends, st.integers(0, 3))
 def test_equal_seeds_give_equal_times_and_traces(sends, seed):
     shaky = {"jitter": 1.0, "latency_spread": 1.0, "bandwidth_spread": 1.0, "downlink_mbps": 20}
@@ -185,6 +189,7 @@ async def test_looking_at_the_counts_leaves_the_trace_alone_however_long_it_is()
     assert (other.packets, other.bytes) == (40_000, sum(range(40_000)))
 
 
+@pytest.mark.slow
 @given(st.floats(0, 5), st.integers(0, 2**32))
 def test_jitter_stays_within_its_share_of_the_latency(jitter, seed):
     async def delays():

@@ -14,6 +14,7 @@ from p2pfl.app.commands.main import main
 from tests.published.live_r import r_frame
 from tests.studies.kit import SERVICE, SITES, Processes
 
+pytestmark = pytest.mark.slow
 MODEL = "Surv(days, dead) ~ C(arm, ref='placebo') * sex + log(bmi)"
 
 
@@ -43,7 +44,6 @@ async def test_a_rehearsal_in_a_notebook_equals_r():
     np.testing.assert_allclose(np.c_[fit.table.estimate, fit.covariance], expected, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("treatment", ["arm", "I(arm == 'drug')"])
 def test_weights_from_a_propensity_model_equal_r(treatment):
     weighted = adults(p2pfl.study(data=FRAMES)).with_propensity(f"{treatment} ~ age * sex + log(bmi)")
@@ -57,7 +57,6 @@ def test_weights_from_a_propensity_model_equal_r(treatment):
     np.testing.assert_allclose([fit.estimate, fit.error], r_frame(code, POOLED).x, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_the_page_leads_to_the_true_hazard_ratio(tmp_path, monkeypatch):
     page, study = (Path(__file__).parents[2] / "docs/tutorials/studies.md").read_text("utf-8"), p2pfl.study
     monkeypatch.chdir(tmp_path)
@@ -78,6 +77,7 @@ def test_a_study_with_an_epsilon_has_noise():
     assert first.errors == "noise" and first.table.estimate["age"] != second.table.estimate["age"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "text", ["__import__('os')", "read_csv('/etc/passwd')", "(" * 999 + "age" + ")" * 999], ids=len
 )
@@ -89,7 +89,6 @@ def test_code_is_refused_at_once(text):
             call(text)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_standing_sites_answer_ten_questions_alone_and_ask_before_one_about_a_patient(tmp_path, monkeypatch, capsys):

@@ -9,6 +9,8 @@ from p2pfl.rounds.election.sliced import mean_of_slices
 from p2pfl.sums.sliced.checksums import KeptUpdate, SignedChecksums, adds_up, checksum, packed_cuts
 from p2pfl.sums.sliced.recipe import Addend
 
+pytestmark = pytest.mark.slow
+
 
 def mean(parts, weights):
     return mean_of_slices(parts, [Addend(seat, "", weight) for seat, weight in enumerate(weights)])
@@ -58,6 +60,7 @@ def test_a_kept_update_notices_entries_that_have_changed():
     assert kept.is_unchanged(64, 3000) and not kept.is_unchanged(3000, 5000)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("dtype", [np.uint32, np.uint64, np.float32])
 def test_the_checksum_of_each_slice_is_found_among_those_of_its_update(dtype):
     vector, cuts = np.arange(200_000).astype(dtype), (0, 64, 150_016, 200_000)

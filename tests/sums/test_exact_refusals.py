@@ -11,6 +11,7 @@ from p2pfl.sums.exact.messages import FetchSumKey, HistoryLacking, MaskedSummand
 from tests.tables.sums.test_adder import HUB, IDS, started
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("kind", "alter", "said"),
     [

@@ -14,6 +14,7 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 
 
+@pytest.mark.slow
 async def test_a_round_writes_no_more_than_an_earlier_one_and_no_basis_is_forgotten(tmp_path):
     def started():
         return Pledges(Journal(disk, "run"), SiteMinimums(record=SumRecord(tmp_path / "sums", "run")))
@@ -30,6 +31,7 @@ async def test_a_round_writes_no_more_than_an_earlier_one_and_no_basis_is_forgot
     assert restarted.is_used("model100") and "update139" in restarted.given
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_file", [False, True])
 @pytest.mark.parametrize("seed", range(6))
 async def test_no_pledge_is_lost_in_a_power_failure(tmp_path, has_file, seed):
@@ -89,6 +91,7 @@ def size_of_pledges(disk):
     return len(disk.read("kept-secagg.safetensors"))
 
 
+@pytest.mark.slow
 async def test_the_file_of_a_groups_pledges_stays_short_and_the_last_thousand_bases_outlast_restarts():
     disk = SimulatedDisk(Random(0), 0)
     sizes = []

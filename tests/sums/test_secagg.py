@@ -27,6 +27,7 @@ def test_neighbours_are_neighbours_of_each_other(n: int) -> None:
         assert list(holders.values()) == list(range(1, len(holders) + 1)), "0 is where the secret is"
 
 
+@pytest.mark.smoke
 def test_who_is_whose_neighbour_depends_on_every_nonce() -> None:
     """So nobody can choose a neighbour before the list is complete."""
     one = roster(140, dropouts=0.1)

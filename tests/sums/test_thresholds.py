@@ -15,6 +15,7 @@ GOLDEN = [  # from google/federated-compute: n, adversaries, dropouts, active, d
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "adversaries", "dropouts", "active", "degree", "threshold"), GOLDEN)
 def test_googles_rows(n: int, adversaries: float, dropouts: float, active: bool, degree: int, threshold: int) -> None:
     resilience = Resilience(adversaries, dropouts, active)
@@ -40,6 +41,7 @@ def test_few_clients_are_all_neighbours(n: int, active: bool) -> None:
         assert found.threshold > math.ceil(1.05 * n / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [False, True])
 @pytest.mark.parametrize("dropouts", [0.0, 0.1, 0.3])
 @pytest.mark.parametrize("n", [20, 50, 100, 101, 600])

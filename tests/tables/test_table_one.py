@@ -11,6 +11,8 @@ from p2pfl.app.simulation.run import simulate
 from tests.published.live_r import r_frame
 from tests.tables.methods.regressions import decoded, gbsg2, setup_of
 
+pytestmark = pytest.mark.slow
+
 
 def table_one(frame, by, **settings):
     return decoded(
@@ -29,6 +31,7 @@ def test_p_values_equal_r(by):
     assert {name: each.p for name, each in tests.items()} == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.smoke
 def test_the_table_has_means_and_counts_by_group():
     frame = gbsg2()[["tsize", "tgrade", "horTh"]]
     welch = stats.ttest_ind(*(rows for _, rows in frame.groupby("horTh")["tsize"]), equal_var=False).pvalue

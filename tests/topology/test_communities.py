@@ -15,6 +15,7 @@ def test_the_example() -> None:
     assert doctest.testmod(module).failed == 0
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_they_cover_and_are_seeded(data: st.DataObject) -> None:
     n = data.draw(st.integers(1, 12))

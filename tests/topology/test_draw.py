@@ -24,6 +24,7 @@ def test_pictures_are_the_same_every_time() -> None:
     assert svg(file.schedule, dial_only=file.dial_only) == svg(file.schedule, dial_only=file.dial_only)
 
 
+@pytest.mark.slow
 def test_png_has_the_size_of_the_scene() -> None:
     pytest.importorskip("matplotlib")
     before = "matplotlib.pyplot" in sys.modules
@@ -40,6 +41,7 @@ def test_png_without_matplotlib_names_the_mend(monkeypatch: pytest.MonkeyPatch) 
         png(build("ring", 4))
 
 
+@pytest.mark.smoke
 def test_save_goes_by_the_suffix(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     save(build("ring", 4), tmp_path / "a.svg", title="mine")

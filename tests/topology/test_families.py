@@ -27,6 +27,7 @@ def test_parameters_pass() -> None:
     assert parameters("regular").keys() == {"degree", "seed"}
 
 
+@pytest.mark.slow
 def test_matcha_takes_any_fixed_two_way_base() -> None:
     sparse = build("matcha", 12, base="ring", budget=0.5)
     assert isinstance(sparse, Drawn)

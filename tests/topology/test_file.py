@@ -116,6 +116,7 @@ def test_load_by_name() -> None:
         load("torus-61")
 
 
+@pytest.mark.slow
 def test_notes_warn_of_slow_mixing_and_one_way_links() -> None:
     ring = loads('family = "ring"\nn = 16')
     assert ring.notes() == ring.notes(rounds=200) == []
@@ -150,6 +151,7 @@ def test_dumps_is_read_back(text: str) -> None:
     assert dumps(again) == dumps(file)
 
 
+@pytest.mark.slow
 @given(st.integers(2, 9), st.booleans(), st.data())
 def test_bare_topologies_are_read_back(n: int, directed: bool, data: st.DataObject) -> None:
     extra = data.draw(st.sets(st.tuples(st.integers(0, n - 1), st.integers(0, n - 1))))

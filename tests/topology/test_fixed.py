@@ -46,6 +46,7 @@ def test_sizes_at_the_edge() -> None:
         assert family(2).is_connected
 
 
+@pytest.mark.slow
 @given(st.integers(2, 300))
 def test_a_shallow_tree_has_four_hops_at_most_and_few_links_at_each_seat(n: int) -> None:
     found = fixed.shallow_tree(n)
@@ -53,6 +54,7 @@ def test_a_shallow_tree_has_four_hops_at_most_and_few_links_at_each_seat(n: int)
     assert max(map(len, found.adjacency)) <= math.sqrt(n) + 1
 
 
+@pytest.mark.slow
 @given(st.integers(2, 80))
 def test_two_trees_share_the_load(n: int) -> None:
     first, second = (nx.Graph(edges) for edges in fixed.binary_trees(n))

@@ -113,6 +113,7 @@ def test_fingerprint_is_the_same_everywhere() -> None:
     assert ring(5).with_members("abcde").fingerprint == ring(5).fingerprint != ring(6).fingerprint
 
 
+@pytest.mark.slow
 def test_importing_the_package_costs_little() -> None:
     heavy = {"numpy", "networkx", "torch", "aiohttp", "matplotlib"}
     code = f"import sys, p2pfl.topology; found = {heavy} & set(sys.modules); sys.exit(str(found) if found else 0)"

@@ -5,6 +5,7 @@ from p2pfl.topology import Topology, build
 from p2pfl.topology.layout import layout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family", ["ring", "star", "torus", "grid", "hypercube", "tree", "hierarchy", "clustered", "regular", "exponential"]
 )

@@ -9,6 +9,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.topology import build
 from p2pfl.topology.random_graphs import barabasi_albert, erdos_renyi, regular, watts_strogatz
 
+pytestmark = pytest.mark.slow
 RANDOM = ["regular", "erdos-renyi", "watts-strogatz", "barabasi-albert", "epidemic-oracle", "epidemic-local", "matcha",
           "random-matching"]  # fmt: skip
 
@@ -39,7 +40,6 @@ def test_other_seeds_are_other_graphs() -> None:
     assert len({regular(20, 4, seed).fingerprint for seed in range(10)}) == 10
 
 
-@pytest.mark.slow
 def test_seeds_mean_the_same_in_every_process() -> None:
     code = (
         f"from p2pfl.topology import build\nprint([[build(f, 20).at(t).fingerprint for t in (0, 3)] for f in {RANDOM}])"
@@ -61,6 +61,7 @@ def test_unconnectable_graphs_are_given_up_with_a_mend() -> None:
         regular(20, degree=1)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("make", "words"),
     [

@@ -1,11 +1,14 @@
 import math
 
 import networkx as nx
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.topology import Topology, build
 from p2pfl.topology.report import describe, diameter
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_torus() -> None:
@@ -22,6 +25,7 @@ def test_a_torus() -> None:
     ]
 
 
+@pytest.mark.smoke
 def test_parts_that_never_meet() -> None:
     report = describe(Topology.from_edges(4, [(0, 1), (2, 3)]))
     assert report.diameter is None and report.gap == 0 and math.isinf(report.rounds)

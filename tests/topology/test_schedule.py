@@ -31,6 +31,7 @@ def test_drawn_remembers_only_recent_rounds() -> None:
     assert len(drawn._recent) == 8
 
 
+@pytest.mark.smoke
 def test_every_round_stays_within_the_union() -> None:
     for schedule in (epidemic_local(9, 2), build("matcha", 9), build("base", 9, k=2)):
         allowed = set(schedule.union.edges)

@@ -13,6 +13,8 @@ from p2pfl.topology.mixing import Matrix, laplacian, mixing_matrix, schedule_rou
 from p2pfl.topology.random_graphs import watts_strogatz
 from p2pfl.topology.weights import own_weight, received_weights, topology_weights
 
+pytestmark = pytest.mark.slow
+
 
 def product(cycle: Cycle) -> Matrix:
     found = np.eye(cycle.n)
@@ -21,7 +23,6 @@ def product(cycle: Cycle) -> Matrix:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", range(2, 33))
 def test_one_peer_exponential_is_exact_for_powers_of_two_only(n: int) -> None:
     error = np.abs(product(varying.one_peer_exponential(n)) - 1 / n).max()
@@ -30,7 +31,6 @@ def test_one_peer_exponential_is_exact_for_powers_of_two_only(n: int) -> None:
         assert error == pytest.approx(0.042, abs=5e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
 def test_base_graph_is_exact_for_every_n(k: int) -> None:
     for n in range(1, 41):
@@ -90,7 +90,6 @@ def test_matchings_pair_everybody(n: int, seed: int, t: int) -> None:
     assert sorted(degrees) == [0] * (n % 2) + [1] * (n - n % 2)
 
 
-@pytest.mark.slow
 def test_random_matching_contracts_as_computed_by_hand() -> None:
     """E W = a I + (1 - a) J with a = 1/2 - 1 / (2 (n - 1)), and W² = W."""
     n, draws = 8, 4000
@@ -101,6 +100,7 @@ def test_random_matching_contracts_as_computed_by_hand() -> None:
     assert np.abs(mean - expected).max() < 0.03
 
 
+@pytest.mark.smoke
 def test_epidemic_oracle_gives_everybody_the_same_degree() -> None:
     schedule = varying.epidemic_oracle(30, 7)
     assert {len(others) for t in range(5) for others in schedule.at(t).adjacency} == {7}
@@ -134,7 +134,6 @@ def connectivity(parts: tuple[tuple[tuple[int, int], ...], ...], chances: tuple[
     return float(np.linalg.eigvalsh(total)[1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("budget", [0.25, 0.5, 0.9])
 def test_activation_keeps_the_budget_and_connects_better_than_even_shares(budget: float) -> None:
     graph = fixed.clustered(20)  # bridges matter more than links inside a clique
@@ -145,7 +144,6 @@ def test_activation_keeps_the_budget_and_connects_better_than_even_shares(budget
     assert connectivity(parts, chances, 20) > 1.02 * even
 
 
-@pytest.mark.slow
 def test_activation_is_near_the_optimum_of_a_problem_solved_by_grid() -> None:
     graph = fixed.edge_list(5, [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2)])
     parts = varying.matchings(graph)
@@ -155,7 +153,6 @@ def test_activation_is_near_the_optimum_of_a_problem_solved_by_grid() -> None:
     assert connectivity(parts, varying.activation(graph, 0.5), 5) > best - 2e-3
 
 
-@pytest.mark.slow
 def test_matcha_spends_its_budget() -> None:
     schedule = varying.matcha(fixed.torus(16), budget=0.5)
     links = [len(schedule.at(t).edges) for t in range(400)]
@@ -163,7 +160,6 @@ def test_matcha_spends_its_budget() -> None:
     assert schedule.family == "matcha"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", [fixed.ring(5), fixed.star(5), fixed.tree(6)], ids=repr)
 def test_the_links_of_matcha_have_the_weight_that_leaves_least(graph: Topology) -> None:
     """Of all, by the mean of (I - alpha L)² over all sets of matchings that may be used."""
@@ -182,7 +178,6 @@ def test_the_links_of_matcha_have_the_weight_that_leaves_least(graph: Topology) 
     assert remains(found) == pytest.approx(min(map(remains, np.linspace(0, 1, 101))), abs=1e-3)
 
 
-@pytest.mark.slow
 def test_matcha_agrees_in_fewer_rounds_than_with_metropolis_weights() -> None:
     best, metropolis = (varying.matcha(fixed.ring(9), weights=weights) for weights in ("best", "metropolis"))
     assert schedule_rounds(best) < 0.85 * schedule_rounds(metropolis)

@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 from p2pfl.topology import fixed, weights
 from p2pfl.topology.varying import base_graph
 
+pytestmark = pytest.mark.slow
 degrees = st.dictionaries(st.integers(0, 99), st.integers(1, 50), max_size=12)
 
 
@@ -46,6 +47,7 @@ def test_push_sum_shares_sum_to_one_at_the_sender() -> None:
     assert weights.push_sum_share(3) * (3 + 1) == 1
 
 
+@pytest.mark.smoke
 def test_topology_rows() -> None:
     assert weights.topology_weights(fixed.star(4), 1) == {0: 0.25}
     assert weights.topology_weights(fixed.exponential(4), 0) == {2: 1 / 3, 3: 1 / 3}  # its senders

@@ -118,6 +118,7 @@ async def assert_reflected(peer: Peer, sent: dict[str, np.ndarray]) -> None:
         assert_same(tensor.numpy(), sent[name])
 
 
+@pytest.mark.slow
 @given(ARRAYS)
 def test_an_array_survives_both_libraries(array) -> None:
     tensor = received(InTorch, array)
@@ -125,6 +126,7 @@ def test_an_array_survives_both_libraries(array) -> None:
     assert_same(received(InNumpy, tensor), array)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.dictionaries(st.sampled_from(["", "tensors", "at", "größe", "str"]), ARRAYS))
 async def test_dicts_survive_an_in_memory_link(sent) -> None:
@@ -132,6 +134,7 @@ async def test_dicts_survive_an_in_memory_link(sent) -> None:
         await assert_reflected(a.peer("b"), sent)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @settings(max_examples=8)
 @given(st.lists(ARRAYS, min_size=3))
@@ -203,6 +206,7 @@ def test_tensors_of_any_layout_arrive_without_gradients(tensor) -> None:
     assert found.dtype == tensor.dtype and found.equal(tensor)
 
 
+@pytest.mark.slow
 def test_numpy_takes_bfloat16_only_if_the_receiver_has_imported_it(monkeypatch) -> None:
     ml_dtypes = pytest.importorskip("ml_dtypes")
     sent = torch.tensor([1.5, -2], dtype=torch.bfloat16)
@@ -282,6 +286,7 @@ def test_messages_compare_by_content_and_print_briefly() -> None:
     assert repr(Weights({str(n): np.ones(n) for n in range(1000)})).endswith("'2': <float64[2]>, 997 more})")
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_large_state_dict_passes_once_it_is_agreed() -> None:
     layers = {f"transformer.encoder.layers.{n}.self_attention.output.weight": n for n in range(1000)}
@@ -297,6 +302,7 @@ async def test_a_large_state_dict_passes_once_it_is_agreed() -> None:
             far.agree({"w": 1})
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_over_sockets_only_the_receiver_allocates_the_array(monkeypatch) -> None:
     monkeypatch.setattr("p2pfl.wire.memory.LARGE_BYTES", 1 << 30)  # tracemalloc does not see mapped pages
@@ -314,6 +320,7 @@ async def test_over_sockets_only_the_receiver_allocates_the_array(monkeypatch) -
     assert not mirror.heard[0].untyped_storage().resizable()  # torch has not allocated it
 
 
+@pytest.mark.slow
 def test_the_wire_loads_neither_library() -> None:
     program = (
         "import sys; from p2pfl.wire.codec import *; from p2pfl.wire.message import Message\n"

@@ -151,6 +151,7 @@ def changed(message: Message, **fields: object) -> Incoming:
 # -- round trips -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(everything)
 def test_round_trip_of_every_kind_of_field(message) -> None:
     again = decode(Everything, received(message))
@@ -272,6 +273,7 @@ class Document(Message):
     params: Tensors | None = None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("message", "buffers"),
     [
@@ -294,6 +296,7 @@ def test_long_text_and_bytes_travel_beside_the_head(message, buffers) -> None:
         assert decode(Document, unpack(there)[2]) == message
 
 
+@pytest.mark.slow
 def test_text_that_is_too_long_is_named() -> None:
     with pytest.raises(
         MessageError, match=r"Document\.pages\.0\.text: str has 67108865 bytes, over the limit of 67108864"
@@ -472,6 +475,7 @@ def test_arbitrary_json_as_fields(fields) -> None:
         decode(Everything, Incoming("Everything", fields, ()))
 
 
+@pytest.mark.slow
 @given(everything, st.data())
 def test_one_field_replaced_by_arbitrary_json(message, data) -> None:
     name = data.draw(st.sampled_from(list(fields_of(Everything))))
@@ -512,6 +516,7 @@ def test_damaged_heads(junk, place) -> None:
 # -- announcements -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(everything)
 def test_announces_the_tensors_of_all_fields(message) -> None:
     packet = pack("tell", 1, encode(message))
@@ -520,6 +525,7 @@ def test_announces_the_tensors_of_all_fields(message) -> None:
     assert sorted(spec.nbytes for schema in schemas for spec in schema) == sorted(b.nbytes for b in packet.buffers)
 
 
+@pytest.mark.slow
 @given(json_values)
 def test_arbitrary_json_announces_nothing_or_fails(value) -> None:
     try:

@@ -121,6 +121,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=120, deadline=None)
 @given(steps, st.integers(2, 5))
 def test_whatever_is_sent_arrives_and_what_was_withdrawn_does_not(steps: list[object], max_streams: int) -> None:
@@ -157,6 +158,7 @@ def test_whatever_is_sent_arrives_and_what_was_withdrawn_does_not(steps: list[ob
     assert not frames.progress()
 
 
+@pytest.mark.slow
 @given(packets)
 @settings(max_examples=60, deadline=None)
 def test_size_on_the_wire_is_known_beforehand(packet: Packet) -> None:
@@ -434,6 +436,7 @@ def test_what_was_not_agreed_is_bounded_by_link_before_memory_is_taken() -> None
     )
 
 
+@pytest.mark.slow
 def test_the_bound_of_a_link_counts_what_has_ended_no_more() -> None:
     frames = FrameReader(Limits(max_under_way=10_000_000), lambda head, sizes: False)
     for number in range(5):
@@ -490,6 +493,7 @@ def test_heads_that_need_many_records_count_as_well() -> None:
         frames.feed(first(2, 3, 150_000, (), bytes(MAX_RECORD - 19)))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 400_000)), max_size=30), st.booleans())
 @settings(max_examples=100, deadline=None)
 def test_bounds_hold_whatever_is_begun_and_aborted(steps: list[tuple[int, int]], agreed: bool) -> None:
@@ -641,6 +645,7 @@ hostile = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.lists(hostile, max_size=8))
 def test_arbitrary_records_raise_nothing_else_and_hold_little(records: list[bytes]) -> None:

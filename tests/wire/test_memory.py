@@ -119,6 +119,7 @@ def test_pieces_of_gigabytes_are_given_back(monkeypatch: pytest.MonkeyPatch) -> 
     assert [view.nbytes for view in kept] == [4096, 2 * 4096, 4 * 4096], "whoever has one keeps it"
 
 
+@pytest.mark.slow
 def test_two_threads_never_get_one_piece() -> None:
     found: list[memoryview] = []
 

@@ -20,6 +20,7 @@ def message_types():
     return [kind for kind in package_classes() if issubclass(kind, Message) and kind not in (Message, Request)]
 
 
+@pytest.mark.slow
 def test_every_message_type_of_the_package_has_a_declaration():
     kinds = message_types()
     assert {"Update", "Roster", "Tallied", "DescribeData"} <= {kind.__name__ for kind in kinds}

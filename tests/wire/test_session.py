@@ -345,6 +345,7 @@ def test_kinds_and_elements_of_later_versions_are_ignored() -> None:
 KINDS = ["tell", "ask", "reply", "fail", "cancel", "credit", "ping", "pong", "bye", "else"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(KINDS), st.integers(0, 6), st.dictionaries(st.just("reason"), st.text()))))
 def test_hostile_sequences_break_the_protocol_and_nothing_else(packets) -> None:
     near = session()
@@ -534,7 +535,7 @@ class TwoSessions(RuleBasedStateMachine):
 
 
 TwoSessions.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestTwoSessions = TwoSessions.TestCase
+TestTwoSessions = pytest.mark.slow(TwoSessions.TestCase)
 
 
 def test_a_flood_of_pings_breaks_the_protocol_and_what_a_stall_has_gathered_does_not() -> None:

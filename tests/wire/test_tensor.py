@@ -26,6 +26,7 @@ def one(name: str = "w", dtype: str = "f32", shape: tuple[int, ...] = (2,)) -> T
     return TensorSpec(name, dtype, shape)  # type: ignore[arg-type]  # tests give wrong dtypes, too
 
 
+@pytest.mark.slow
 @given(schemas)
 def test_holds_each_name_with_its_memory(schema) -> None:
     buffers = [memoryview(bytes(spec.nbytes)) for spec in schema]
@@ -115,6 +116,7 @@ def test_description_round_trip(schema, at) -> None:
     assert located.at == at
 
 
+@pytest.mark.slow
 @given(json_values)
 def test_parse_takes_nothing_else(described) -> None:
     try:

@@ -21,6 +21,7 @@ from p2pfl.topology.families import build
 from p2pfl.topology.graph import Topology
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)
 RING = build("ring", 4)
 
@@ -53,7 +54,6 @@ NETWORKS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=NETWORKS)
 @pytest.mark.parametrize("topology", [RING, build("full", 8), build("star", 6), build("torus", 9)], ids=repr)
 def test_the_mean_stays_whatever_is_under_way(topology, network):
@@ -66,7 +66,6 @@ def test_the_mean_stays_whatever_is_under_way(topology, network):
     assert not played.missing
 
 
-@pytest.mark.slow
 def test_on_the_complete_graph_the_disagreement_shrinks_as_theory_says():
     """Random pairwise gossip: the sum of squares is multiplied by 1 - 1/(n-1) in each exchange, on average."""
     n, rounds, rates = 12, 5, []
@@ -96,7 +95,6 @@ class Pushes(AdpsgdNode):
         return Swapped(ask.params)
 
 
-@pytest.mark.slow
 def test_push_only_averaging_drifts_as_far_as_the_mean_of_a_sample_lies_from_the_truth():
     """On a regular graph the drift squared is 1 / (n (n + 1)) of the sum of squares: with one normal number at each of
     32 nodes .171 rms, where their mean lies .177 from that of all numbers. It is why the asked node answers.
@@ -157,7 +155,6 @@ def test_nodes_go_at_their_own_pace_and_end():
     assert len(played.told(CourseEnded)) == 4
 
 
-@pytest.mark.slow
 def test_nobody_waits_for_who_is_slow_as_all_do_in_dpsgd():
     """Seat 1 takes thirty times as long to train, and answers meanwhile."""
 
@@ -230,7 +227,6 @@ def with_neighbour(kind, **more):
     return adpsgd(RING, recast, rounds=8, **more).play()
 
 
-@pytest.mark.slow
 def test_a_neighbour_that_is_lost_is_passed_over():
     played = with_neighbour(Vanishes)
     first = played.told(UpdateMissing)[0]
@@ -239,7 +235,6 @@ def test_a_neighbour_that_is_lost_is_passed_over():
     assert 1 <= len(played.missing) <= 2, "who is gone is not asked again"
 
 
-@pytest.mark.slow
 def test_a_neighbour_that_does_not_answer_is_passed_over():
     played = with_neighbour(Mute, patience_seconds=2.0)
     assert {event.reason for event in played.told(UpdateMissing)} == {"no answer in time"}
@@ -247,7 +242,6 @@ def test_a_neighbour_that_does_not_answer_is_passed_over():
     assert {seat for _, seat, event in played.events if isinstance(event, CourseEnded)} == {0, 2, 3}
 
 
-@pytest.mark.slow
 def test_a_model_that_is_not_finite_is_passed_over():
     played = with_neighbour(Poisons)
     assert {event.reason for event in played.told(UpdateMissing)} == {"received a model with NaN or infinite numbers"}
@@ -289,6 +283,7 @@ def test_settings_that_cannot_be_are_refused_by_name():
         AdpsgdSettings(rounds=0)
 
 
+@pytest.mark.smoke
 def test_links_must_go_both_ways():
     assert "both ways" in ADPSGD.needs(build("exponential", 8))
     assert "connected" in ADPSGD.needs(Topology.from_edges(4, [(0, 1), (2, 3)]))

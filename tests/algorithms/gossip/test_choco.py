@@ -19,6 +19,7 @@ from p2pfl.topology.mixing import mixing_matrix
 from tests.algorithms.gossip.test_deepsqueeze import largest
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[3] / "examples/compare"
 TENTH = UpSpec(select="top-k", fraction=0.1)
 
@@ -28,7 +29,6 @@ def choco(up, topology, **settings):
     return Played(course, ChocoSettings(**{"rounds": 6, "evaluators": 0} | settings), topology)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restart_every", [0, 4])
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_it_is_the_recursion_of_the_paper(topology, restart_every):
@@ -63,7 +63,6 @@ def consensus(gamma, rounds, spec=TENTH):
     return spread[1] / spread[0], float((found.mean(0) - mean).norm() / mean.norm())
 
 
-@pytest.mark.slow
 def test_eight_on_a_ring_agree_with_a_tenth_of_the_numbers_and_not_if_they_go_too_far():
     """In float32, where 1e-11 of the square is what rounding leaves."""
     agreed, moved = consensus(0.2, 300)
@@ -71,7 +70,6 @@ def test_eight_on_a_ring_agree_with_a_tenth_of_the_numbers_and_not_if_they_go_to
     assert consensus(0.4, 250)[0] > 2 * consensus(0.4, 150)[0] > 1e-6
 
 
-@pytest.mark.slow
 def test_they_agree_in_full_steps_where_fewer_bytes_carry_more_numbers():
     assert consensus(1.0, 60, UpSpec(select="top-k", fraction=0.3, values="uniform", bits=4))[0] < 1e-6
 
@@ -84,7 +82,6 @@ def test_without_compression_and_all_the_way_it_is_dpsgd():
     np.testing.assert_allclose(last_models(played), x, atol=2e-5)
 
 
-@pytest.mark.slow
 def test_a_tenth_of_the_bytes_learns_as_much_as_all_of_them_on_skewed_digits():
     """The example, within a point of D-PSGD."""
     config = load_config(EXAMPLES / "choco.toml")
@@ -96,6 +93,7 @@ def test_a_tenth_of_the_bytes_learns_as_much_as_all_of_them_on_skewed_digits():
     assert small.rounds[-1].metrics["accuracy"] > plain.rounds[-1].metrics["accuracy"] - 0.01
 
 
+@pytest.mark.smoke
 def test_what_cannot_be_is_one_sentence():
     with pytest.raises(ConfigError, match=r"course.gamma is 2; it must lie in \[0, 1\]"):
         ChocoSettings(gamma=2)

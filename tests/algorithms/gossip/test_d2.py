@@ -17,6 +17,8 @@ from p2pfl.topology.graph import Topology
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
+
 
 def d2(topology, **more):
     own = {name: more.pop(name) for name in list(more) if name in Played.__dataclass_fields__}
@@ -35,7 +37,6 @@ def by_the_paper(played, lazy):
     return x
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lazy", [True, False])
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_it_is_the_recursion_of_the_paper(topology, lazy):
@@ -73,7 +74,6 @@ def error(course, settings, **more):
     return np.abs(last_models(played) - optimum()).max()
 
 
-@pytest.mark.slow
 def test_it_reaches_the_optimum_of_all_where_mixing_alone_does_not():
     assert error(D2, D2Settings(rounds=100, evaluators=0)) < 1e-4
     assert error(GRADTRACK, GradtrackSettings(rounds=100, evaluators=0)) < 1e-4
@@ -97,6 +97,7 @@ def test_it_stays_at_the_optimum_for_thousands_of_rounds():
 # -- what must be ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_a_matrix_whose_eigenvalues_are_too_small_is_refused():
     with pytest.raises(ConfigError, match=r"course\.lazy is false.* eigenvalue -0\.333.* set it to true"):
         d2(build("ring", 4), lazy=False).play()
@@ -127,6 +128,7 @@ def test_a_negative_number_of_rounds_is_refused():
         D2Settings(restart_every=-1)
 
 
+@pytest.mark.smoke
 def test_it_remembers_its_correction_and_forgets_it_with_a_foreign_model():
     steps, again = Corrected(None), Corrected(None)
     assert not steps.state()

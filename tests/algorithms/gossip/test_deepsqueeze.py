@@ -18,6 +18,8 @@ from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
+
 
 def deepsqueeze(up, topology, **settings):
     course = replace(DEEPSQUEEZE, play=lambda place: DEEPSQUEEZE.play(replace(place, compress=CompressSpec(up))))
@@ -31,6 +33,7 @@ def largest(row, k):
     return kept
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("gamma", [0.3, 1.0])
 def test_it_is_the_recursion_of_the_paper(gamma):
     topology = build("ring", 5)
@@ -55,7 +58,6 @@ def test_without_compression_and_all_the_way_it_is_dpsgd():
         assert torch.allclose(one, other, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_it_learns_with_an_eighth_of_the_bytes():
     tables = {
         "course": {"name": "deepsqueeze", "rounds": 12}, "topology": {"family": "ring", "n": 6}, "seed": 7,
@@ -67,6 +69,7 @@ def test_it_learns_with_an_eighth_of_the_bytes():
     assert small.rounds[-1].metrics["accuracy"] > plain.rounds[-1].metrics["accuracy"] - 0.02
 
 
+@pytest.mark.smoke
 def test_what_cannot_be_is_one_sentence():
     with pytest.raises(ConfigError, match=r"course.gamma is -1; it must lie in \[0, 1\]"):
         DeepSqueezeSettings(gamma=-1)

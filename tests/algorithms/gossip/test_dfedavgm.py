@@ -31,6 +31,7 @@ def by_the_paper(played, theta):
     return x
 
 
+@pytest.mark.slow
 def test_it_is_the_algorithm_of_the_paper():
     played = dfedavgm(train=WHOLE, split=PartitionSpec("dirichlet", alpha=0.3, min_examples=4)).play()
     np.testing.assert_allclose(last_models(played), by_the_paper(played, 0.7), atol=2e-5)

@@ -38,6 +38,7 @@ from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.rounds.kit import At, Played, check_course, fit
 from tests.sweeps import SEEDS, sweep
 
+pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)
 
 
@@ -80,7 +81,6 @@ ONE_WAY = build("exponential", 8)
 GRAPHS = [build("ring", 6), build("torus", 9), build("star", 5), build("one-peer-exponential", 8), ONE_WAY]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", GRAPHS, ids=lambda topology: topology.family)
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_without_learning_it_is_multiplication_by_the_mixing_matrix(topology, order):
@@ -101,7 +101,6 @@ def test_one_peer_exponential_averages_exactly_in_log2_n_rounds():
     np.testing.assert_allclose(ends(played), np.tile(x.mean(0), (8, 1)), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_the_network_does_not_change_the_result():
     wild = NetworkSpec(latency_ms=50, latency_spread=2.0, jitter=3.0, uplink_mbps=0.5)
     for topology in (build("ring", 5), build("one-peer-exponential", 4)):
@@ -127,7 +126,6 @@ def by_hand(played):
     return x
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4), ONE_WAY], ids=repr)
 def test_it_is_the_algorithm_that_the_paper_has(topology, order):
@@ -135,7 +133,6 @@ def test_it_is_the_algorithm_that_the_paper_has(topology, order):
     np.testing.assert_allclose(ends(played), by_hand(played), atol=2e-5)
 
 
-@pytest.mark.slow
 def test_it_learns_digits_on_a_ring():
     played = dpsgd(
         build("ring", 8),
@@ -236,6 +233,7 @@ def test_a_model_that_is_not_finite_is_left_out(value, order):
     assert {(event.round, event.peer) for event in played.told(UpdateMissing, 0)} == {(1, "seat 1"), (2, "seat 1")}
 
 
+@pytest.mark.smoke
 async def test_a_model_of_our_own_that_has_diverged_is_nobody_elses_fault():
     played = dpsgd(RING, rounds=1, train=STILL)
     mixer = Mixer(played.learner(0), played.settings, RING)
@@ -277,7 +275,6 @@ def test_a_deadline_ends_the_round_with_what_has_arrived():
         assert not mixer._mailbox, "models that came too late are kept"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(4), [0]))
 @pytest.mark.parametrize("topology", [RING, ONE_WAY], ids=repr)
 def test_links_that_break_while_nobody_looks_stall_nobody(topology, seed):
@@ -365,7 +362,6 @@ def sent_heads(played):
     return heads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [build("ring", 5), build("one-peer-exponential", 4), ONE_WAY], ids=repr)
 @pytest.mark.parametrize("order", ["adapt", "combine"])
 def test_signatures_change_nothing_of_the_result(topology, order):
@@ -382,7 +378,6 @@ def test_without_signatures_a_model_is_as_bare_as_ever_and_nothing_else_is_sent(
     assert {tag for tag, _ in sent_heads(signed(RING))} >= {"SignedModel", "Stated"}
 
 
-@pytest.mark.slow
 def test_with_signatures_it_is_a_course_like_any_other():
     check_course(DPSGD, DpsgdSettings(rounds=3, signed=True), build("ring", 5))
 
@@ -428,7 +423,6 @@ def with_a_liar(topology, liar=1, lie=1e3, **more):
     return signed(topology, recast, rounds=6, devices=DeviceSpec(examples_per_second=30), **more)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [RING, build("ring", 8), build("torus", 9), build("full", 5)], ids=repr)
 def test_who_gives_two_models_in_one_round_is_banned_by_all_within_two(topology):
     played = with_a_liar(topology).play()
@@ -521,6 +515,7 @@ def signing():
     return mixer
 
 
+@pytest.mark.smoke
 async def test_a_model_that_is_not_signed_or_whose_hash_is_another_is_refused(signing):
     peer, bare = Signs(3), sent(signing, 0)
     for signature in (
@@ -550,6 +545,7 @@ async def test_a_signed_model_is_refused_where_nobody_signs(mixer):
         await mixer.signed_model(SignedModel(0, bare.params, Signs(3).sign(bare)), Signs(3))
 
 
+@pytest.mark.smoke
 async def test_a_model_that_missed_the_deadline_still_tells_what_its_sender_stated(signing):
     peer, bare = Signs(3), sent(signing, 0)
     signing._round = 2
@@ -599,7 +595,6 @@ LOST = (Partition(2.496, 9.338, (0, 1, 3)), Rot(2.544, 2.544, 0, 0.98), Crash(2.
 """Seat 0 is killed, has lost the round that it had committed last, and meets other neighbours as it plays it again."""
 
 
-@pytest.mark.slow
 def test_a_restarted_node_whose_neighbours_differ_gives_no_second_model_of_a_round(monkeypatch):
     found, history = trial().violations(148, LOST)
     assert not found and not stated_twice(history) and not list(history.of(Equivocated))
@@ -609,7 +604,6 @@ def test_a_restarted_node_whose_neighbours_differ_gives_no_second_model_of_a_rou
     assert stated_twice(history) == [(0, 1)] and list(history.of(Equivocated)), "without its pledge it is convicted"
 
 
-@pytest.mark.slow
 def test_nobody_honest_is_convicted_whatever_goes_wrong():
     withheld = 0
     with settled_memory():

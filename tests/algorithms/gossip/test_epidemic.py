@@ -18,6 +18,7 @@ from p2pfl.topology.graph import Topology
 from p2pfl.topology.mixing import mean_contraction
 from tests.rounds.kit import At, Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)
 
 
@@ -108,7 +109,6 @@ def test_as_many_are_left_out_of_a_round_as_the_paper_says(s, share):
     assert np.mean([96 - len(row) for row in rows]) / 96 == pytest.approx(share, rel=0.2, abs=5e-4)
 
 
-@pytest.mark.slow
 def test_so_it_does_when_it_is_played():
     n, s = 40, 4
     bits = PartitionSpec("bootstrap", examples_per_client=2)
@@ -125,6 +125,7 @@ def test_so_it_does_when_it_is_played():
     assert found == pytest.approx(in_theory(n, binomial(n, s)), rel=0.1)
 
 
+@pytest.mark.smoke
 def test_a_round_ends_when_enough_have_come():
     full = build("full", 4)
     patient = epidemic(full, fanout=3, wait_seconds=200.0, train=STILL).play()
@@ -173,6 +174,7 @@ async def test_models_of_the_past_and_of_the_far_future_are_not_kept(spreader):
     assert sorted(spreader._mailbox) == [5, 6, 4 + _ROUNDS_AHEAD]
 
 
+@pytest.mark.smoke
 async def test_one_that_comes_twice_counts_once_and_the_last_that_was_waited_for_wakes_the_round(spreader):
     first, again, other = At(1), At(1), At(2)
     for peer in (first, again, other):
@@ -190,6 +192,7 @@ def test_strangers_and_rounds_that_are_none_are_refused(spreader):
             spreader.model(sent(spreader, number), At(1))
 
 
+@pytest.mark.smoke
 async def test_what_is_not_finite_is_left_out_and_told(spreader):
     told = []
     node = type("Node", (), {"emit": staticmethod(told.append)})

@@ -18,6 +18,7 @@ from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played, last_models
 from tests.rounds.quadratics import valley
 
+pytestmark = pytest.mark.slow
 ADAMW = TrainSpec(epochs=3, lr=0.02, batch_size=10_000, optimizer="AdamW", weight_decay=0.1)  # three steps of all
 
 
@@ -51,7 +52,6 @@ def by_torch(played):
     return torch.stack([theta.data for theta in thetas]).numpy()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4), build("one-peer-exponential", 4)], ids=repr)
 def test_it_is_torchs_optimizers_with_neighbours_between(topology):
     played = gossip(topology).play()
@@ -63,6 +63,7 @@ def test_on_a_full_graph_all_nodes_are_one():
     np.testing.assert_allclose(found, np.tile(found[0], (4, 1)), atol=1e-6)
 
 
+@pytest.mark.smoke
 def test_with_an_outer_step_of_one_it_is_dpsgd():
     train = TrainSpec(lr=0.5, batch_size=8)
     ours = gossip(build("ring", 5), train=train, outer_lr=1.0, outer_momentum=0.0).play()
@@ -72,7 +73,6 @@ def test_with_an_outer_step_of_one_it_is_dpsgd():
     np.testing.assert_allclose(last_models(ours), last_models(theirs.play()), atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["ring", "star", "chain", "hypercube"])
 def test_nodes_that_do_not_learn_come_together_and_keep_their_mean(family):
     topology = build(family, 8)
@@ -102,6 +102,7 @@ def test_it_remembers_both_optimizers_and_forgets_them_with_a_foreign_model():
     assert "memory" not in mixer.state()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("wrong", [{"outer_lr": 0.0}, {"outer_momentum": 1.0}, {"deadline_seconds": -1.0}])
 def test_settings_that_make_no_sense(wrong):
     with pytest.raises(ConfigError, match=rf"^course\.{next(iter(wrong))} is .*; it must"):

@@ -27,6 +27,7 @@ from p2pfl.sim.network import NetworkSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, fit
 
+pytestmark = pytest.mark.slow
 FULL = build("full", 5)
 STILL = TrainSpec(lr=0.0)
 
@@ -106,7 +107,6 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._neighbors),)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_it_is_merging_and_training_one_after_the_other(account):
     """Every node's model, replayed from what it was sent: x <- train((a x + b y) / (a + b))."""
@@ -128,7 +128,6 @@ def test_it_is_merging_and_training_one_after_the_other(account):
     assert merges > 10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "simple", "generalized", "randomized"])
 def test_nobody_sends_more_than_its_account_allows(account):
     played = learning(recast=noting, rounds=30, account=account, train=STILL).play()
@@ -140,7 +139,6 @@ def test_nobody_sends_more_than_its_account_allows(account):
         assert played.metric("tokens", seat)[-1] == role.account.tokens
 
 
-@pytest.mark.slow
 def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     """How many steps of others a model has seen, where each node may send as often."""
     ages = {}
@@ -150,7 +148,6 @@ def test_with_a_token_account_models_travel_faster_at_the_same_rate():
     assert ages["randomized"] > 1.3 * ages["proactive"]
 
 
-@pytest.mark.slow
 def test_it_learns_digits():
     played = learning(
         build("full", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -163,7 +160,6 @@ def test_it_learns_digits():
 # -- what goes wrong ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("account", ["proactive", "randomized"])
 def test_links_that_break_lose_models_and_end_nothing(account):
     network = NetworkSpec(latency_ms=300, loss_every_seconds=10)
@@ -190,6 +186,7 @@ def test_nodes_that_are_killed_come_back_and_the_others_go_on():
     assert played.metric("age", 1)[-1] > 0
 
 
+@pytest.mark.smoke
 def test_training_that_takes_longer_than_a_period_makes_rounds_longer():
     played = learning(rounds=3, period_seconds=1.0, devices=DeviceSpec(examples_per_second=1.0)).play()
     assert ended(played) == set(range(5))
@@ -245,6 +242,7 @@ async def test_what_it_is_survives_a_restart(forwarder):
     assert letter.age == 7 and letter.params.tolist() == torch.ones_like(letter.params).tolist()
 
 
+@pytest.mark.smoke
 def test_who_comes_late_takes_the_model_of_a_neighbour_only_if_it_has_none(forwarder):
     lead = Lead(5, torch.ones_like(forwarder.params))
     forwarder.age = 3

@@ -9,6 +9,8 @@ from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
+
 
 def tracked(topology, **more):
     return Played(GRADTRACK, GradtrackSettings(**{"rounds": 5, "evaluators": 0} | more), topology)
@@ -41,6 +43,7 @@ def test_tracking_begins_anew_every_so_many_rounds():
     np.testing.assert_allclose(last_models(played), x, atol=2e-5)
 
 
+@pytest.mark.smoke
 def test_it_remembers_what_it_tracks_and_forgets_it_with_a_foreign_model():
     model = tracked(build("ring", 4)).model
     zero = torch.zeros_like(model.initial)

@@ -57,6 +57,7 @@ def test_it_is_the_recursion_of_the_paper(topology):
     np.testing.assert_allclose(last_models(played), x, atol=5e-5)
 
 
+@pytest.mark.slow
 def test_who_sends_all_plays_dpsgd():
     topology = build("one-peer-exponential", 4)
     plain = Played(DPSGD, DpsgdSettings(rounds=4, evaluators=0), topology).play()

@@ -25,6 +25,7 @@ def _constant(extra, params):
     return extra
 
 
+@pytest.mark.slow
 def test_it_is_the_recursion_of_the_paper():
     """With K steps in a round: phi <- phi - lr g - y / K; x <- W phi; y <- y + phi - x."""
     played = led(build("ring", 5), train=TrainSpec(lr=0.2, epochs=3, batch_size=10**6)).play()

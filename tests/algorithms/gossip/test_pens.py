@@ -44,6 +44,7 @@ def test_who_wins_just_as_often_as_by_chance_is_not_chosen():
     assert tally.chosen(2, 4) == (1,)
 
 
+@pytest.mark.slow
 @given(st.integers(2, 8), st.data())
 def test_chance_is_counted_without_rounding(candidates, data):
     best = data.draw(st.integers(1, candidates - 1))
@@ -110,6 +111,7 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._neighbors),)
 
 
+@pytest.mark.slow
 def test_it_is_what_the_paper_says():
     """Models, comparisons and neighbours against a reference of a few lines, which knows only what came."""
     n, candidates, best = 6, 3, 1
@@ -141,6 +143,7 @@ def test_it_is_what_the_paper_says():
     assert merged > 15
 
 
+@pytest.mark.smoke
 def test_links_that_break_and_nodes_that_go_end_nothing():
     played = pens(build("full", 5), network=NetworkSpec(latency_ms=300, loss_every_seconds=15))
     played.world.mortal = True

@@ -11,6 +11,8 @@ from p2pfl.topology.families import build
 from tests.rounds.gossip.test_sampled import killed, samples
 from tests.rounds.kit import Played, fit
 
+pytestmark = pytest.mark.slow
+
 
 def plexus(n=6, recast=lambda seat, roles: roles, **more):
     own = {name: more.pop(name) for name in list(more) if name in Played.__dataclass_fields__}
@@ -111,6 +113,7 @@ def test_who_is_slow_is_waited_for_or_not():
     assert {event.cause for event in hasty.told(UpdateMissing)} == {"late"}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "wrong",
     [{"success_fraction": 0.0}, {"success_fraction": 1.1}, {"sample": 0}, {"rounds": 0}],

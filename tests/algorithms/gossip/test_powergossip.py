@@ -17,6 +17,7 @@ from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
 SHAPE = (10, 64)  # of the matrix of logistic regression on digits; behind it are ten biases
 
 
@@ -46,6 +47,7 @@ def reference(x, w, edges, bases, number, rank=1):
     return found
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("topology", "rank"), [(build("chain", 2), 1), (build("chain", 2), 3), (build("star", 4), 2)], ids=repr
 )
@@ -93,7 +95,6 @@ def begun(n, rank_of_differences=10):
     return torch.cat([(left @ right).view(n, -1), torch.randn(n, 10, generator=chance)], dim=1)
 
 
-@pytest.mark.slow
 def test_a_ring_agrees_on_the_mean_whatever_the_rank():
     for rank, rounds in ((1, 150), (3, 60)):
         x = begun(8)
@@ -107,6 +108,7 @@ def test_a_ring_agrees_on_the_mean_whatever_the_rank():
         assert torch.allclose(torch.stack(ring.x).mean(0), x.mean(0), atol=1e-4)
 
 
+@pytest.mark.smoke
 def test_a_difference_of_rank_one_is_found_at_once():
     """The second round, with what was learned in the first, sends all of what is left: half of it was mixed away."""
     x = begun(2, rank_of_differences=1)
@@ -138,7 +140,6 @@ def test_models_that_are_equal_stay_so():
     assert pair.spread == 0 and not pair.steps[0]._learned, "nothing can be learned from a difference of zero"
 
 
-@pytest.mark.slow
 def test_it_learns_and_the_report_says_the_ratio():
     tables = {
         "course": {"name": "powergossip", "rounds": 12, "rank": 2}, "topology": {"family": "ring", "n": 6}, "seed": 7,

@@ -22,6 +22,7 @@ from p2pfl.topology.graph import Topology
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import At, Played
 
+pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)
 RING = build("ring", 4)
 SLOW = DeviceSpec(examples_per_second=30)  # a round takes about a second
@@ -76,7 +77,6 @@ def ended(played):
 GRAPHS = [ONE_WAY, build("star", 5), build("one-peer-exponential", 6), RING]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", GRAPHS, ids=lambda topology: topology.family)
 def test_without_learning_it_is_multiplication_by_the_column_stochastic_matrix(topology):
     played = pushsum(topology, train=STILL)
@@ -89,7 +89,6 @@ def test_without_learning_it_is_multiplication_by_the_column_stochastic_matrix(t
     check_mass(played, x)
 
 
-@pytest.mark.slow
 def test_nodes_that_wait_for_nobody_agree_on_the_mean():
     devices = DeviceSpec(examples_per_second=200, spread=0.5)
     played = pushsum(ONE_WAY, rounds=40, pace="free", train=STILL, devices=devices)
@@ -99,7 +98,6 @@ def test_nodes_that_wait_for_nobody_agree_on_the_mean():
     assert np.abs(ends(played) - x.mean(0)).max() < 1e-3
 
 
-@pytest.mark.slow
 def test_the_network_does_not_change_the_result():
     wild = NetworkSpec(latency_ms=50, latency_spread=2.0, jitter=3.0, uplink_mbps=0.5)
     for topology in (ONE_WAY, build("one-peer-exponential", 4)):
@@ -112,7 +110,6 @@ def test_on_a_regular_graph_it_is_dpsgd():
     np.testing.assert_allclose(ends(pushsum(topology, rounds=3).play()), ends(plain), atol=2e-5)
 
 
-@pytest.mark.slow
 def test_it_learns_digits_on_a_one_way_graph():
     played = pushsum(
         build("exponential", 8), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -126,7 +123,6 @@ def test_it_learns_digits_on_a_one_way_graph():
 # -- links that break --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_mass_is_kept_while_links_break_at_random(pace, seed):
@@ -142,6 +138,7 @@ def test_mass_is_kept_while_links_break_at_random(pace, seed):
     assert not played.told(MassLost)
 
 
+@pytest.mark.smoke
 async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_counts_once():
     """The link breaks after the share has arrived: the receiver knows it when it comes over the next link."""
     played = pushsum(build("full", 2), rounds=6, train=STILL, network=NetworkSpec(latency_ms=100), devices=SLOW)
@@ -169,7 +166,6 @@ async def test_a_share_whose_acknowledgement_was_lost_is_offered_again_and_count
     np.testing.assert_allclose(ends(played), np.tile(x.mean(0), (2, 1)), atol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_a_partition_goes_on_with_the_mass_on_its_side_and_merges_by_mass(pace):
     """0 1 2 of a ring of 6 have other values than 3 4 5; x of all is as before when they have met again."""
@@ -199,7 +195,6 @@ def test_a_partition_goes_on_with_the_mass_on_its_side_and_merges_by_mass(pace):
 # -- nodes that go and come --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_who_leaves_hands_its_mass_to_a_neighbour(pace):
     played = pushsum(ONE_WAY, rounds=25, pace=pace, train=STILL, devices=SLOW)
@@ -255,7 +250,6 @@ def test_the_mass_of_a_crashed_node_is_missing_and_those_who_miss_it_say_how_muc
     assert any(reason.startswith("it is not linked, or late, with a mass of about 0.2") for reason in reasons)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 def test_who_comes_back_without_a_state_has_no_mass_and_is_given_some(pace):
     played = pushsum(ONE_WAY, rounds=40, pace=pace, devices=SLOW)
@@ -276,7 +270,6 @@ def test_who_comes_back_without_a_state_has_no_mass_and_is_given_some(pace):
     assert all(bool(params.isfinite().all()) for params in played.params)
 
 
-@pytest.mark.slow
 def test_a_node_that_goes_on_from_its_state_plays_the_round_again_and_nothing_counts_twice():
     """It had given its shares of the round when it was killed. It offers the same ones: they are known, and it goes on.
 
@@ -348,6 +341,7 @@ async def test_a_share_counts_once(pusher):
     assert pusher.purse.weight == 1.5
 
 
+@pytest.mark.smoke
 async def test_shares_that_are_none_are_refused(pusher):
     for number, weight in ((-1, 0.5), (0, 0.0), (0, -1.0), (0, math.nan), (0, math.inf)):
         with pytest.raises(ValueError, match="a share cannot have round"):

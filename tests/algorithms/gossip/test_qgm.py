@@ -40,6 +40,7 @@ def by_the_paper(played, mu):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [build("ring", 5), build("star", 4)], ids=repr)
 def test_with_one_local_step_it_is_the_algorithm_of_the_paper(topology):
     played = qgm(topology, momentum=0.8, train=TrainSpec(lr=0.5, batch_size=8, steps=1)).play()
@@ -89,6 +90,7 @@ def test_a_second_momentum_and_one_that_is_none_are_refused():
             QgmSettings(momentum=value)
 
 
+@pytest.mark.slow
 def test_its_momentum_gets_through_a_valley_in_rounds_in_which_no_learning_rate_does():
     """D-PSGD leaves (99/101)^60 = 0.3 of the way at best."""
     settings = QgmSettings(rounds=60, evaluate="none", momentum=0.7)

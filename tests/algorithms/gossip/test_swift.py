@@ -20,6 +20,7 @@ from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import At, Played, fit
 
+pytestmark = pytest.mark.slow
 RING = build("ring", 5)
 STILL = TrainSpec(lr=0.0)
 UNEVEN = DeviceSpec(examples_per_second=100, spread=1.0)
@@ -62,7 +63,6 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._row),)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("discount", ["constant", "exponential"])
 @pytest.mark.parametrize("topology", [RING, build("star", 5)], ids=repr)
 def test_it_is_the_average_of_what_is_there_and_what_was_learned(topology, discount):
@@ -93,7 +93,6 @@ def test_it_is_the_average_of_what_is_there_and_what_was_learned(topology, disco
             assert any(np.allclose(letter.params, model, atol=2e-5) for model in posted[j][last[j] :])
 
 
-@pytest.mark.slow
 def test_nobody_waits_for_who_is_slow_or_for_slow_links():
     def slow(seat, roles):
         if seat == 1:
@@ -130,7 +129,6 @@ def spread(x):
     return float((x - x.mean(0)).norm())
 
 
-@pytest.mark.slow
 def test_without_learning_all_agree_within_what_they_began_with():
     played = swift(rounds=60, train=STILL, devices=UNEVEN)
     x = scattered(played)
@@ -139,7 +137,6 @@ def test_without_learning_all_agree_within_what_they_began_with():
     assert spread(found) < 0.05 * spread(x)
 
 
-@pytest.mark.slow
 def test_both_sides_of_a_partition_go_on_and_come_together_after_it():
     even = PartitionSpec("bootstrap", examples_per_client=24)
     played = swift(build("ring", 6), rounds=60, train=STILL, split=even, devices=DeviceSpec(examples_per_second=24))
@@ -160,7 +157,6 @@ def test_both_sides_of_a_partition_go_on_and_come_together_after_it():
     assert spread(torch.stack(played.params)) < 0.1 * spread(apart[0])
 
 
-@pytest.mark.slow
 def test_it_learns_digits():
     played = swift(
         build("torus", 9), rounds=30, evaluators=-1, evaluate_every=30, seed=1, data=load_dataset(DataSpec(), 1),
@@ -171,7 +167,6 @@ def test_it_learns_digits():
     assert np.mean([played.metric("accuracy", seat)[-1] for seat in range(9)]) >= 0.75
 
 
-@pytest.mark.slow
 def test_who_is_gone_counts_no_more():
     played = swift(recast=noting, rounds=10, devices=DeviceSpec(examples_per_second=30))
     played.world.mortal = True
@@ -263,6 +258,7 @@ async def test_what_cannot_be_used_is_left_out(poster):
         poster.model(sent(poster, 0.0), At(2))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("field", "value"), [("discount", "linear"), ("discount_a", -1.0), ("discount_b", -1.0), ("rounds", 0)]
 )

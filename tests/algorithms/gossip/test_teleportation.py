@@ -59,6 +59,7 @@ def test_the_mean_of_the_models_is_kept(size, degree):
     assert (w == w.T).all() and len(set(w.sum(0))) == 1
 
 
+@pytest.mark.smoke
 def test_a_model_that_is_lost_is_made_again_of_its_neighbours():
     """One node of the second sample dies as it trains: that round has one model less, and the next has all."""
     lost = next(seat for seat in sampled(range(9), 1)[:5] if seat not in sampled(range(9), 0)[:5])

@@ -13,6 +13,7 @@ from tests.rounds.by_hand import LR, gradient, is_close, local_of, served, small
 ROUNDS = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapt", ["round", True, False])
 def test_it_is_that_of_the_paper(adapt):
     played = small(APFL, ApflSettings(rounds=ROUNDS, alpha=0.6, adapt=adapt)).play()
@@ -38,6 +39,7 @@ def test_it_is_that_of_the_paper(adapt):
         assert is_close(played.params[seat], alpha * own[seat] + (1 - alpha) * server)
 
 
+@pytest.mark.slow
 def test_on_skewed_clients_mixtures_serve_better():
     split, train = PartitionSpec("classes", classes_per_client=4), TrainSpec(lr=0.3, epochs=2, batch_size=8)
     found = small(APFL, ApflSettings(rounds=4, evaluate="clients"), split=split, train=train).play()

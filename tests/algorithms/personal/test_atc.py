@@ -25,6 +25,7 @@ from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import Sites, played
 from tests.learn.tasks.test_texts import MODEL
 
+pytestmark = pytest.mark.slow
 TEXTS, LR, ROUNDS, ASSIGNED = "tests.learn.tasks.test_texts", 0.1, 6, 3
 SEED = 0  # whose first rounds have both objectives
 SOURCES = {1: "reviews", 2: "reviews", 3: "questions", 4: "copies"}
@@ -75,7 +76,6 @@ def loss_of(setup: Setup, module: Any, seat: int, round: int, rows: Tensor, seed
     return functional.cross_entropy(module(x, previous).transpose(1, 2) if seat == 4 else module(x), y)
 
 
-@pytest.mark.slow
 def test_it_is_the_algorithm_of_the_paper() -> None:
     hierarchy = pytest.importorskip("scipy.cluster.hierarchy")
     setup, seats = course(), list(SOURCES)
@@ -126,6 +126,7 @@ def test_clusters_are_those_of_scipy(seed: int) -> None:
     assert sorted(linked(rows @ rows.T, 4)) == sorted((numbers == each).nonzero()[0].tolist() for each in set(numbers))
 
 
+@pytest.mark.smoke
 def test_a_restart_in_any_round_of_both_stages_changes_nothing_while_clients_come_and_go() -> None:
     settings, draw = AtcSettings(assign_rounds=3, clusters=2, nearest=3, contrast=1.0), torch.Generator().manual_seed(0)
     steady, restarted, params = Assigning(settings, 2), Assigning(settings, 2), torch.zeros(3)
@@ -140,7 +141,6 @@ def test_a_restart_in_any_round_of_both_stages_changes_nothing_while_clients_com
             assert torch.equal(restarted.broadcast_to(params, seat, round), steady.broadcast_to(params, seat, round))
 
 
-@pytest.mark.slow
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path) -> None:
     setup = course(rounds=3, assign_rounds=1)
     files = {seat: f"{TEXTS}:{name}" for seat, name in SOURCES.items()}
@@ -149,6 +149,7 @@ def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path) -> None:
     assert all(torch.equal(models[seat], simulated[seat]) for seat in SOURCES)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("settings", "data", "field"),
     [
@@ -165,6 +166,7 @@ def test_what_cannot_work_is_refused(settings: dict[str, Any], data: dict[str, A
         prepare(from_mapping({"course": {"name": "atc", **settings}, "data": data}))
 
 
+@pytest.mark.smoke
 def test_seats_with_other_data_need_a_file_of_tokens() -> None:
     np.savez("texts.npz", x=np.ones((3, 4)))
     with pytest.raises(ConfigError, match=r"data\.public"):

@@ -12,6 +12,7 @@ from tests.rounds.by_hand import descend, is_close, local_of, served, small
 ROUNDS = 3
 
 
+@pytest.mark.slow
 def test_local_clients_learn_alone():
     played = small(LOCAL, LocalSettings(rounds=ROUNDS)).play()
     assert torch.equal(played.params[0], played.model.initial)

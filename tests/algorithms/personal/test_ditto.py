@@ -9,10 +9,10 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from tests.rounds.by_hand import LR, gradient, is_close, local_of, served, small
 
+pytestmark = pytest.mark.slow
 ROUNDS = 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("pull", "epochs"), [(0.1, 0), (0.8, 3), (0.0, 1)])
 def test_own_models_are_those_of_the_paper(pull, epochs):
     played = small(DITTO, DittoSettings(rounds=ROUNDS, pull=pull, personal_epochs=epochs)).play()
@@ -55,6 +55,7 @@ def test_on_skewed_clients_own_models_serve_better():
     assert ditto.metric("client_accuracy")[-1] > plain.metric("client_accuracy")[-1] + 0.02
 
 
+@pytest.mark.smoke
 def test_the_own_model_survives():
     played = small(DITTO, DittoSettings(rounds=1)).play()
     half, other = local_of(played, 1), Ditto(TrainSpec())

@@ -20,6 +20,7 @@ from tests.rounds.by_hand import LR, is_close, local_of, served, small
 from tests.rounds.kit import Played, fit
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 COUNT, ROUNDS = 3, 3
 
 
@@ -89,7 +90,6 @@ def of_two_kinds(seed, clients=8, numbers=10):
     return Dataset("kinds", x, y, ("no", "yes"), numbered[trains], numbered[~trains], numbered // rows, names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(4), [0]))
 def test_where_clients_have_mixtures_it_serves_them_better_than_one_model_for_all_and_than_alone(seed):
     """Under the paper's assumption: what clients hold differs in how much there is of each of a few distributions."""
@@ -121,6 +121,7 @@ def test_the_weights_survive_and_who_has_never_trained_begins_with_equal_ones():
     assert torch.equal(served(other, learner, components.flatten()), played.params[1])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("stored", "expected"),
     [([1.0, 1e-44, 0.0], [1.0, 0.0, 0.0]), ([math.nan] * COUNT, [1 / COUNT] * COUNT)],

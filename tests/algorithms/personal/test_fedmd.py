@@ -10,6 +10,7 @@ from p2pfl.errors import ConfigError
 from tests.algorithms.personal.architectures import SEATS, check_hosts_and_restarts, different, examples, forward, step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "within"), [({}, 1e-5), ({"privacy": "secagg", "evaluate": "none"}, 1e-4)], ids=["plain", "secagg"]
 )

@@ -31,6 +31,7 @@ def expected(played, *private):
     return server, {seat: own * params + (1 - own) * server for seat, params in clients.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings", "private"),
     [
@@ -57,6 +58,7 @@ def test_only_what_is_shared_travels():
     assert rule.up.numel == rule.down.numel == layers["1"]
 
 
+@pytest.mark.slow
 def test_clients_are_evaluated_by_their_own_models():
     settings = FedPerSettings(rounds=5)
     many = TrainSpec(lr=0.5, epochs=3, batch_size=8)
@@ -70,6 +72,7 @@ def normalised():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 6), nn.BatchNorm1d(6), nn.LayerNorm(6), nn.Linear(6, 10))
 
 
+@pytest.mark.slow
 def test_fedbn_keeps_normalisation_layers_and_their_statistics():
     played = small(FEDBN, FedBnSettings(rounds=2, private=("1.*",)))
     played.model = Model.of(normalised(), nn.functional.cross_entropy, *played.data.batch(torch.arange(4)))

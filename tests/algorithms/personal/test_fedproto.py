@@ -12,6 +12,7 @@ from p2pfl.learn.training.batches import batches
 from tests.algorithms.personal.architectures import SEATS, check_hosts_and_restarts, different, examples, forward
 from tests.rounds.by_hand import LR, is_close, local_of, served, small
 
+pytestmark = pytest.mark.slow
 PULL, ROUNDS, WIDTH = 0.7, 3, 6
 
 
@@ -28,7 +29,6 @@ def descended(model, flat, shard, prototypes, steps=2):
     return flat.detach()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "split", [PartitionSpec("dirichlet", alpha=1.0), PartitionSpec("classes", classes_per_client=4)]
 )
@@ -64,6 +64,7 @@ def test_a_class_that_a_round_brings_nothing_of_keeps_its_prototype_and_all_surv
     assert other.broadcast(torch.ones(1), 2).tolist() == [4.0, 2.0, 4.0, 1.0, 1.0, 1.0]
 
 
+@pytest.mark.smoke
 def test_the_own_model_survives():
     played = small(FEDPROTO, FedProtoSettings(rounds=1)).play()
     half, other = local_of(played, 1), Showing(LinearHead.of(played.model), FedProtoSettings())
@@ -90,7 +91,6 @@ def test_different_models_share_prototypes(predict):
         torch.testing.assert_close(forward(model, outcome.own[seat], x)[0].softmax(1), logits.softmax(1))
 
 
-@pytest.mark.slow
 def test_hosts_and_restarts_give_the_same_models(tmp_path):
     check_hosts_and_restarts(different("fedproto", course={"predict": "prototype"}), tmp_path)
 

@@ -8,6 +8,7 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.strategy import SingleUpdate
 from tests.rounds.by_hand import gradient, is_close, local_of, small
 
+pytestmark = pytest.mark.slow
 RATES = (0.001, 0.01, 0.1, 0.5)
 
 
@@ -38,6 +39,7 @@ def test_a_client_tries_each_arm_and_ends_with_the_best_model():
         assert is_close(played.params[seat], min(models, key=lambda each: evaluate(each, played.model, shard).loss))
 
 
+@pytest.mark.smoke
 def test_the_first_trial_after_the_sharing_follows_the_draw_of_the_next_client():
     settings = FtsSettings(rounds=3, alone=2, over={"lr": tuple(0.001 * 1.5**n for n in range(15))})
     played = small(FTS, settings).play()
@@ -52,6 +54,7 @@ def test_the_first_trial_after_the_sharing_follows_the_draw_of_the_next_client()
     assert again.trials == local_of(played, 1).trials
 
 
+@pytest.mark.smoke
 def test_each_other_draw_is_offered_once_even_after_a_restart():
     model = small(FTS, FtsSettings()).model
     parts, offers = Payload(model, params=1, draw=100), []

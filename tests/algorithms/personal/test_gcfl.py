@@ -40,6 +40,7 @@ def test_distance_and_cut_agree_with_exhaustive_search(seed):
     assert halves(norms) == cheapest_cut(norms)
 
 
+@pytest.mark.slow
 def test_it_is_the_algorithm_of_the_paper():
     played = small(GCFL, EAGER, n=6).play()
     own = dict.fromkeys(played.shards, played.model.initial)

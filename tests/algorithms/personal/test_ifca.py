@@ -16,6 +16,7 @@ def nearest(played, models, shard):
     return min(range(len(models)), key=lambda which: evaluate(models[which], played.model, shard).loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 def test_it_is_the_algorithm_of_the_paper(weights):
     played = small(IFCA, IfcaSettings(rounds=3, clusters=CLUSTERS))
@@ -73,6 +74,7 @@ def test_with_one_cluster_it_is_federated_averaging():
     assert is_close(played.params[0], w)
 
 
+@pytest.mark.slow
 def test_two_kinds_of_clients_find_two_models():
     settings = IfcaSettings(rounds=6)
     split = PartitionSpec("classes", classes_per_client=5)

@@ -23,6 +23,7 @@ def curved(model, w, v, shard):
 SMOOTH = ModelSpec("logistic")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("delta", [0.0, 0.02])
 def test_both_forms_are_those_of_the_paper(delta):
     """The Hessian-free form is compared with the Hessian itself."""
@@ -44,6 +45,7 @@ def test_both_forms_are_those_of_the_paper(delta):
         assert is_close(played.params[seat], found - INNER * gradient(model, found, shard))
 
 
+@pytest.mark.slow
 def test_the_hessian_makes_a_difference():
     first, free = (
         small(PERFEDAVG, PerFedAvgSettings(rounds=2, inner_lr=INNER, delta=delta)).play() for delta in (0.0, 0.02)

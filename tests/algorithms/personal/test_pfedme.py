@@ -12,6 +12,7 @@ from tests.rounds.by_hand import LR, gradient, is_close, local_of, served, small
 ROUNDS = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server_lr", [1.0, 0.5])
 def test_it_is_that_of_the_paper(server_lr):
     pull, outer_lr, inner = 0.7, 0.6, 3
@@ -34,6 +35,7 @@ def test_it_is_that_of_the_paper(server_lr):
         assert is_close(played.params[seat], params)
 
 
+@pytest.mark.slow
 def test_on_skewed_clients_personal_models_serve_better():
     split = PartitionSpec("classes", classes_per_client=4)
     train = TrainSpec(lr=0.3, epochs=2, batch_size=8)

@@ -17,6 +17,7 @@ from tests.rounds.by_hand import local_of, small
 from tests.rounds.kit import Played
 from tests.rounds.quadratics import valley
 
+pytestmark = pytest.mark.slow
 ADAMW = TrainSpec(epochs=3, lr=0.02, batch_size=10_000, optimizer="AdamW", weight_decay=0.1)  # three steps of all
 
 
@@ -55,6 +56,7 @@ def test_it_is_algorithm_1(carry):
     assert not torch.allclose(played.params[0], by_torch(played, carry=not carry), atol=1e-3)
 
 
+@pytest.mark.smoke
 def test_a_clients_half_keeps_its_moments_and_sends_none():
     played = small(DILOCO, DilocoSettings(rounds=2, evaluate="none"), train=ADAMW).play()
     numel = played.model.layout.numel

@@ -21,6 +21,7 @@ from tests.rounds.kit import Played
 ROUNDS = 3
 
 
+@pytest.mark.slow
 def test_it_is_algorithm_1_at_each_client():
     pull, growth, alpha = 0.7, 1.5, 0.6
     settings = EntropySgdSettings(rounds=ROUNDS, pull=pull, growth=growth, alpha=alpha, noise=0.0)

@@ -30,6 +30,8 @@ from p2pfl.topology.families import build
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.rounds.kit import Played, fit
 
+pytestmark = pytest.mark.slow
+
 
 def fedavg(clients=5, recast=None, **more):
     """A course with so many clients. `more` are fields of Played, or settings."""
@@ -56,7 +58,6 @@ def by_hand(played):
     return models
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 @pytest.mark.parametrize("fraction", [1.0, 0.6, 0.1])
 def test_it_is_the_loop_that_the_paper_has(fraction, weights):
@@ -75,7 +76,6 @@ def test_everybody_ends_with_the_final_model():
     assert str(ended) == "the course ended after round 3: all 3 rounds are done"
 
 
-@pytest.mark.slow
 def test_the_network_does_not_change_the_result():
     still = fedavg().play()
     for seed in range(3):
@@ -224,7 +224,6 @@ def failing(learner, ask):
     raise OSError("the disk is full")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
@@ -279,7 +278,6 @@ def test_a_client_that_is_lost_in_a_round_is_named_and_the_course_goes_on():
     assert all(torch.equal(played.params[0], params) for seat, params in enumerate(played.params) if seat != 2)
 
 
-@pytest.mark.slow
 def test_with_all_clients_lost_the_server_waits_for_them():
     played = fedavg(recast=quits(1, 1, 2, 3, 4, 5))
 
@@ -317,7 +315,6 @@ def test_only_clients_are_told_of_the_end():
 # -- evaluation and the end --------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "names"),
     [
@@ -363,7 +360,6 @@ def test_what_is_wanted_of_each_client_is_told_beside_the_mean():
         assert metrics[f"{where}cross_entropy"] == pytest.approx(metrics[f"{where}loss"], rel=1e-5)
 
 
-@pytest.mark.slow
 def test_a_metric_of_the_users_own_can_decide():
     spec = MetricsSpec(own=(OWN,))
     usual = fedavg(rounds=6, metrics=spec).play().metric("cross_entropy")
@@ -391,7 +387,6 @@ def test_a_client_that_cannot_evaluate_in_time_is_left_out():
     assert "client_accuracy" in played.told(RoundEnded, 0)[0].metrics
 
 
-@pytest.mark.slow
 def test_the_target_accuracy_ends_the_course():
     reference = fedavg(rounds=6).play().metric("accuracy")
     target = sorted(reference)[3]
@@ -425,7 +420,6 @@ def test_it_needs_a_hub():
 # -- it learns ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_it_learns_digits_from_skewed_clients():
     """8 clients, Dirichlet(0.3), MLP 64-32-10: here 0.40, 0.89, 0.92 and 0.947 after 1, 5, 10 and 30 rounds."""
     played = Played(
@@ -468,6 +462,7 @@ def test_who_is_cut_off_for_a_moment_is_part_of_the_round_all_the_same():
     assert torch.equal(shaken.params[0], still.params[0])
 
 
+@pytest.mark.smoke
 def test_who_stays_away_is_waited_for_once_and_then_no_more():
     played = fedavg(devices=DeviceSpec(20.0), rejoin_seconds=30.0, rounds=8)
     played.play(offline(played, 2, 1.0, 31.0 + 5))
@@ -545,7 +540,6 @@ def test_an_absurd_weight_is_refused():
     assert torch.equal(played.params[0], by_hand(drop(played, 3))[-1])
 
 
-@pytest.mark.slow
 def test_after_the_quorum_the_others_have_a_grace():
     kept = fedavg(recast=slow(2, 4, factor=3), quorum=0.6, grace_seconds=60.0).play()
     assert torch.equal(kept.params[0], fedavg().play().params[0])

@@ -26,6 +26,7 @@ from tests.algorithms.server.test_fedavg import offline
 from tests.rounds.kit import Played, fit
 from tests.rounds.test_failures import Ailing
 
+pytestmark = pytest.mark.slow
 NEAR = NetworkSpec(latency_ms=0.0, uplink_mbps=1e6, downlink_mbps=1e6, coordinator_mbps=1e6)
 SPREAD = DeviceSpec(examples_per_second=10.0, spread=1.0)
 CLIENTS = 6
@@ -67,7 +68,6 @@ def by_hand(done):
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -94,6 +94,7 @@ def test_that_waits_for_all_is_federated_averaging():
     assert torch.allclose(played(settings).params[0], plain.params[0], atol=2e-5)
 
 
+@pytest.mark.smoke
 def test_a_round_ends_when_its_time_is_up_if_there_is_something():
     settings = FedBuffSettings(rounds=6, goal=CLIENTS, time_seconds=1.0)
     done = played(settings)
@@ -166,7 +167,6 @@ def reached(course, settings):
     return max(seconds for seconds, _, event in done.events if isinstance(event, RoundEnded))
 
 
-@pytest.mark.slow
 def test_with_stragglers_it_takes_at_most_half_as_long():
     synchronous = reached(FEDAVG, FedAvgSettings())
     assert reached(FEDBUFF, FedBuffSettings(goal=4)) <= 0.5 * synchronous
@@ -185,6 +185,7 @@ def test_clients_may_sleep():
     assert simulate(prepare(from_mapping(tables))).trace == done.trace
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "wrong",
     [

@@ -21,6 +21,7 @@ from tests.rounds.kit import Played
 from tests.rounds.quadratics import from_the_optimum
 from tests.rounds.test_durable import Told
 
+pytestmark = pytest.mark.slow
 TRAIN = TrainSpec(lr=0.5, batch_size=8, epochs=2)
 
 
@@ -52,7 +53,6 @@ def halves(played):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.02, 0.5])
 @pytest.mark.parametrize("fraction", [1.0, 0.4])
 def test_it_is_the_loop_that_the_paper_has(fraction, alpha):
@@ -64,7 +64,6 @@ def test_it_is_the_loop_that_the_paper_has(fraction, alpha):
     assert all(torch.allclose(own[seat], gradients[seat], rtol=0, atol=1e-5) for seat in gradients)
 
 
-@pytest.mark.slow
 def test_a_client_that_comes_to_its_minimum_remembers_its_gradient():
     """g_k is the gradient of F_k where the training ended: what makes the minimum of all a fixed point."""
     played = feddyn(train=TrainSpec(lr=0.5, batch_size=1000, epochs=100), rounds=2, alpha=1.0).play()
@@ -77,14 +76,12 @@ def test_a_client_that_comes_to_its_minimum_remembers_its_gradient():
         assert torch.allclose(own[seat], gradient(played, found, played.shards[seat].indices), rtol=0, atol=1e-4)
 
 
-@pytest.mark.slow
 def test_many_local_steps_lead_to_the_minimum_of_all():
     shared = {"rounds": 20, "weights": "equal", "evaluate": "none"}
     averaged = slope(FEDAVG, FedAvgSettings(**shared))
     assert slope(FEDDYN, FedDynSettings(**shared, alpha=0.1)) < averaged / 3
 
 
-@pytest.mark.slow
 def test_cohorts_lead_to_the_minimum_of_all_examples_though_some_clients_have_more():
     settings = FedDynSettings(rounds=80, fraction=0.5, alpha=1.0, weights="examples", evaluate="none")
     assert from_the_optimum(FEDDYN, settings, TrainSpec(epochs=5, lr=0.1, batch_size=100)) < 1e-3
@@ -100,6 +97,7 @@ def test_running_statistics_are_averaged_and_have_no_memory():
     assert bool((played.params[0][-64:] > 0).all()), "variances"
 
 
+@pytest.mark.smoke
 async def test_a_client_s_memory_survives_a_restart():
     played = feddyn()
     learner = played.learner(1)

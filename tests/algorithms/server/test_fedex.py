@@ -16,6 +16,7 @@ from p2pfl.rounds.payload import Payload
 from p2pfl.topology.families import build
 from tests.rounds.by_hand import gradient, is_close, local_of, small
 
+pytestmark = pytest.mark.slow
 RATES = (0.01, 0.3, 1.0)
 
 
@@ -46,7 +47,6 @@ def test_it_is_the_algorithm_of_the_paper():
     assert is_close(played.params[0], params)
 
 
-@pytest.mark.slow
 def test_it_finds_a_rate_that_works_and_leaves_what_diverges():
     tables = {
         "course": {"name": "fedex", "rounds": 12, "over": {"lr": [0.0001, 0.2, 1e6], "batch_size": [8]}},
@@ -58,6 +58,7 @@ def test_it_finds_a_rate_that_works_and_leaves_what_diverges():
     assert last["accuracy"] > 0.7
 
 
+@pytest.mark.smoke
 def test_equal_losses_move_nothing_and_the_rest_is_remembered():
     model = small(FEDEX, FedExSettings()).model
     up, n = Payload(model, tried=2, losses=2), model.layout.numel
@@ -89,6 +90,7 @@ def test_what_cannot_be_tried(over, sentence):
     assert sentence in str(caught.value)
 
 
+@pytest.mark.smoke
 def test_arms_lie_around_the_course_and_within_what_the_policy_has_seen():
     settings = FedExSettings(over={"lr": (0.001, 10.0), "batch_size": (8, 40)}, around=0.25, arms=200)
     first, *others = settings.near(TrainSpec(lr=0.1, batch_size=10), 0)
@@ -107,6 +109,7 @@ def test_a_course_with_around_tries_only_such_arms():
     assert 0.031 < simulate(prepare(from_mapping(tables))).rounds[-1].metrics["likely_lr"] < 0.08
 
 
+@pytest.mark.smoke
 def test_a_personal_theta_takes_adaptive_steps_with_the_clients_own_gains():
     played = small(FEDEX, FedExSettings(rounds=4, over={"lr": RATES}, evaluate="none", personal=True), n=3).play()
     params = played.model.initial

@@ -20,6 +20,7 @@ from tests.rounds.kit import Played
 from tests.rounds.quadratics import apart, quadratics
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 SKEWED = {"train": TrainSpec(lr=0.2, batch_size=4, epochs=2), "split": PartitionSpec("lognormal", sigma=1.2)}
 
 
@@ -60,7 +61,6 @@ def reference(played, rounds):
     return params.float()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"momentum": 0.5}, {"proximal": 0.5}, {"momentum": 0.5, "proximal": 0.5}])
 def test_a_course_is_normalized_averaging(more):
     played = Played(FEDNOVA, FedNovaSettings(rounds=3, evaluate="none"), build("star", 4), **SKEWED)
@@ -85,7 +85,6 @@ def test_who_takes_more_steps_counts_for_more_only_without_it():
     assert (played.params[0] - plain.params[0]).abs().max() > 1e-2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(6), [0]))
 def test_on_quadratics_it_comes_to_the_optimum_where_averaging_does_not(seed):
     """A client goes 1 - (1 - lr)^steps of the way to where it wants to be; who goes further counts for more, unless
@@ -107,6 +106,7 @@ def test_on_quadratics_it_comes_to_the_optimum_where_averaging_does_not(seed):
     assert apart(found, mean(weights)) < 0.3 * apart(plain, mean(weights))
 
 
+@pytest.mark.smoke
 async def test_what_no_gradient_moves_is_averaged():
     """As if only the first two numbers had gradients."""
     played = Played(FEDNOVA, FedNovaSettings(), build("star", 3), train=TrainSpec(lr=0.2, steps=4))

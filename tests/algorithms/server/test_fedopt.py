@@ -144,6 +144,7 @@ def trained(played: Played, params: torch.Tensor, round: int) -> list[FitResult]
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "beta1"), [("adagrad", 0.0), ("adam", 0.9), ("yogi", 0.9)])
 def test_a_course_is_algorithm_2_with_the_momentum_of_the_paper(kind, beta1):
     settings = FedOptSettings(rounds=ROUNDS, server_optimizer=kind, tau=0.1, evaluate="none")
@@ -159,6 +160,7 @@ def test_a_course_is_algorithm_2_with_the_momentum_of_the_paper(kind, beta1):
         torch.testing.assert_close(held, params, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_fedavgm_is_momentum_on_what_clients_move_by(nesterov):
     settings = FedAvgMSettings(
@@ -176,6 +178,7 @@ def test_fedavgm_is_momentum_on_what_clients_move_by(nesterov):
     torch.testing.assert_close(played.params[0], params.float(), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_sgd_at_a_rate_of_one_is_federated_averaging():
     plain = Played(FEDAVG, FedAvgSettings(rounds=ROUNDS, evaluate="none"), build("star", 4)).play()
     settings = FedOptSettings(rounds=ROUNDS, server_optimizer="sgd", server_lr=1.0, server_momentum=0.0)
@@ -193,6 +196,7 @@ def test_the_servers_momentum_gets_through_a_valley_in_rounds_in_which_no_learni
     assert valley(FEDAVGM, heavy, TrainSpec(lr=(2 / 1.1) ** 2), star) < 1e-3
 
 
+@pytest.mark.slow
 def test_what_is_private_stays_and_the_server_descends_by_the_rest():
     settings = FedOptSettings(rounds=ROUNDS, private=("3.*",), evaluate="clients")
     played = small(FEDOPT, settings).play()

@@ -16,6 +16,7 @@ from tests.rounds.descent import cohort, descend
 from tests.rounds.kit import Played
 from tests.rounds.quadratics import apart, quadratics
 
+pytestmark = pytest.mark.slow
 TRAIN = TrainSpec(lr=0.5, batch_size=8, epochs=3)
 
 
@@ -37,7 +38,6 @@ def by_hand(played):
     return w
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stragglers", [0.0, 0.5, 1.0])
 @pytest.mark.parametrize("mu", [0.0, 0.7])
 def test_it_is_the_loop_that_the_paper_has(mu, stragglers):
@@ -75,12 +75,12 @@ def test_mistakes_name_the_field(setting, value, sentence):
         FedProxSettings(**{setting: value})
 
 
+@pytest.mark.smoke
 def test_two_pulls_are_one_too_many():
     with pytest.raises(ConfigError, match=r"train.proximal is 0.1, and course.name is 'fedprox'"):
         fedprox(train=TrainSpec(proximal=0.1)).play()
 
 
-@pytest.mark.slow
 def test_on_quadratics_the_pull_takes_many_local_steps_nearer_to_the_optimum():
     """With curvature h a client goes h / (h + mu) of the way where it is held, and all of it where it is not, if it has
     the steps: then the flattest loss counts for as much as the steepest.

@@ -18,6 +18,7 @@ from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import Sites, played
 from tests.data.graphs.kit import graph_course, site_files
 
+pytestmark = pytest.mark.slow
 COURSE = {"name": "fedsage", "rounds": 6, "generator_rounds": 2, "generator_steps": 3, "generator_lr": 0.03}
 COURSE |= {"hidden": [6], "neighbours": 2, "hide": 0.8}
 DATA = {"source": "tests.data.graphs.kit:planted", "test_share": 0.6}
@@ -50,6 +51,7 @@ def distance(rows, x, wanted):
     return torch.stack([(x[some] - row).square().sum(1).min() for own, some in pairs if some for row in own]).mean()
 
 
+@pytest.mark.smoke
 def test_the_losses_are_those_of_the_paper():
     setup = prepare(course())
     learner, weights = setup.learner(1, Inline()), GENERATOR.initial(0)
@@ -79,7 +81,6 @@ def test_the_losses_are_those_of_the_paper():
     torch.testing.assert_close(GENERATOR.foreign_gradient(theirs, embeddings, x, store.edge_index, 9), theirs.grad)
 
 
-@pytest.mark.slow
 def test_the_course_is_the_loop_of_the_paper():
     setup = prepare(course())
     learners = {seat: setup.learner(seat, Inline()) for seat in (1, 2, 3)}
@@ -117,7 +118,6 @@ def test_the_course_is_the_loop_of_the_paper():
     torch.testing.assert_close(simulate(setup).params, params, atol=1e-4, rtol=0)
 
 
-@pytest.mark.slow
 def test_all_may_restart_in_every_round():
     setup = prepare(course())
     learners = {seat: setup.learner(seat, Inline()) for seat in (1, 2, 3)}
@@ -135,13 +135,13 @@ def test_all_may_restart_in_every_round():
     assert torch.equal(params, simulate(setup).params)
 
 
+@pytest.mark.smoke
 def test_clients_may_miss_any_stage():
     outcome = simulate(prepare(course(course={"fraction": 0.6, "rounds": 14})))
     assert len(outcome.rounds) == 14 and not outcome.hopeless
     assert outcome.rounds[-1].metrics["accuracy"] > 0.7 > outcome.rounds[3].metrics["accuracy"]
 
 
-@pytest.mark.slow
 async def test_hosts_end_with_the_model_of_the_simulation(tmp_path):
     source = site_files(tmp_path)
     config = course(course={"evaluate": "clients"}, data={"source": source}, partition={"scheme": "own"})

@@ -16,6 +16,7 @@ def averaged(rounds, **settings):
     return Played(FEDSWA, FedSwaSettings(rounds=rounds, evaluate="none", **settings), build("star", 4)).play()
 
 
+@pytest.mark.slow
 def test_the_result_is_the_mean_of_the_last_models_of_federated_averaging():
     models = {
         rounds: Played(FEDAVG, FedAvgSettings(rounds=rounds, evaluate="none"), build("star", 4)).play().params[0]

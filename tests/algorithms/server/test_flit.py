@@ -47,6 +47,7 @@ def by_hand(received, shard, seed, settings):
     return w
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variant",
     [{}, {"vat": 0.5}, {"vat": 0.5, "focus": 0.0}, {"against_received": False, "focus": 2.0}],
@@ -62,6 +63,7 @@ def test_it_is_the_algorithm_of_the_paper(variant):
     assert not played.missing and torch.allclose(played.params[0], w, atol=2e-4 if settings.vat else 1e-6)
 
 
+@pytest.mark.slow
 def test_a_training_that_continues_from_a_checkpoint_has_its_omega(tmp_path):
     class Crashing(FocusedTask):
         steps = 0

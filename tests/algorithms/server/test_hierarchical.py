@@ -64,6 +64,7 @@ def test_it_is_the_loop_that_the_paper_has(topology, edge_rounds):
     assert all(torch.equal(params, played.params[0]) for params in played.params)
 
 
+@pytest.mark.slow
 def test_with_one_edge_round_it_is_federated_averaging_over_all_leaves():
     """A mean of means, weighted by what is below, is the mean over all: so for one round from one model."""
     played = hierarchical(rounds=1, train=TrainSpec(lr=0.5, batch_size=1000)).play()
@@ -75,6 +76,7 @@ def test_with_one_edge_round_it_is_federated_averaging_over_all_leaves():
     torch.testing.assert_close(played.params[0].double(), mean, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_star_without_edges_is_federated_averaging_to_the_last_bit():
     star = build("star", 5)
     plain = Played(FEDAVG, FedAvgSettings(rounds=2), star).play()
@@ -175,6 +177,7 @@ def test_who_asks_edges_gives_them_the_time_for_their_rounds(edge_rounds, seat, 
     assert _rounds_below(DEEP, seat, edge_rounds) == deadlines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [UNEVEN, DEEP], ids=["uneven", "deep"])
 def test_an_edge_with_a_straggler_is_still_in_time_for_its_root(topology):
     played = hierarchical(topology, recast=slow(6), deadline_seconds=5.0, edge_rounds=2, evaluate="none").play()

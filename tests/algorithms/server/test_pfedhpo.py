@@ -14,7 +14,10 @@ from p2pfl.rounds.server.strategy import SingleUpdate
 from tests.benchmarks.tuning import two_halves
 from tests.rounds.by_hand import LR, is_close, small
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 def test_with_one_arm_the_last_quarter_is_federated_averaging_from_the_start():
     tuned = small(PFEDHPO, PFedHpoSettings(rounds=8, over={"lr": (LR,)})).play()
     assert is_close(tuned.params[0], small(FEDAVG, FedAvgSettings(rounds=2)).play().params[0])

@@ -34,6 +34,7 @@ def reference(played, rounds, q):
     return torch.from_numpy(params).float()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("q", [0.5, 1.0, 5.0])
 def test_a_course_is_algorithm_2(q):
     played = Played(QFEDAVG, QFedAvgSettings(rounds=3, q=q, evaluate="none"), build("star", 4)).play()
@@ -42,6 +43,7 @@ def test_a_course_is_algorithm_2(q):
         torch.testing.assert_close(held, expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_without_fairness_it_is_federated_averaging():
     plain = Played(FEDAVG, FedAvgSettings(rounds=3, evaluate="none"), build("star", 4)).play()
     played = Played(QFEDAVG, QFedAvgSettings(rounds=3, q=0.0, evaluate="none"), build("star", 4)).play()

@@ -21,6 +21,7 @@ from tests.rounds.kit import Normalised, Played
 from tests.rounds.quadratics import from_the_optimum
 from tests.rounds.test_durable import Told
 
+pytestmark = pytest.mark.slow
 TRAIN = TrainSpec(lr=0.5, batch_size=8, epochs=2)
 
 
@@ -55,7 +56,6 @@ def halves(played):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("server_lr", [1.0, 0.6])
 @pytest.mark.parametrize("fraction", [1.0, 0.4])
 def test_it_is_the_loop_that_the_paper_has(fraction, server_lr):
@@ -82,7 +82,6 @@ def slope(course, settings):
     return float(torch.stack(slopes).mean(0).norm())
 
 
-@pytest.mark.slow
 def test_many_local_steps_lead_to_the_minimum_of_all():
     """Averaging stops where the clients' ways cancel out, which is somewhere else."""
     shared = {"rounds": 20, "weights": "equal", "evaluate": "none"}
@@ -90,7 +89,6 @@ def test_many_local_steps_lead_to_the_minimum_of_all():
     assert slope(SCAFFOLD, ScaffoldSettings(**shared)) < averaged / 3
 
 
-@pytest.mark.slow
 def test_cohorts_lead_to_the_minimum_of_all_examples_though_some_clients_have_more():
     settings = ScaffoldSettings(rounds=80, fraction=0.5, evaluate="none")
     assert from_the_optimum(SCAFFOLD, settings, TrainSpec(epochs=5, lr=0.1, batch_size=100)) < 1e-3
@@ -143,6 +141,7 @@ def test_training_that_does_not_tell_the_mean_gradient(train, sentence):
         scaffold(train=train).play()
 
 
+@pytest.mark.smoke
 def test_the_server_has_to_move():
     with pytest.raises(ConfigError, match=r"course.server_lr is 0; it must be above 0"):
         ScaffoldSettings(server_lr=0)

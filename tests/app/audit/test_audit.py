@@ -26,7 +26,7 @@ from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.loop import run_virtual
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 HEART = Path(__file__).parents[2] / "published" / "heart.csv"
 NOISE = {"mode": "ldp", "noise_multiplier": 2.0, "deterministic_noise": True}
@@ -56,7 +56,6 @@ def seen(setup: Setup) -> torch.Tensor:
     return first.after - first.before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [*({"name": name} for name in AUDITED), {"name": "dpsgd", "order": "combine"}])
 def test_the_curious_node_reads_the_update_of_each_audited_algorithm(settings: dict[str, Any]) -> None:
     setup = course(settings)
@@ -87,7 +86,6 @@ def test_only_rounds_with_the_seat_count_also_in_a_sum() -> None:
     assert rounds[0] == rounds[1] and 0 < len(rounds[0]) < 6
 
 
-@pytest.mark.slow
 def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
     setup = course(train={"batch_size": 1})
     found = audited(setup).run("inversion of one step")
@@ -101,7 +99,6 @@ def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
         torch.testing.assert_close(pixels[..., 0], found.pairs.true[0, 0], atol=0.01, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     privacy = {"mode": "ldp", "unit": "example", "epsilon": 3.0, "deterministic_noise": True}
@@ -113,7 +110,6 @@ def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     assert (private.outcome, private.score, clipped.outcome) == ("failed", 0, "succeeded")
 
 
-@pytest.mark.slow
 def test_a_search_recovers_the_digit_of_a_cnn() -> None:
     assert audited(course(model={"name": "cnn", "hidden": [32]})).run("inversion").score == 1
 
@@ -126,12 +122,12 @@ def test_members_of_a_small_site_are_found_unless_there_is_noise() -> None:
     assert (plain.outcome, noised.outcome) == ("succeeded", "failed")
 
 
+@pytest.mark.smoke
 def test_an_exact_row_counts_though_guesses_come_near_other_rows() -> None:
     setup = course(data={"source": str(HEART), "label": "ill", "drop": ["hospital", "test"]}, topology={"n": 3})
     assert audited(setup).run("inversion").score == 1
 
 
-@pytest.mark.slow
 def test_classes_are_drawn_unless_there_is_noise() -> None:
     tables = {"topology": {"n": 3}, "train": {}, "model": {"name": "logistic"}}
     courses = (course({"rounds": 2}, **tables, privacy=each) for each in ({}, NOISE))
@@ -139,7 +135,6 @@ def test_classes_are_drawn_unless_there_is_noise() -> None:
     assert (plain.outcome, noised.outcome) == ("succeeded", "failed")
 
 
-@pytest.mark.slow
 def test_a_property_is_inferred_unless_there_is_noise() -> None:
     tables = {"topology": {"n": 3}, "train": {}, "data": {"source": str(HEART), "label": "ill"}}
     secret = {**NOISE, "deterministic_noise": False}  # else each repeated round would have the same noise
@@ -148,7 +143,6 @@ def test_a_property_is_inferred_unless_there_is_noise() -> None:
     assert noised.score is not None and plain.score is not None and noised.score < 0.96 < plain.score
 
 
-@pytest.mark.slow
 def test_the_page_has_the_row_of_a_patient_in_its_units(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     lines = HEART.read_text().splitlines()
     (tmp_path / "h.csv").write_text("\n".join([lines[0].replace("rate", "<b>rate"), *lines[1:]]))
@@ -165,7 +159,6 @@ def test_the_page_has_the_row_of_a_patient_in_its_units(tmp_path: Path, capsys: 
     assert "&lt;b&gt;rate" in page and "<b>" not in page and "http" not in page and "Only an epsilon" in page
 
 
-@pytest.mark.slow
 def test_output_and_page_name_the_epsilon_and_its_limit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = ["--data", str(tmp_path / "h.csv"), "--label", "ill", "--partition.scheme", "iid", "--topology.n", "3"]
     noise = "--privacy.mode ldp --privacy.unit example --privacy.epsilon 3 --train.steps 1 --course.rounds 1"
@@ -202,7 +195,6 @@ def test_a_failed_inversion_gives_its_threshold_and_shows_each_candidate_once() 
     assert found.pairs is not None and len(found.pairs.found) == 1  # both units of the layer give the same row
 
 
-@pytest.mark.slow
 def test_a_category_is_named_in_words(tmp_path: Path) -> None:
     rows = "".join(f"{('Female', 'Male')[at % 2]},{at % 7},{at % 3 % 2}\n" for at in range(200))
     (tmp_path / "t.csv").write_text(f"gender,age,ill\n{rows}")
@@ -210,6 +202,7 @@ def test_a_category_is_named_in_words(tmp_path: Path) -> None:
     assert "gender is always Female" in audited(setup).run("property").sentence
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 def test_time_limits_the_simulation_and_the_attacks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     audit = Audit(Eavesdropper(course({"name": name}), 1), 30, seconds=-1)
@@ -228,7 +221,6 @@ def test_an_interrupt_leaves_no_page(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "wrong",
     [

@@ -14,6 +14,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import to_mapping
 from tests.attacks.test_vertical import OPEN, shared
 
+pytestmark = pytest.mark.slow
 RNG = np.random.default_rng(0)
 OWN, NUMBERS = RNG.normal(size=500), dict(zip("abcd", RNG.normal(size=(4, 500)), strict=True))
 FLAGS = {name: 1 * (each > 0) for name, each in NUMBERS.items()}
@@ -26,7 +27,6 @@ def findings(folder: Path, theirs: dict[str, Any], **course: Any) -> list[Any]:
     return [audit.run(name) for name in audit.attacks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("theirs", [FLAGS, NUMBERS])
 def test_scores_show_whole_rows_only_in_a_course_that_says_so(tmp_path: Path, theirs: dict[str, Any]) -> None:
     whole, _, _ = findings(tmp_path, theirs, rounds=6, columns_per_score=0)
@@ -35,14 +35,12 @@ def test_scores_show_whole_rows_only_in_a_course_that_says_so(tmp_path: Path, th
     assert whole.score < 0.25 and labels.outcome == "failed"
 
 
-@pytest.mark.slow
 def test_a_party_with_many_columns_recovers_labels(tmp_path: Path) -> None:
     many = {f"c{at}": each for at, each in enumerate(np.random.default_rng(1).normal(size=(300, 500)))}
     labels = findings(tmp_path, many, **OPEN)[2]
     assert labels.outcome == "succeeded" and labels.score > labels.guessing + 0.15
 
 
-@pytest.mark.slow
 def test_trees_show_bins_and_labels(tmp_path: Path) -> None:
     whole, _, labels = findings(tmp_path, FLAGS, name="vertical-boost", rounds=20)
     assert whole.outcome == "succeeded" and whole.score > 0.9 and labels.score > labels.guessing + 0.2
@@ -54,6 +52,7 @@ def test_trees_show_bins_and_labels(tmp_path: Path) -> None:
     assert values.score == pytest.approx(np.e / (1 + np.e), abs=0.2)
 
 
+@pytest.mark.smoke
 def test_the_command_takes_a_vertical_course(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -16,7 +16,7 @@ import p2pfl
 from tests.app.client.sites import files
 from tests.end_to_end.process import free_port
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 SERVER = 'topology.n = 2\n[course]\nname = "fedavg"\nrounds = 5\n'
 PEERS = 'topology.n = 3\n[course]\nname = "fedavg"\nrounds = 5\ncoordinator = "elect"\nserver_trains = true\n'
@@ -46,7 +46,6 @@ def kept_weight(home: Path, seat: int) -> float:
     return float(load_file(file)["weight"][0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [SERVER, PEERS], ids=["server", "peers"])
 @pytest.mark.parametrize("late_loss", [1e6, math.nan])
 async def test_each_script_that_trains_fails(tmp_path: Path, course: str, late_loss: float) -> None:

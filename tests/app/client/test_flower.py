@@ -22,7 +22,10 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.state_entries import StateDict, StateEntry, entries_of
 from tests.end_to_end.process import Running, launch, places
 
-pytestmark = pytest.mark.filterwarnings("ignore:'click:DeprecationWarning")  # by packages that flwr imports
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:'click:DeprecationWarning"),
+]  # by packages that flwr imports
 
 APPS = Path(__file__).with_name("flower_apps")
 COURSE = """
@@ -96,7 +99,6 @@ def trained_by(text: str, net: nn.Module, tmp_path: Path):
     return vector, told
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", [AS_LIST, BY_NAME], ids=["list", "names"])
 def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path) -> None:
     vector, told = trained_by(text, net := Tangled(), tmp_path)
@@ -105,7 +107,6 @@ def test_an_app_gets_and_returns_the_whole_state_dict(text: str, tmp_path: Path)
     assert told == [4, {"loss": 1.0, "epsilon": 2.5}]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -149,6 +150,7 @@ def evaluate(message, context):
     assert found.score({"w": np.zeros(1, np.float32)}, TrainSpec(batch_size=8), 2) == (5, {"accuracy": 0.5, "f1": 0.25})
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("fit", "sentence"),
     [
@@ -169,6 +171,7 @@ app = ClientApp(client_fn=lambda context: Mine().to_client())
         app(tmp_path, text).fit(weights, TrainSpec(), 0)
 
 
+@pytest.mark.smoke
 def test_mistakes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(ConfigError, match=r"neither a ClientApp nor a function client_fn\(context\)"):
         app(tmp_path, "def app(one, two):\n    pass\n")
@@ -187,7 +190,6 @@ async def joined(home: Path, peer: str, name: str) -> Running:
     return Running(await asyncio.create_subprocess_exec(*command, *places(home), "--json", stdout=PIPE, stderr=PIPE))
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded("sklearn.datasets")
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
@@ -208,7 +210,6 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
     assert metrics["client_loss"] < 1.5
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded("sklearn.datasets")
 async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:

@@ -109,6 +109,7 @@ def test_a_failed_message_leaves_the_state_alone_and_its_text_at_the_client(proj
     assert "KeyError" in at_server and "secret" not in at_server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["server", "all"])
 def test_an_app_that_fails_is_no_success(who, project, capsys):
     assert simulate(project(), 2, f"fails={who}") == 1
@@ -161,6 +162,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [PLAIN, MASKED], ids=["server_fn", "secagg+"])
 def test_the_older_interface_and_secure_aggregation(ending, project):
     assert simulate(project(OLDER + ending), 3) == 0
@@ -221,6 +223,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_rounds_of_an_app_that_does_not_number_them(nodes, project):
     assert simulate(project(BY_HAND + UNNUMBERED), nodes) == 0
@@ -342,6 +345,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.slow
 def test_the_seed_of_a_client_reaches_nobody_and_that_of_the_program_repeats_the_run(project):
     app, runs = project(SEEDING), []
     FlowerProject.read(Path(app)).load("clientapp")

@@ -21,7 +21,7 @@ from tests.app.client.sites import files
 from tests.app.client.test_training_loop import arrays, hub, mine
 from tests.end_to_end.process import free_port
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 COMMON = "now holds the global weights with which round 2 began"
 SERVER = 'name = "fedavg"\nserver_trains = true'
@@ -37,8 +37,8 @@ class EnoughError(Exception):
     [
         "done, then break",
         "done, then raise",
-        pytest.param("break", marks=pytest.mark.slow),
-        pytest.param("raise", marks=pytest.mark.slow),
+        "break",
+        "raise",
     ],
 )
 async def test_the_model_goes_back_to_the_start_of_its_round(
@@ -61,6 +61,7 @@ async def test_the_model_goes_back_to_the_start_of_its_round(
     assert COMMON in caplog.text
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("has_block", [False, True], ids=["for", "with"])
 async def test_a_module_has_common_weights_right_after_a_plain_loop(has_block: bool, tmp_path: Path) -> None:
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
@@ -83,7 +84,6 @@ async def test_a_module_has_common_weights_right_after_a_plain_loop(has_block: b
         assert await asyncio.to_thread(script) == 1
 
 
-@pytest.mark.slow
 async def test_a_diverged_model_goes_back_and_a_resized_one_keeps_its_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -143,7 +143,6 @@ async def together(*scripts: Coroutine[Any, Any, tuple[float, float]]) -> list[t
     return [task.result() for task in tasks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [PEERS, f'{SERVER}\nprivacy = "secagg"'], ids=["peers", "server"])
 @pytest.mark.parametrize("is_done", [False, True], ids=["before done", "after done"])
 async def test_scripts_that_break_in_one_round_end_with_the_same_weights(
@@ -173,7 +172,6 @@ async def test_scripts_that_break_in_one_round_end_with_the_same_weights(
     assert "has not reached" not in caplog.text
 
 
-@pytest.mark.slow
 async def test_a_busy_loop_still_gets_the_round_in_which_the_server_has_left(tmp_path: Path) -> None:
     sites, has_left = Sites(tmp_path, SERVER, 2), asyncio.Event()
 
@@ -185,7 +183,6 @@ async def test_a_busy_loop_still_gets_the_round_in_which_the_server_has_left(tmp
     assert await together(server(), sites.script(1, 2, pause=has_left)) == [(1.5, 1.5)] * 2
 
 
-@pytest.mark.slow
 async def test_the_others_go_on_when_one_peer_breaks(tmp_path: Path) -> None:
     sites = Sites(tmp_path, PEERS, 4)
     left, *others = await together(sites.script(0, 2), *(sites.script(seat, None) for seat in (1, 2, 3)))
@@ -193,7 +190,6 @@ async def test_the_others_go_on_when_one_peer_breaks(tmp_path: Path) -> None:
     assert others == [pytest.approx((2.5 + 3 * (2 + 3 + 4),) * 2, abs=1e-2)] * 3
 
 
-@pytest.mark.slow
 async def test_a_script_leaves_though_its_round_never_reaches_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -207,7 +203,6 @@ async def test_a_script_leaves_though_its_round_never_reaches_another(
     assert "round 2 has not reached" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "last", "expected"),
     [

@@ -21,7 +21,7 @@ from tests.app.client.sites import course, federation, flat, rows, sent
 from tests.matrix.table import ALGORITHMS, prepared
 from tests.reference.own_code import refusal
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 CELLS = [
     pytest.param(kind, name, marks=() if kind == "module" or name == "choco" else pytest.mark.full)
@@ -40,18 +40,15 @@ async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: floa
             torch.testing.assert_close(flat(weights), outcome.own.get(seat, outcome.params), atol=within, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), CELLS)
 async def test_a_cell_that_runs(kind: str, name: str, tmp_path: Path) -> None:
     await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step, arrays=kind == "arrays")
 
 
-@pytest.mark.slow
 async def test_an_optimizer_may_have_the_momentum_with_which_the_algorithm_calculates(tmp_path: Path) -> None:
     await agrees(course("fednova", {"train": {"momentum": 0.5}}), tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_the_other_cells_are_refused(name: str) -> None:
     for kind in ("module", "arrays"):
@@ -63,7 +60,6 @@ def test_the_other_cells_are_refused(name: str) -> None:
     assert offered == (not refusal("without torch", name))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "within"),
     [

@@ -15,7 +15,7 @@ from p2pfl.app.course.building.notes import privacy_notes
 from tests.app.client.sites import files
 from tests.app.client.test_training_loop import hub
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 Site = Callable[..., Coroutine[None, None, None]]
 
@@ -50,7 +50,6 @@ async def play(home: Path, course: str, *sites: Site) -> None:
         await run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "more"),
     [("", ""), ('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
@@ -66,7 +65,6 @@ async def test_each_site_gets_the_notes_on_privacy(
     assert [printed.count(f"note: {note}") for note in notes] == [3] * len(notes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("site", [script, application])
 async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], site: Site

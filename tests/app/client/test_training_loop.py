@@ -38,7 +38,7 @@ name = "logistic"
 lr = 0.5
 """
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 @asynccontextmanager
@@ -113,7 +113,6 @@ async def test_an_update_of_zero_is_warned_of_once(
     assert caplog.text.count("exactly zero") == warnings
 
 
-@pytest.mark.slow
 async def test_a_plain_loop_resumes_after_an_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The run stays unfinished, whatever ends the loop. The server goes on without a client that says goodbye."""
     trained = []
@@ -177,7 +176,6 @@ async def test_forked_processes_do_not_hold_the_locks_of_the_client(tmp_path: Pa
                 os.close(end)
 
 
-@pytest.mark.slow
 async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) -> None:
     """The server needs one of two clients for a round. One of them trains until the other one is in round 3."""
     begun, ahead, seen = asyncio.Event(), asyncio.Event(), list[int]()
@@ -212,7 +210,6 @@ async def test_a_loop_announces_that_it_may_hold_the_gil(tmp_path: Path, monkeyp
         assert MAX_PAUSE_SECONDS in announced
 
 
-@pytest.mark.slow
 async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
     model = arrays()
     async with hub(tmp_path) as (address, _):
@@ -241,6 +238,7 @@ async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
                     round.done(5)
 
 
+@pytest.mark.smoke
 def test_mistakes_before_a_loop(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="peers is empty; give the address"):
         p2pfl.join((), arrays())
@@ -256,7 +254,6 @@ def test_mistakes_before_a_loop(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.slow
 async def test_the_server_cannot_compute_what_a_loop_draws(tmp_path: Path) -> None:
     async def drawn(name: str, **policy: Any) -> list[float]:
         """What a loop draws in three rounds and evaluations. It is stopped in the second round, which it repeats."""

@@ -16,7 +16,7 @@ from tests.app.client.sites import files
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
 def scaled(largest):
@@ -59,6 +59,7 @@ async def test_a_policy_that_requires_masks_keeps_filled_buffers_from_leaving(tm
         await run(tmp_path, [scaled(5.0) for _ in range(4)], step, course, require="secure-sum")
 
 
+@pytest.mark.smoke
 def test_such_a_policy_allows_pretrained_statistics_and_sends_no_integers():
     model = nn.BatchNorm1d(2)
     model(torch.randn(4, 2))

@@ -18,6 +18,7 @@ from p2pfl.app.terminal.words import command_line
 from p2pfl.link.address import parse_address
 from tests.end_to_end.process import places
 
+pytestmark = pytest.mark.slow
 REPR = re.compile(r"<[A-Z]\w*[ >]")
 END = ["result:", "final", "run", "next:"]
 
@@ -36,7 +37,6 @@ def starts(lines: list[str]) -> list[str]:
     return [line.split()[0] for line in lines]
 
 
-@pytest.mark.slow
 def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed(capsys, "simulate", "digits", "--course.rounds", "3", "--runs", "my runs", "--run", "a")
     assert starts(lines[:6]) == ["fedavg", "note:", "round", "round", "round", "the"]
@@ -49,7 +49,6 @@ def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str])
     assert all(line in Path("my runs/a/log.txt").read_text() for line in details)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["-v"]])
 def test_on_a_terminal_a_bar_replaces_the_lines(
     options: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -61,7 +60,6 @@ def test_on_a_terminal_a_bar_replaces_the_lines(
     assert text.count(" MB  accuracy") == (3 if options else 0)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 def test_the_command_after_a_search_works(capsys: pytest.CaptureFixture[str]) -> None:
     search = ["--over", "train.lr=0.1,0.2", "--scheduler", "grid", "--course.rounds", "1", "--runs", "my runs"]
@@ -70,6 +68,7 @@ def test_the_command_after_a_search_works(capsys: pytest.CaptureFixture[str]) ->
     assert starts(printed(capsys, *shlex.split(lines[-1])[-2:])[-4:]) == END
 
 
+@pytest.mark.smoke
 def test_a_printed_command_works_without_p2pfl_on_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     words = shlex.split(command_line("--version"))
@@ -77,7 +76,6 @@ def test_a_printed_command_works_without_p2pfl_on_the_path(monkeypatch: pytest.M
     assert subprocess.run(words, capture_output=True, check=True).stdout.startswith(b"p2pfl ")
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course = ["--course", "digits", "--topology.n", "2", "--course.rounds", "3", "--listen", ":0"]

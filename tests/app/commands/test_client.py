@@ -32,6 +32,7 @@ from tests.chaos.record import committed
 from tests.end_to_end.process import Running, node, places
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 COURSE = """
 seed = 7
 [course]
@@ -167,7 +168,6 @@ async def address(host: TrainerNode) -> str:
     return host.node.addresses[0]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("library", ["numpy", full("jax")])
 async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(library: str, tmp_path: Path) -> None:
@@ -209,7 +209,6 @@ async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(libr
     assert "client_accuracy" in expected
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_who_is_killed_goes_on_by_the_same_command_and_nothing_counts_twice(tmp_path: Path) -> None:
     """Killed when its first update has been sent, in the middle of its second training, when the course is over, and
@@ -232,7 +231,6 @@ async def test_who_is_killed_goes_on_by_the_same_command_and_nothing_counts_twic
     assert [round.seats for round in committed(tmp_path / "0").values()] == [(1,)] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     "changed",
@@ -278,6 +276,7 @@ def test_mistakes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "has no class or function 'fitt'" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_a_function_is_told_how_the_other_hosts_scale_features() -> None:
     """It reads its examples itself, so nobody else can do it."""
     kind = DataSchema(shape=(1,), scaling=Scaling((41.0,), (9.5,)))

@@ -24,6 +24,7 @@ from p2pfl.sim.network import NetworkSpec
 from tests.manual import ways_in
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 PEOPLE = "Age;Outcome;Weight\n" + "".join(f"{20 + n};{'ill' if n % 3 else 'well'};{60 + n % 7},5\n" for n in range(40))
 HOUSES = "rooms,price\n" + "".join(f"{1 + n % 5},{100_000 + 1_037 * n}\n" for n in range(60))
 
@@ -34,7 +35,6 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow
 def test_a_course_for_a_table_runs(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "people.csv").write_text(PEOPLE)
     assert main(["init", "--data", "people.csv"]) == 0
@@ -82,7 +82,6 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     assert 'note: course.privacy = "plain"' in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "name", "privacy"),
     [
@@ -158,6 +157,7 @@ def test_a_mistake_writes_nothing(
     assert (here / "old" / "course.toml").read_text() == "mine"
 
 
+@pytest.mark.smoke
 def test_a_course_for_a_function_that_loads_data(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "load.py").write_text("import numpy as np\ndef rows(): return np.eye(40), np.arange(40) % 2\n")
     assert main(["init", "course", "--data", "./load.py:rows"]) == 0
@@ -202,6 +202,7 @@ def test_each_decision_about_a_messy_table_is_written_with_its_reason(here: Path
     assert len(rows) == 3 and sum(map(len, rows)) == len(set().union(*rows)) == len(setup.dataset.train_indices)
 
 
+@pytest.mark.smoke
 def test_options_of_the_data_win_and_files_stand_for_sites(here: Path) -> None:
     for name, rows in (("a", 100), ("b", 150)):
         messy(here / f"{name}.csv", rows)
@@ -223,7 +224,6 @@ def test_a_name_of_a_column_cannot_leave_its_comment(here: Path) -> None:
     assert load_config("course.toml").data.drop == ("x\nrounds = 1_id",)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "scaffold", "fedbuff", "ditto", "fedopt"])
 def test_settings_that_an_algorithm_refuses_are_left_out(here: Path, algorithm: str) -> None:
     messy(here / "t.csv")
@@ -237,7 +237,6 @@ def test_row_numbers_without_a_name_and_short_ids_are_dropped(here: Path) -> Non
     assert prepare(load_config("course.toml")).dataset.features == ("a",)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedavg", "dpsgd"])
 def test_an_endless_course_runs_with_the_printed_command(
     algorithm: str, here: Path, capsys: pytest.CaptureFixture[str]
@@ -259,7 +258,6 @@ def test_an_open_course_gets_what_suits_it(algorithm: str, has_server: bool, her
     assert "course.endless" in text and ("# managers = " in text) is not has_server
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 def test_epsilon_writes_a_private_course_that_learns(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     heart = Path(__file__).parents[2] / "published" / "heart.csv"
@@ -276,7 +274,6 @@ def test_epsilon_writes_a_private_course_that_learns(here: Path, capsys: pytest.
     assert report["metrics"]["accuracy"] > 0.72
 
 
-@pytest.mark.slow
 def test_epsilon_lists_no_rare_value_and_keeps_what_the_user_gives(here: Path, capsys) -> None:
     rows = (
         f"{20 + n % 30},{'Oslo' if n else 'Utsira'},k{n % 8},{n % 7 or ''},{100_000 + 1_037 * n}\n" for n in range(60)
@@ -298,6 +295,7 @@ def test_epsilon_that_cannot_work_is_refused(arguments: list[str], here: Path, c
     assert not (here / "course.toml").exists()
 
 
+@pytest.mark.smoke
 def test_epsilon_keeps_the_column_of_persons(here: Path) -> None:
     (here / "visits.csv").write_text(
         "patient_id,age,label\n" + "".join(f"p{n // 2},{n % 50},{n % 3 > 0}\n" for n in range(200))
@@ -309,7 +307,6 @@ def test_epsilon_keeps_the_column_of_persons(here: Path) -> None:
     assert sum(shard.units for shard in prepare(config).shards.values()) <= 100  # nobody is at two sites
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows_each", "more", "person"),
     [
@@ -357,6 +354,7 @@ def test_each_update_has_rows_of_ten_persons_however_many_each_has(here: Path) -
     assert 9 * 140 < train.steps * train.batch_size < 20 * 140
 
 
+@pytest.mark.smoke
 def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "people.csv").write_text(PEOPLE)
     (here / "one.csv").write_text(PEOPLE.replace("well", "ill"))
@@ -368,7 +366,6 @@ def test_trees_get_a_size_and_a_sentence_on_single_rows(here: Path, capsys: pyte
         assert "--epsilon" in note
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "more", "mode"),
     [
@@ -402,7 +399,6 @@ def test_epsilon_lists_no_rare_text_as_missing(here: Path) -> None:
     assert data.drop == ("dose",) and "<5" in data.missing_values and "Miller" not in (here / "course.toml").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("every", "epsilon", "warns"), [(20, "0.3", True), (20, "3", False), (2, "0.3", False)])
 def test_a_rare_class_drowns_in_less_noise(every: int, epsilon: str, warns: bool, here: Path, capsys) -> None:
     rows = (",".join(str(n % (11 + k)) for k in range(15)) + f",{n % every == 0}\n" for n in range(1500))
@@ -420,7 +416,6 @@ def test_noisy_statistics_count_flags_and_warn_of_too_few_rows(rows: int, warned
     assert (data.categories, [*data.ranges]) == ({"ill": ("0", "1")}, ["age"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, full(1), full(2)])
 def test_the_network_is_as_good_as_a_linear_model_on_a_small_table(seed: int, here: Path) -> None:
     frame = load_diabetes(as_frame=True, scaled=False).frame.sample(frac=1, random_state=seed)
@@ -441,7 +436,6 @@ def test_an_open_course_among_peers_begins_with_the_nodes_that_were_asked_for(he
     assert load_config("course.toml").topology.least == 5
 
 
-@pytest.mark.slow
 def test_peers_do_not_learn_a_small_table_by_heart(here):
     x, progress = load_diabetes(as_frame=True, return_X_y=True)
     x, y, files = x / x.std(), (progress > 140).astype(int), ["a.csv", "b.csv", "c.csv"]
@@ -464,6 +458,7 @@ def test_peers_get_the_command_of_the_readme_and_no_setting_of_a_server(here: Pa
     assert not re.search(r"server_|\b(seat|hub|author|founder)", said + text)
 
 
+@pytest.mark.smoke
 def test_the_advice_lists_every_host_and_the_code_that_it_must_allow(here: Path, capsys) -> None:
     (here / "mine.py").write_text(
         "from torch import nn\ndef net(): return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))"
@@ -473,6 +468,7 @@ def test_the_advice_lists_every_host_and_the_code_that_it_must_allow(here: Path,
     assert node.count(":7700") == 6 and "--code ./mine.py:net" in node
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("more", "settings"),
     [

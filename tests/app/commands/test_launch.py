@@ -31,6 +31,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.smoke
 def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").write_text(TELLING)
     assert main(["launch", "--course", "c.toml", "2", str(script), "--data", "{rank}.csv"]) == 0
@@ -38,6 +39,7 @@ def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixt
     assert lines == ["[0] 0 2 --data 0.csv c.toml 0", "[1] 1 2 --data 1.csv c.toml 1"]
 
 
+@pytest.mark.slow
 def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").write_text(FAILING)
     assert main(["launch", "2", str(script), str(tmp_path / "pid")]) != 0

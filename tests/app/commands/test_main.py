@@ -17,6 +17,7 @@ from p2pfl.app.commands.main import COMMANDS, loading, main
 from p2pfl.app.terminal.exit_codes import EXIT_CODES
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 
 
@@ -31,7 +32,6 @@ def test_without_a_command_it_lists_them(capsys: pytest.CaptureFixture[str]) -> 
     assert len(others) > 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [*([name] for name in COMMANDS), ["simulate", DIGITS], ["node", "--course", DIGITS], ["topology", "show"]],
@@ -128,7 +128,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("arguments", MISTAKES, ids=" ".join)
 def test_a_mistake_is_one_line_and_exit_code_2(
     arguments: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -165,7 +164,6 @@ def test_an_interrupt_while_torch_is_loaded_is_not_swallowed(monkeypatch: pytest
 RUN = [sys.executable, "-c", "from p2pfl.app.commands.main import run; run()", "simulate", DIGITS]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [full(["--json", "--course.rounds", "2"]), ["--help"]], ids=["json", "help"])
 def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[str]) -> None:
     command = [*RUN, "--runs", str(tmp_path), *options]
@@ -177,7 +175,6 @@ def test_who_reads_no_further_gets_no_traceback(tmp_path: Path, options: list[st
     assert done.stderr == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--json"], full([])], ids=["json", "text"])
 @pytest.mark.preloaded
 def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, options: list[str]) -> None:
@@ -189,6 +186,7 @@ def test_a_run_goes_on_while_the_disk_behind_stdout_is_full(tmp_path: Path, opti
     assert (tmp_path / "a" / "report.json").exists()
 
 
+@pytest.mark.smoke
 def test_the_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == f"p2pfl {version('p2pfl-aio')}\n"
@@ -212,7 +210,6 @@ def loaded_by(command: str) -> list[str]:
     return subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "unneeded"),
     [
@@ -236,7 +233,6 @@ def test_a_command_starts_without_the_modules_of_others(command: str, unneeded: 
     assert set(unneeded).intersection(loaded_by(command)) == set()
 
 
-@pytest.mark.slow
 def test_help_and_early_mistakes_need_no_torch(tmp_path: Path) -> None:
     program = """
 import contextlib, sys
@@ -254,7 +250,6 @@ assert "torch" not in sys.modules
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
 def test_a_method_on_tables_is_written_and_simulated_without_torch(tmp_path: Path) -> None:
     program = """
 import sys
@@ -267,7 +262,6 @@ for line in ("sample a.csv --seed 1", "init --data a.csv --algorithm glm", "simu
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
 def test_a_plain_simulation_loads_nothing_that_only_other_courses_need(tmp_path: Path) -> None:
     program = """
 import sys

@@ -13,6 +13,7 @@ from p2pfl.app.terminal.exit_codes import Exit
 from tests.end_to_end.process import Forked, Running, free_port, launch, node, places
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 ROWS = [f"{age},{age % 7},{'ill' if age % 2 else 'well'}" for age in range(20, 60)]
 
 
@@ -109,7 +110,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_gets_one_sentence_wherever_the_course_is_played(
@@ -130,6 +130,7 @@ def test_a_mistake_gets_one_sentence_wherever_the_course_is_played(
     assert simulated.count("\n") == 1, "it is one line"
 
 
+@pytest.mark.smoke
 @pytest.mark.sockets
 def test_all_mistakes_are_told_together_before_data_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -161,7 +162,6 @@ async def refusal(command: str, *options: str) -> str:
     return running.stderr.strip().splitlines()[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", ["a value out of range", "a cell that is no number", "a loss for two classes"])
 async def test_processes_say_the_same(name: str, tmp_path: Path) -> None:
@@ -180,7 +180,6 @@ UNLIKE = {
 """What one of several hosts has, while the others have `table()`."""
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("count", [2, full(len(UNLIKE))])
 async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(count: int, tmp_path: Path) -> None:
@@ -202,7 +201,6 @@ async def test_data_that_differ_between_hosts_are_refused_as_in_a_simulation(cou
             assert simulated.replace("seat 2", "this host").replace("seat 0", "the hub") == on_a_host
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_server_that_comes_back_with_other_settings_takes_its_clients_along(tmp_path: Path) -> None:
     course, data = Mistake("", topology="n = 2").write(tmp_path), tmp_path / "data.csv"

@@ -12,6 +12,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.learn.models.emulator import kept_layers
 from tests.learn.kit import VOCABULARY, save_tokenizer
 
+pytestmark = pytest.mark.slow
 SIZES = {"vocab_size": VOCABULARY + 1, "hidden_size": 16, "num_hidden_layers": 6, "num_attention_heads": 2}
 WINDOWS = {"use_sliding_window": True, "sliding_window": 2, "max_window_layers": 3, "num_key_value_heads": 2}
 CONFIGS = {
@@ -50,6 +51,7 @@ def loss(capsys, *options):
     return orjson.loads(capsys.readouterr().out)["metrics"]["loss"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("family", CONFIGS)
 def test_an_emulator_is_the_model_with_some_layers_skipped(here, family):
     whole = saved(here / "whole", family)
@@ -71,7 +73,6 @@ def test_the_middle_layers_are_distinct_and_evenly_spaced():
             assert 1 <= min(gaps) >= max(gaps) - 1
 
 
-@pytest.mark.slow
 def test_the_trained_ends_go_back_into_the_whole_model_and_nothing_else_changes(here, capsys):
     whole = saved(here / "whole").state_dict()
     assert main(["emulator", "whole", "--ends", "1", "--to", "part"]) == 0

@@ -24,6 +24,7 @@ from p2pfl.data.specs import DataSpec
 from tests.data.arrays.image_kit import scans
 from tests.learn.kit import save_language_model, save_tokenizer
 
+pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[3]
 COLUMNS = ("age", "pressure", "sex", "diagnosis")
 Row = dict[str, str]
@@ -99,7 +100,6 @@ def by_hand(run: Path, row: Row) -> float:
     return float(np.exp(z[0]) / np.exp(z).sum())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("standardise", ["auto", "True"])
 def test_predictions_are_those_of_the_weights_whatever_the_order_of_columns(
     place: Path, predict: Predict, standardise: str
@@ -130,7 +130,6 @@ def test_mistakes_in_the_data_are_named(place: Path, capsys: pytest.CaptureFixtu
     assert "is no run folder" in refused(capsys, "predict", "runs", "new.csv")
 
 
-@pytest.mark.slow
 def test_a_file_needs_no_header_if_that_of_the_run_has_none(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -147,6 +146,7 @@ def test_a_file_needs_no_header_if_that_of_the_run_has_none(
         assert evaluated(capsys, run, "--data", "bare.csv") == evaluated(capsys, "mine", "--data", "patients.csv")
 
 
+@pytest.mark.smoke
 def test_text_stays_text_in_a_spreadsheet(place: Path, predict: Predict) -> None:
     new = [{**row, "id": text} for row, text in zip(patients(3, 2), ("=1+1", "-7", "@x"), strict=True)]
     file = write(place / "ids.csv", new, ("id", *COLUMNS))
@@ -178,6 +178,7 @@ def evaluated(capsys: pytest.CaptureFixture[str], run: str, *more: str) -> dict[
     return found
 
 
+@pytest.mark.smoke
 def test_an_evaluation_repeats_that_of_the_last_round(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     last = orjson.loads((place / "runs" / "mine" / "report.json").read_bytes())["metrics"]
     assert evaluated(capsys, "mine").items() <= last.items()
@@ -206,6 +207,7 @@ def test_a_folder_of_an_older_release_reads_its_data_again(
     assert "run this command where they are" in said
 
 
+@pytest.mark.smoke
 def test_figures_that_a_course_hides_are_not_stored(place: Path, predict: Predict) -> None:
     hiding = ["--privacy.mode", "cdp", "--privacy.noise-multiplier", "1", "--course.weights", "equal"]
     run = simulate(place, "hiding", "--data.standardise", "True", *hiding)
@@ -245,7 +247,6 @@ def test_new_scans_are_read_as_in_the_run(place: Path, predict: Predict, capsys:
     assert "data.person" not in "".join(capsys.readouterr())
 
 
-@pytest.mark.slow
 def test_parties_predict_together_from_the_folder_of_a_simulation(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -271,7 +272,6 @@ def test_a_run_loads_as_a_module(place: Path) -> None:
     assert model(x).softmax(1)[0, 0].item() == pytest.approx(by_hand(place / "runs" / "mine", row), abs=1e-5)
 
 
-@pytest.mark.slow
 def test_each_node_of_a_simulation_keeps_its_own_model(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -290,7 +290,6 @@ def test_each_node_of_a_simulation_keeps_its_own_model(
     assert not (place / "runs" / "mine" / "seats.safetensors").exists(), "all nodes have the same model"
 
 
-@pytest.mark.slow
 def test_ratings_come_from_the_client_of_each_user(
     place: Path, predict: Predict, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -309,7 +308,6 @@ def test_ratings_come_from_the_client_of_each_user(
     assert evaluated(capsys, "films")["loss"] == pytest.approx(last["client_loss"], rel=1e-5)
 
 
-@pytest.mark.slow
 def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     model = save_language_model(place / "llama")
@@ -321,7 +319,6 @@ def test_a_language_model_is_measured_but_not_applied_to_rows(place: Path, capsy
     assert evaluated(capsys, "words", "--data", "texts.csv")["loss"] > 0
 
 
-@pytest.mark.slow
 def test_a_stored_window_beyond_the_places_of_the_model_is_refused(
     place: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

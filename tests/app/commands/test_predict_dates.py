@@ -13,6 +13,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.config import stored_course
 
+pytestmark = pytest.mark.slow
 DAYS = [date(2024, 1, 13) + timedelta(days=31 * month) for month in range(4)]
 
 
@@ -54,6 +55,7 @@ def test_a_site_with_numbers_in_place_of_dates_is_refused(capsys: pytest.Capture
     assert "numbers in column 'day'" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_a_run_of_an_earlier_release_keeps_its_categories(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "course.toml", "--run", "a", "--data.dates", "categories"]) == 0
     expected, run = predicted(capsys, [str(day) for day in DAYS]), Path("runs/a")

@@ -25,6 +25,7 @@ class Asks:
 """
 
 
+@pytest.mark.slow
 def test_data_are_shown_as_table_and_picture(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     picture = tmp_path / "skew.svg"
     assert main(["data", "show", str(EXAMPLES / "digits.toml"), "--to", str(picture)]) == 0
@@ -47,6 +48,7 @@ def test_what_clients_keep_and_how_they_see_it_is_shown(tmp_path: Path, capsys: 
     assert "359" in shown, "the first of two clients holds half of 719 examples out"
 
 
+@pytest.mark.slow
 def test_of_parties_the_columns_are_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("sklearn", reason="pip install scikit-learn")
     assert main(["data", "show", str(EXAMPLES / "vertical.toml")]) == 0
@@ -75,6 +77,7 @@ def test_what_nobody_handles_is_named(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "Question" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["svg", "mmd"])
 def test_a_flow_is_drawn(suffix: str, tmp_path: Path) -> None:
     picture = tmp_path / f"flow.{suffix}"
@@ -87,6 +90,7 @@ def test_a_drawing_of_another_kind_is_refused(capsys: pytest.CaptureFixture[str]
     assert "ends in .svg or .mmd" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_course_that_hides_nothing_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     for file, said in (("digits", True), ("secagg", False)):
         assert main(["check", str(EXAMPLES / f"{file}.toml")]) == 0

@@ -23,6 +23,7 @@ from p2pfl.errors import ConfigError, NotAdmitted
 from p2pfl.node.credentials.invitation import Invitation
 from tests.node import kit
 
+pytestmark = pytest.mark.slow
 until = partial(kit.until, seconds=30)
 
 
@@ -95,7 +96,6 @@ def has_card(folder, words):
     return any(words in file.read_text() for file in folder.glob(".p2pfl/access/*.json"))
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_manager_invites_and_removes_while_the_author_is_gone(network, tmp_path):
     network.managers = [Identity.load_or_create(tmp_path / "a/.p2pfl/identity.key").peer_id]
@@ -151,7 +151,6 @@ async def with_manager(network):
     return hub, a, b, invitations[1:]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_removal_holds_in_a_later_run_without_its_manager(network, tmp_path):
     hub, _, _, (for_b, for_c) = await with_manager(network)
@@ -173,7 +172,6 @@ async def test_a_removal_holds_in_a_later_run_without_its_manager(network, tmp_p
     await (await network.start("c", for_c, peers=b.addresses)).linked()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("undo", [False, True])
 async def test_the_author_confirms_or_ends_a_removal_that_it_has_missed(network, tmp_path, undo):
@@ -193,7 +191,6 @@ async def test_the_author_confirms_or_ends_a_removal_that_it_has_missed(network,
     assert b.peer(site).removed == hub.peer(site).removed == (not undo)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_removals_and_their_ends_outlast_a_renewal_of_the_authors_key(network, tmp_path):
     _, a, _, _ = await with_manager(network)
@@ -210,7 +207,6 @@ async def test_removals_and_their_ends_outlast_a_renewal_of_the_authors_key(netw
     assert set(hub.guard.entries.barred) == {a.id, Identity.load(tmp_path / "c/.p2pfl/identity.key").peer_id}
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_the_allow_file_of_the_hub_removes_and_readmits_for_all(network, tmp_path):
     ids = [Identity.load_or_create(tmp_path / name / ".p2pfl/identity.key").peer_id for name in ("stays", "goes")]
@@ -242,6 +238,7 @@ def test_a_personal_invitation_survives_mail_and_notices_damage(tmp_path):
         NodeProcess(ProcessOptions(identity=Path("renewed.key"), **accept(made))).close()
 
 
+@pytest.mark.smoke
 def test_an_unused_invitation_is_withdrawn_by_its_name(tmp_path, monkeypatch):
     for name, more in (("a", ()), ("b", ("--expires", "1m"))):
         invite(tmp_path, "--name", name, "--address", "hub.example", *more)

@@ -61,6 +61,7 @@ def test_removing(options, gone):
     assert removed() == gone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "words"),
     [

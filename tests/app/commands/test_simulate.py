@@ -14,6 +14,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.run_files import CHECKPOINT
 from p2pfl.privacy.gaussian import epsilon_of
 
+pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SMALL = ["--topology.n", "3", "--course.rounds", "2", "--train.epochs", "1"]
 
@@ -30,7 +31,6 @@ def run(tmp_path: Path, name: str, *more: str, course: str = "digits.toml") -> d
     return report
 
 
-@pytest.mark.slow
 def test_the_same_file_gives_the_same_bytes_and_the_same_trace(tmp_path: Path) -> None:
     first, second = run(tmp_path, "first"), run(tmp_path, "second")
     for figure in ("model_hash", "trace", "bytes", "virtual_seconds", "metrics"):
@@ -40,7 +40,6 @@ def test_the_same_file_gives_the_same_bytes_and_the_same_trace(tmp_path: Path) -
     assert other["trace"] != first["trace"]
 
 
-@pytest.mark.slow
 def test_time_and_place_of_computing_do_not_change_the_model(tmp_path: Path) -> None:
     usual = run(tmp_path, "usual")
     slow = run(tmp_path, "slow", "--network.latency-ms", "500", "--network.jitter", "1", "--devices.spread", "2")
@@ -56,7 +55,6 @@ def test_json_tells_every_round_and_ends_with_the_report(tmp_path: Path, capsys:
     assert rows[-1]["model_hash"] == report["model_hash"]
 
 
-@pytest.mark.slow
 def test_built_in_metrics_reach_a_tracker(tmp_path: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     report = run(
@@ -92,7 +90,6 @@ def test_a_private_run_is_not_gone_on_with(tmp_path: Path, capsys: pytest.Captur
     assert "--resume does not work with noise" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_a_resolved_course_can_be_run_again(tmp_path: Path) -> None:
     first = run(tmp_path, "first")
     again = ["simulate", str(tmp_path / "first" / "course.json"), "--runs", str(tmp_path), "--run", "again"]
@@ -113,7 +110,6 @@ def test_an_unknown_compute_is_a_mistake_with_its_mend(tmp_path: Path, capsys: p
     assert "auto, cohort, inline, processes, ray, threads" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_the_time_to_each_accuracy_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = ("--course.rounds", "4", "--course.target-accuracy", "0.83", "-v")
     report = run(tmp_path, "text", *options)
@@ -128,7 +124,6 @@ def test_the_time_to_each_accuracy_is_reported(tmp_path: Path, capsys: pytest.Ca
     assert reached["0.8"] == first["virtual_seconds"]
 
 
-@pytest.mark.slow
 def test_metrics_of_the_users_own_and_their_spread_are_in_the_files_of_a_run(tmp_path: Path) -> None:
     mine = tmp_path / "mine.py"
     mine.write_text("def share(outputs, targets):\n    return (outputs.argmax(1) == targets).float().mean()\n")
@@ -142,6 +137,7 @@ def test_metrics_of_the_users_own_and_their_spread_are_in_the_files_of_a_run(tmp
     assert [(row["round"], row["seat"]) for row in rows] == [(1, 1), (1, 2), (2, 1), (2, 2)]
 
 
+@pytest.mark.smoke
 def test_groups_have_seats_that_hold_examples(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     given = ["--course.evaluate", "both", "--metrics.clients", "groups", "--metrics.groups", "north", "0", "1"]
     assert main(["simulate", str(EXAMPLES / "digits.toml"), *given, "--runs", str(tmp_path)]) == 2
@@ -165,7 +161,6 @@ def test_an_interrupted_run_names_its_last_checkpoint_if_there_is_one(
     assert (f"p2pfl simulate {tmp_path / 'a'} --resume" in said) is saved
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -231,7 +226,6 @@ def loss(found, y):
     assert set(metrics) == {"loss", "train_loss"}
 
 
-@pytest.mark.slow
 def test_a_finished_run_is_never_overwritten(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     again = ["simulate", "digits", "--runs", str(tmp_path), "--run", "mine", "--course.rounds", "1", "--seed"]
     assert main([*again, "1"]) == 0
@@ -243,7 +237,6 @@ def test_a_finished_run_is_never_overwritten(tmp_path: Path, caplog: pytest.LogC
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "mine-earlier", "mine-earlier-2"]
 
 
-@pytest.mark.slow
 def test_the_metrics_of_the_last_round_are_not_called_the_result_if_the_best_model_is_kept(tmp_path, capsys):
     run(tmp_path, "last", "--course.keep", "last")
     assert "result: accuracy" in "".join(capsys.readouterr())
@@ -307,6 +300,7 @@ def test_a_module_without_data_gets_the_note_on_the_digits(caplog):
     assert NOTE in caplog.text
 
 
+@pytest.mark.smoke
 def test_a_model_that_trains_on_other_data_is_not_measured_on_the_digits(course_without_data, capsys):
     function = "./digits_net.py:on_others"
     for command, *more in (["simulate"], ["audit"], ["tune", "--over", "train.lr=0.1,0.2"]):

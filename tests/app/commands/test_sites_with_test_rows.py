@@ -46,6 +46,7 @@ def simulate(*options):
     return json.loads(Path("runs/r/report.json").read_text())
 
 
+@pytest.mark.slow
 def test_the_verdict_and_evaluate_measure_the_saved_model_on_all_sites(held_out, capsys):
     report = simulate("--course.rounds=3")
     printed = capsys.readouterr().out
@@ -58,6 +59,7 @@ def test_the_verdict_and_evaluate_measure_the_saved_model_on_all_sites(held_out,
     assert (found["num_examples"], found["metrics"]["accuracy"]) == (200, pytest.approx(accuracy))
 
 
+@pytest.mark.smoke
 def test_a_trial_keeps_the_personal_models_by_which_it_was_judged(held_out):
     course = {"name": "dpsgd", "personal": "ditto", "rounds": 2}
     job = TrialJob(to_mapping(p2pfl.from_mapping({"course": course, **TABLES})), "runs/trial", 2, 0)

@@ -30,6 +30,7 @@ def test_a_deployment_names_its_members_and_who_only_dials_out(capsys: pytest.Ca
     assert "dials out" in shown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["svg", "png"])
 def test_it_is_drawn(suffix: str, tmp_path: Path) -> None:
     picture = tmp_path / f"torus.{suffix}"
@@ -42,6 +43,7 @@ def test_a_slow_topology_is_noted(capsys: pytest.CaptureFixture[str]) -> None:
     assert "2149 rounds" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_the_list_has_files_and_families(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["topology", "list"]) == 0
     listed = capsys.readouterr().out

@@ -13,6 +13,7 @@ import torch
 
 from p2pfl.app.commands.main import main
 
+pytestmark = pytest.mark.slow
 DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 SMALL = ["--topology.n", "3", "--course.rounds", "4", "--train.epochs", "1", "--data.subsample", "0.3"]
 RATE = ["--over", "train.lr=0.001..1"]
@@ -27,7 +28,6 @@ def tune(folder: Path, *options: str) -> int:
     return main(["tune", DIGITS, *SMALL, *options, "--runs", str(folder), "--run", "search"])
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 def test_the_best_trial_is_the_run_of_its_course_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Though it has paused twice."""
@@ -48,7 +48,6 @@ def test_the_best_trial_is_the_run_of_its_course_file(tmp_path: Path, capsys: py
     assert trial["metrics"] == again["metrics"] == best["metrics"]
 
 
-@pytest.mark.slow
 def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fork would wait forever for the threads of polars."""
     monkeypatch.chdir(tmp_path)
@@ -58,7 +57,6 @@ def test_trials_read_a_table_that_the_command_has_read_before(tmp_path: Path, mo
     assert [(trial["round"], trial["failure"]) for trial in trials] == [(3, "")] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded
 @pytest.mark.usefixtures("preloaded_workers")
 def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> None:
@@ -79,6 +77,7 @@ def test_an_interrupted_search_goes_on_by_the_same_command(tmp_path: Path) -> No
     assert (folder / "best.toml").exists()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [

@@ -27,6 +27,7 @@ def planned(*over: str, **options: Any) -> SearchPlan:
     return plan(TuneOptions(given, over, **options), Variants(over or ["train.lr=0.1..1"], lambda more: given))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "lines", "rounds"),
     [
@@ -46,6 +47,7 @@ def test_what_is_tried_and_for_how_long(options: dict[str, Any], lines: list[str
     assert len(found.points) == sum(rungs[0].trials for rungs in found.ladders)
 
 
+@pytest.mark.smoke
 def test_the_schedulers_that_learn_have_their_guides() -> None:
     guides = {name: type(planned(scheduler=name).guide).__name__ for name in ("gp", "forest", "bohb", "hyperband")}
     assert guides == {"gp": "GaussianProcessGuide", "forest": "ForestGuide", "bohb": "Tpe", "hyperband": "NoneType"}

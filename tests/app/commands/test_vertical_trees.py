@@ -16,6 +16,8 @@ from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.topology.file import toml_value
 from tests.tables.vertical.methods.test_tree_kinds import tables_of, written
 
+pytestmark = pytest.mark.slow
+
 
 def course_file(file: Path, tables: dict[str, dict[str, Any]]) -> str:
     lines = (f"{name}.{key} = {toml_value(value)}" for name, table in tables.items() for key, value in table.items())
@@ -28,7 +30,6 @@ def columns(file: Path | str) -> dict[str, list[str]]:
         return {name: cells for name, *cells in zip(*csv.reader(lines), strict=True)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "course", "form"),
     [
@@ -84,7 +85,6 @@ def test_the_commands_agree_with_the_training(
     np.testing.assert_allclose(exported, predicted, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They would tell a value that is far from the rest."""
     monkeypatch.chdir(tmp_path)
@@ -105,6 +105,7 @@ def test_the_export_has_no_means_and_no_deviations(tmp_path: Path, monkeypatch: 
     assert secrets[0] > 10 and not torch.isclose(stored[:, None], torch.tensor(secrets), 1e-5).any()
 
 
+@pytest.mark.smoke
 def test_the_verdict_judges_a_rare_class_by_its_auc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     x = np.random.default_rng(0).normal(size=(1000, 4))

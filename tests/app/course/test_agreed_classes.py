@@ -76,6 +76,7 @@ def test_masks_get_the_classes_of_all_sites(tmp_path, monkeypatch):
     assert torch.equal(setup.dataset.y, data[1][1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [[("dog", "emu"), ("cat",), ("Ant", "dog")], [("1", "2"), ("10", "2"), ("0", "1")]])
 def test_folders_have_the_order_of_one_folder_with_all_of_them(tmp_path, sites):
     files = [image_folder(tmp_path / str(seat), names) for seat, names in enumerate(sites)]

@@ -24,6 +24,7 @@ from p2pfl.app.simulation.arguments import model_name
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
 GAP = [0, 2, 3, 10]  # "10" sorts before "2" as a text
 
 
@@ -106,6 +107,7 @@ def test_class_k_is_output_k(classes: list[int], form: Form) -> None:
     assert read(linear(), form(x, y)).y.tolist() == y.tolist()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("scheme", ["dirichlet", "classes"])
 def test_classes_without_rows_and_rows_without_classes_can_be_dealt(scheme: str) -> None:
     x, y = examples([*GAP, -100])
@@ -177,6 +179,7 @@ def test_names_do_not_renumber_classes() -> None:
     assert (found.y.tolist(), found.classes) == (y.tolist(), ("dog", "cat", "bird"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("form", ["tensors", "loader", "live"])
 @pytest.mark.parametrize(
     ("model", "shape", "kind"),

@@ -25,6 +25,8 @@ from p2pfl.rounds.server.server import Server
 from tests.app.course.test_identity import HASHES as RELEASED
 from tests.matrix.places import in_memory, on_hosts, simulated
 
+pytestmark = pytest.mark.slow
+
 
 def config(**tables: Any) -> Any:
     return with_topology(from_mapping({"course": {"name": "fedavg"}} | tables))
@@ -93,7 +95,6 @@ def test_a_consistent_partition_deals_the_test_part_too() -> None:
         config(partition={"scheme": "bootstrap", "consistent": True})
 
 
-@pytest.mark.slow
 def test_models_lie_openly_where_clients_only_train() -> None:
     """As names, shapes and strides, for clients without torch."""
     whole = {name for name, course in ALGORITHMS.items() if course.party_model is None}
@@ -117,7 +118,6 @@ def sites(folder: Path) -> dict[str, Any]:
 GRAPH = {"data": {"source": "polblogs"}, "topology": {"n": 4}, "model": {"name": "logistic"}}
 
 
-@pytest.mark.slow
 def test_nodes_of_a_graph_are_with_one_client_each() -> None:
     setup = prepare(config(partition={"scheme": "community", "consistent": True}, **GRAPH))
     shards = [*setup.shards.values(), *setup.tests.values()]
@@ -127,7 +127,6 @@ def test_nodes_of_a_graph_are_with_one_client_each() -> None:
     assert data_notes(prepare(config())) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("partition", [{"scheme": "community"}, {"edges": "sums"}])
 def test_a_graph_is_learned_alike_in_a_simulation_and_over_links(partition: dict[str, str]) -> None:
     course = {"name": "fedavg", "rounds": 3}
@@ -136,7 +135,6 @@ def test_a_graph_is_learned_alike_in_a_simulation_and_over_links(partition: dict
     assert all(found) and in_memory(second) == found
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_take_a_graph_apart_alike(tmp_path: Path) -> None:
     setup = prepare(config(course={"name": "fedavg", "rounds": 3}, partition={"scheme": "community"}, **GRAPH))
@@ -189,6 +187,7 @@ def test_a_host_attacks_with_what_it_has(tmp_path: Path) -> None:
         prepare(config(attack=attack, **tables), seat=2)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "spec", "words"),
     [

@@ -43,6 +43,7 @@ def test_the_settings_that_load_without_torch_are_those_of_the_default_algorithm
     assert type(config.course) is ALGORITHMS[DEFAULT_ALGORITHM].settings
 
 
+@pytest.mark.slow
 def test_entries_import_neither_torch_nor_the_named_code() -> None:
     program = """
 import sys

@@ -142,6 +142,7 @@ def test_a_missing_topology_file_names_the_course_file(tmp_path: Path) -> None:
     assert str(caught.value).startswith(f"{tmp_path / 'course.toml'}: ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.toml")), ids=lambda path: path.stem)
 def test_a_configuration_survives_json(path: Path, tmp_path: Path) -> None:
     config = load_config(path)

@@ -12,6 +12,8 @@ from p2pfl.app.commands.init import init_command
 from p2pfl.app.course.build import prepare
 from tests.data.arrays.image_kit import save, scans
 
+pytestmark = pytest.mark.slow
+
 
 def course(source: str, **tables: Any) -> Any:
     data = {"source": source, "image_size": [8, 8], **tables.pop("data", {})}
@@ -22,6 +24,7 @@ def test_default_settings_learn_small_contrasts(tmp_path: Path) -> None:
     assert "accuracy 1.0000" in repr(p2pfl.simulate(course(scans(tmp_path))))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("tables", "scales"),
     [

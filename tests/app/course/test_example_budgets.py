@@ -25,6 +25,7 @@ from p2pfl.privacy.plan import Sampling, example_plan
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.privacy.spent import Spent
 
+pytestmark = pytest.mark.slow
 HEART = str(Path(__file__).parents[2] / "published" / "heart.csv")
 FEDAVG = {"name": "fedavg", "rounds": 3}
 SPEC = PrivacySpec("ldp", epsilon=2.0, unit="example")
@@ -61,6 +62,7 @@ def test_the_ledger_keeps_the_steps_and_a_total_for_each_unit(tmp_path: Path) ->
             again.charge_steps(0, 0.1, 10)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("rate", "steps"), [(0.11, 10), (0.1, 11)])
 def test_a_training_cannot_take_more_than_was_planned(rate: float, steps: int) -> None:
     account = Account(PrivacyLedger("data"), PLAN)
@@ -105,6 +107,7 @@ def test_a_host_keeps_each_limit_for_its_own_unit(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["examples-default.ledger"]
 
 
+@pytest.mark.smoke
 def test_totals_are_kept_apart_by_unit_and_limited_together(tmp_path: Path) -> None:
     ledgers = HostLedgers(tmp_path, example_limit=Limit((PLAN.each * 6).epsilon(1e-5), option="--example-epsilon-max"))
     shard, one = hospitals({"epsilon": 2.0}).shards[1], PLAN.each.epsilon(1e-5)
@@ -128,6 +131,7 @@ def test_totals_are_kept_apart_by_unit_and_limited_together(tmp_path: Path) -> N
         run("new unit", "town", 1)
 
 
+@pytest.mark.smoke
 def test_the_status_claims_no_sum_of_units_for_persons() -> None:
     account = Account(PrivacyLedger("data"), PLAN, "persons", person="patient")
 

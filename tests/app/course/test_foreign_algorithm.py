@@ -25,6 +25,8 @@ from p2pfl.errors import ConfigError, CourseError
 from tests.app.traps import Trap
 from tests.project.test_architecture import MODULES
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def trap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Trap:
@@ -42,7 +44,6 @@ def course(trap: Trap) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["simulate", "check", "data show", "tune", "fuzz"])
 @pytest.mark.usefixtures("preloaded_workers")
 def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
@@ -133,6 +134,7 @@ def test_tables_are_read_where_their_origin_is_known() -> None:
     assert callers == set(TRUSTED)
 
 
+@pytest.mark.smoke
 def test_a_client_without_torch_never_imports_it(trap: Trap) -> None:
     tables = course(trap)
     text = orjson.dumps(tables).decode()

@@ -17,6 +17,7 @@ RELEASES = Path(__file__).parents[2] / "releases"
 HASHES = json.loads((RELEASES / "a00d6f5/hashes.json").read_text("utf-8"))
 
 
+@pytest.mark.slow
 def test_every_course_has_the_hash_that_it_had_in_the_last_release():
     now = {name: course_hash(Config(ALGORITHMS[name].settings())) for name in HASHES}
     assert now == HASHES, "a default has changed, or a settings class has another name than in newer_settings.py"
@@ -41,6 +42,7 @@ def test_tables_outside_the_hash_send_no_new_setting(table):
     assert sent.keys() <= released.keys(), "older hosts cannot read the course"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [FedAvgSettings, MixingSettings, GossipSettings, VerticalSettings])
 def test_one_entry_covers_exactly_the_algorithms_that_inherit_the_field(base, monkeypatch):
     monkeypatch.setitem(ADDED, base.__name__, {"novel": 3})

@@ -83,6 +83,7 @@ def test_defaults_are_part_of_the_course_that_hosts_agree_on(name: str) -> None:
     assert course_hash(usual) != course_hash(from_mapping({"course": {"name": name, "pull": 0.25}}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [

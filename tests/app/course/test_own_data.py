@@ -161,6 +161,7 @@ def test_hosts_agree_on_a_course_with_functions_of_their_own() -> None:
     assert len(hashes) == 1
 
 
+@pytest.mark.slow
 def test_a_partition_by_a_function() -> None:
     setup = prepare(course("./load.py:patients", "./mine.py:by_age"))
     x = (
@@ -174,6 +175,7 @@ def test_a_partition_by_a_function() -> None:
     assert torch.equal(drawn[0][2].indices, drawn[1][2].indices)
 
 
+@pytest.mark.smoke
 def test_a_partition_by_natural_ids(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     towns = ["Basel"] * 10 + ["Bern"] * 20 + ["Chur"] * 30
     rows = [f"{town},{number % 7},{number % 2}" for number, town in enumerate(towns)]
@@ -190,6 +192,7 @@ def test_a_partition_by_natural_ids(folder: Path, capsys: pytest.CaptureFixture[
     assert "<Dataset patients: 48 + 12 x (2,), 2 classes>" in shown
 
 
+@pytest.mark.slow
 def test_a_partition_of_a_graph() -> None:
     setup = prepare(course("polblogs", "./mine.py:at_random"))
     assert sum(sizes(setup)) == len(setup.dataset.train)
@@ -224,6 +227,7 @@ async def test_hosts_end_with_the_model_of_the_simulation(
     assert found == [expected] * 3
 
 
+@pytest.mark.slow
 def test_examples_in_memory() -> None:
     rng = np.random.default_rng(0)
     y = rng.integers(0, 2, 60)

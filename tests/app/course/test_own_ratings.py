@@ -34,6 +34,7 @@ from p2pfl.wire.codec import decode, encode
 from tests.app.host.joining.test_pooled_statistics import enrol
 from tests.app.host.kit import Sites, played
 
+pytestmark = pytest.mark.slow
 QUALITY = np.random.default_rng(0).normal(size=12)
 FILMS = tuple(f"film{item:02}" for item in range(1, 11))  # those of the seats 1 to 3
 
@@ -159,6 +160,7 @@ async def test_a_restart_keeps_rows_vectors_and_test_rows_and_a_latecomer_takes_
     assert late.setup.dataset.ids["item"].private == ("film09", "film10", "okapi3")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("trains", [True, False])
 async def test_the_first_host_has_a_model_of_its_own_if_it_trains(tmp_path, trains):
     config, _ = ratings(tmp_path, course={"coordinator": "peers" if trains else "fixed"}, data={"prepare": "alone"})
@@ -239,6 +241,7 @@ def test_a_course_that_cannot_keep_users_is_told_which_tensors_have_them(tmp_pat
     assert setup.dataset.sizes == (17, 10) and "'okapi3' are left out" in setup.dataset.notes[0]
 
 
+@pytest.mark.smoke
 def test_predictions_and_exports_use_the_ids_of_the_run(tmp_path, capsys):
     config, files = ratings(tmp_path)
     (course := tmp_path / "course.json").write_text(json.dumps(to_mapping(config)))

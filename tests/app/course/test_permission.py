@@ -43,6 +43,7 @@ def texts(kind: Any, where: str) -> Iterator[str]:
         yield where
 
 
+@pytest.mark.slow
 def test_every_field_of_a_course_that_holds_text_is_guarded_or_harmless() -> None:
     fields = {field for known in ALGORITHMS.values() for field in texts(known.settings, "course")}
     types = typing.get_type_hints(Config)

@@ -20,6 +20,7 @@ from p2pfl.data.pooled import united
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
 NET = """
 import torch
 from torch import nn
@@ -77,7 +78,6 @@ def test_all_sites_use_the_figures_of_the_pooled_training_rows():
         assert dataset.x[:, 4:].sum(1).tolist() == (table.town != "Rare").tolist()
 
 
-@pytest.mark.slow
 def test_predictions_and_errors_have_the_units_of_the_label(capsys):
     tables, course = regions()
     Path("course.toml").write_text(course_text(from_mapping(course)))
@@ -133,6 +133,7 @@ def test_a_course_that_a_release_has_stored_prepares_as_it_did(tmp_path):
     )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("scheme", ["iid", "own"])
 @pytest.mark.parametrize("standardise", ["auto", True])
 def test_ids_for_an_embedding_are_not_scaled(tmp_path, scheme, standardise):
@@ -153,7 +154,6 @@ def test_images_of_all_sites_share_the_scale_of_each_channel():
     assert x.mean((0, 2, 3)).abs().max() < 1e-5 and shards[1].dataset.x.max() < 0 < shards[2].dataset.x.min()
 
 
-@pytest.mark.slow
 @given(st.floats(-1e6, 1e6), st.floats(1e-3, 1), st.lists(st.integers(15, 60), min_size=2, max_size=4))
 def test_pooled_figures_are_those_of_all_rows_however_they_are_cut(mean, spread, sizes):
     rng = np.random.default_rng(sizes)

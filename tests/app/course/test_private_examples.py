@@ -25,7 +25,7 @@ from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.rounds.server.wrappers.noisy import _Summing
 from tests.learn.kit import save_chat_template, save_tokenizer
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 NOISE = {"mode": "ldp", "unit": "example", "epsilon": 1.0}
 ROWS = 100
@@ -67,7 +67,6 @@ QUESTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("question", QUESTIONS)
 async def test_one_row_changes_no_count_and_moves_no_other_person(question: str, tmp_path: Path) -> None:
     async def seen(positive: int | None) -> tuple[object, set[int]]:
@@ -116,7 +115,6 @@ def test_persons_stay_whole_and_their_shorter_steps_are_noted(tmp_path: Path) ->
     assert not any("DP-SGD" in note for note in data_notes(site(tmp_path, None, {})))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "data", "partition"),
     [
@@ -183,6 +181,7 @@ ONCE: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", REPEATING)
 def test_sources_that_repeat_examples_are_refused(name: str) -> None:
     with seeded(0):
@@ -191,6 +190,7 @@ def test_sources_that_repeat_examples_are_refused(name: str) -> None:
             prepare(config_of(), data=REPEATING[name]())
 
 
+@pytest.mark.smoke
 def test_a_live_source_that_repeats_examples_is_refused() -> None:
     assert prepare(config_of(data={"live": True}), data=TEN).shards
     with pytest.raises(ConfigError, match="repeats"):
@@ -217,7 +217,6 @@ def test_overlapping_windows_are_refused(tmp_path: Path) -> None:
         prepare(config_of(data={"source": str(path), "task": "language", "window": 8}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("text", ["", "prompt"])
 def test_a_record_of_text_is_one_unit_whatever_its_length(text: str, tmp_path: Path) -> None:
     words = str(save_chat_template(save_tokenizer(tmp_path / "words")))

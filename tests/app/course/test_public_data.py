@@ -16,6 +16,8 @@ from p2pfl.data.expected_schema import kind_of
 from p2pfl.errors import ConfigError
 from tests.app.host.kit import patients
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,6 +43,7 @@ def test_labels_of_public_examples_are_not_used() -> None:
     assert simulate(first).own[1].equal(simulate(second).own[1])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("scheme", ["iid", "own"])
 def test_a_table_is_matched_by_name_and_scaled_like_the_data(scheme: str) -> None:
     Path("public.csv").write_text("pressure,age\n120,30\n180,80\n")
@@ -50,6 +53,7 @@ def test_a_table_is_matched_by_name_and_scaled_like_the_data(scheme: str) -> Non
     assert simulate(setup).rounds[-1].participants == 2
 
 
+@pytest.mark.smoke
 def test_a_folder_of_images_needs_no_classes() -> None:
     Path("images").mkdir()
     for shade in (0, 255):

@@ -125,6 +125,7 @@ def test_a_seal_does_not_cover_code_inside_the_run_folder(code: str) -> None:
     assert needs_code(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "needed"),
     [

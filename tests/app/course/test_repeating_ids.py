@@ -14,6 +14,7 @@ from p2pfl.app.course.config import course_hash, from_mapping, stored_course, to
 from p2pfl.compute.inline import Inline
 from p2pfl.tables.sums.method import run_alone
 
+pytestmark = pytest.mark.slow
 PATIENTS, VISITS = 60, 4
 NOTE = "seems to name persons with several rows"
 
@@ -69,6 +70,7 @@ def test_patients_who_are_the_clients_of_a_training_each_keep_test_rows():
     assert on_both_sides(setup_of("fedavg", visits(), "natural", group="patient_id"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["boost", "glm", "fedavg"])
 def test_a_repeating_id_gets_a_note_until_it_is_the_person(name):
     def is_noted(frame, **data):
@@ -84,6 +86,7 @@ def test_a_repeating_id_gets_a_note_until_it_is_the_person(name):
     assert not is_noted(visits("client_id"), group="client_id")
 
 
+@pytest.mark.smoke
 def test_tune_notes_a_repeating_id(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("p2pfl.app.commands.tune.TrialSearch.run", lambda self, workers: None)

@@ -23,6 +23,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 from tests.end_to_end.process import Running, free_port, launch, node
 
+pytestmark = pytest.mark.slow
+
 
 def write(folder: Path, *seats: int) -> None:
     """Patients of hospitals that differ, with ages and incomes."""
@@ -41,7 +43,6 @@ def course(folder: Path, **tables: Any) -> Config[Any]:
     return from_mapping({"course": {"name": "fedavg", "rounds": 2, "evaluate": "clients"}, **own, **tables})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "seats"), [(0, (0, 1, 2)), (1, (1, 2))])
 def test_seats_that_prepare_alone_scale_by_the_figures_of_the_first_that_has_data(
     tmp_path: Path, first: int, seats: tuple[int, ...]
@@ -62,7 +63,6 @@ def plain_features(setup: Setup) -> bool:
     return float(setup.dataset.x.max()) > 10_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "scheme", "scaled"),
     [
@@ -107,7 +107,6 @@ def test_a_host_without_data_has_the_same_model(tmp_path: Path) -> None:
     assert not blank.shards and not data_notes(blank)[1:]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_server_without_data_ends_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     """Although it is restarted before a client has come, and it and a client in the middle of the run."""
@@ -147,6 +146,7 @@ async def test_a_server_without_data_ends_with_the_model_of_the_simulation(tmp_p
     assert reports[0]["metrics"]["client_accuracy"] > 0.8
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("evaluate", ["server", "both"])
 def test_a_server_that_evaluates_needs_data(tmp_path: Path, evaluate: str) -> None:
     config = course(tmp_path, course={"name": "fedavg", "evaluate": evaluate})

@@ -24,6 +24,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from tests.app.host.test_open_entry import open_course, running
 
+pytestmark = pytest.mark.slow
 DERIVED = {"has_finale", "trains_personally", "exposed", "exposed_selection", "uncompressed"}
 DERIVED |= {"takes_plain_mean", "has_idle_rule", "server_optimizer", "has_only_personal_models"}
 HOMONYMS = {"personal": {"bool"}, "pace": {"AsyncRoundEnd"}}  # of fedex, and of fedbuff
@@ -54,7 +55,6 @@ def declared_flow(name: str) -> str:
     return "server" if algorithm.traits.server else "peers"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_the_hub_and_a_site_derive_the_same_shape_and_it_is_that_of_the_declaration(name):
     config = Config(ALGORITHMS[name].settings())
@@ -67,7 +67,6 @@ def test_the_hub_and_a_site_derive_the_same_shape_and_it_is_that_of_the_declarat
     assert (ours.flow != "tables" and ours.result != "relevance") == ALGORITHMS[name].has_model
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_a_variant_of_the_user_has_the_flow_of_its_settings_but_no_trusted_family(name):
     tables = as_sent(Config(ALGORITHMS[name].settings()))
@@ -76,6 +75,7 @@ def test_a_variant_of_the_user_has_the_flow_of_its_settings_but_no_trusted_famil
     assert own.family == ("tables" if own.flow == "tables" else "own")
 
 
+@pytest.mark.smoke
 def test_every_setting_of_a_view_exists_with_its_type():
     """A misspelt or mistyped one would silently have its default."""
     courses = [Config(ALGORITHMS[name].settings()) for name in CATALOGUE]
@@ -137,7 +137,6 @@ def own_open_course(algorithm: str, **settings) -> Config:
     return from_mapping({**tables, "course": {"name": f"{__name__}:{algorithm}", **settings}})
 
 
-@pytest.mark.slow
 async def test_an_open_course_with_an_own_gossip_algorithm_has_no_hub_and_outlives_its_author(tmp_path):
     config = own_open_course("OWN_GOSSIP", rounds=14, finish="agree")
     assert prepare(config).has_overlay

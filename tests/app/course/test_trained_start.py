@@ -17,6 +17,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.host.trainer_node import TrainerNode
 from tests.app.client.test_training_loop import host_command, hub, places
 
+pytestmark = pytest.mark.slow
 X = torch.randn(600, 2, generator=torch.Generator().manual_seed(0)) * torch.tensor([10, 20]) + torch.tensor([60, 130])
 STILL = {"train.lr": 1e-12, "topology.n": 3}
 NET = "from torch import nn\n\ndef net():\n    return nn.Linear(2, 2)\n"
@@ -57,7 +58,6 @@ def test_the_user_can_still_ask_for_standardised_inputs() -> None:
     assert outcome.rounds[-1].metrics["accuracy"] < 0.6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_an_untrained_module_still_learns_from_large_features(seed: int) -> None:
     torch.manual_seed(seed)
@@ -75,6 +75,7 @@ def test_weights_that_are_drawn_from_the_seed_are_not_trained_however_well_they_
     assert outcome.rounds[-1].metrics["accuracy"] < 0.6
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("scheme", ["iid", "own"])
 def test_the_module_of_an_earlier_run_keeps_its_scales_on_other_data(scheme: str) -> None:
     settings = STILL | {"data.task": "regression"}
@@ -106,7 +107,6 @@ def test_a_run_from_trained_weights_is_evaluated_as_it_was_trained(capsys: pytes
     assert '"accuracy":1.0' in capsys.readouterr().out.replace(" ", "")
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize(("source", "scheme"), [("0.csv", "iid"), ("{seat}.csv", "own")])
 async def test_the_hub_decides_for_sites_that_lack_the_weights(source: str, scheme: str, tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import Sites, patients, played
 
+pytestmark = pytest.mark.slow
 NET = """
 from torch import nn
 
@@ -85,7 +86,6 @@ def test_shared_tensors_start_from_the_same_bytes() -> None:
     assert all(each[-12:].equal(firsts[0][-12:]) for each in firsts)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedper", "dpsgd"])
 def test_metrics_are_never_averaged_over_tasks(name: str) -> None:
     setup = prepare(tasks(name))
@@ -105,7 +105,6 @@ def test_the_general_metrics_are_those_of_the_general_task() -> None:
         assert outcome.rounds[-1].metrics[f"client_loss{suffix}"] == pytest.approx(alone["loss"])
 
 
-@pytest.mark.slow
 def test_secure_sums_give_the_same_encoder() -> None:
     course = {"rounds": 1, "evaluate": "none"}
     plain, hidden = (simulate(prepare(tasks(course=course | {"privacy": each}))) for each in ("plain", "secagg"))
@@ -121,7 +120,6 @@ def test_a_late_peer_gets_only_the_shared_part() -> None:
     assert taker.vector(sent).tolist() == [*taker.model.initial[:5].tolist(), *range(15, 27)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "scheme"), [("fedper", "iid"), ("dpsgd", "own"), ("fedper", "own")])
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path, name: str, scheme: str) -> None:
     topology = {"n": 4, "family": "star"}
@@ -152,6 +150,7 @@ async def test_a_host_reads_only_what_it_names_and_allows(
             await sites.enrol(node, data, seat=2, code=CODE, **options)
 
 
+@pytest.mark.smoke
 def test_files_of_a_table_stay_on_their_host() -> None:
     config = tasks()
     assert "cost.csv" not in draft_of(config, "hub", "run").text
@@ -189,7 +188,6 @@ def test_tables_count_for_the_hash_and_the_terms() -> None:
     assert to_mapping(only_train)["nodes"] == {"1": {"train": {"lr": 0.5}}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "named"),
     [
@@ -224,7 +222,6 @@ def test_an_algorithm_without_private_tensors_takes_other_data_of_the_same_shape
         prepare(setup.config)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedper", "dpsgd"])
 def test_the_model_of_each_seat_is_stored_and_opens(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     Path("tasks.toml").write_text(course_text(tasks(name)))
@@ -239,6 +236,7 @@ def test_the_model_of_each_seat_is_stored_and_opens(name: str, capsys: pytest.Ca
         evaluate_command(["runs/one"])
 
 
+@pytest.mark.smoke
 def test_the_preview_shows_each_data_set(capsys: pytest.CaptureFixture[str]) -> None:
     Path("tasks.toml").write_text(course_text(tasks()))
     assert data_command(["show", "tasks.toml"]) == 0

@@ -17,6 +17,8 @@ from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError
 from tests.app.host.kit import Sites, course
 
+pytestmark = pytest.mark.slow
+
 
 class Parts(NamedTuple):
     training: set[int]
@@ -100,6 +102,7 @@ async def test_a_table_of_only_training_rows_is_refused(tmp_path: Path) -> None:
         await hub.start(sorted(before.training))
 
 
+@pytest.mark.smoke
 async def test_a_stored_run_is_evaluated_on_its_own_test_rows(tmp_path: Path) -> None:
     hub = Hub(tmp_path)
     before, _ = await hub.start(range(100))

@@ -18,6 +18,8 @@ from tests.app.host.joining.test_policy_check import Heard
 from tests.app.host.kit import Sites, course, patients
 from tests.app.traps import Trap
 
+pytestmark = pytest.mark.slow
+
 
 async def page(sites: Sites, node: Node, data: str = "", **policy: Any) -> tuple[str, bool]:
     """The printed text on one line, and whether the site would join."""
@@ -46,6 +48,7 @@ async def test_a_site_reads_the_terms_and_leaves_no_trace(tmp_path: Path) -> Non
     assert set(heard.tags) == {"Roster", "FetchCourse"} and not (tmp_path / "a").exists()
 
 
+@pytest.mark.smoke
 async def test_a_hub_reads_which_of_its_values_would_leave(tmp_path: Path) -> None:
     table = patients(tmp_path / "hub.csv", town=["Aarau"] * 2 + ["Bern"] * 58)
     sites = Sites(tmp_path, course(table, course={"name": "dpsgd"}))
@@ -71,6 +74,7 @@ async def test_a_site_learns_that_its_budget_ends_before_the_course(tmp_path: Pa
         assert any("after 4 of 10 rounds" in line for line in sites.lines["a"])
 
 
+@pytest.mark.smoke
 async def test_a_site_may_have_removed_the_columns_that_the_hub_drops(tmp_path: Path) -> None:
     table = patients(tmp_path / "hub.csv", id=[str(row) for row in range(60)])
     sites = Sites(tmp_path, course(table, data={"drop": ["id"]}, course={"privacy": "secagg", "rounds": 3}))
@@ -80,6 +84,7 @@ async def test_a_site_may_have_removed_the_columns_that_the_hub_drops(tmp_path: 
     assert joins and "Warning: sessions_per_hour" in text and "Warning: values" in text
 
 
+@pytest.mark.smoke
 async def test_code_that_is_not_allowed_is_not_imported(tmp_path: Path) -> None:
     trap = Trap(tmp_path / "mine.py")
     sites = Sites(tmp_path, course(course={"name": trap.algorithm}))
@@ -90,6 +95,7 @@ async def test_code_that_is_not_allowed_is_not_imported(tmp_path: Path) -> None:
     assert not joins and "--code" in text and not trap.ran
 
 
+@pytest.mark.smoke
 def test_init_writes_a_policy_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert [main(["init", "--policy", *more]) for more in (["--nodes", "4"], [], [])] == [2, 0, 2]

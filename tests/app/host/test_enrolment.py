@@ -33,6 +33,7 @@ from p2pfl.privacy.ledger import Limit
 from tests.app.traps import Trap
 from tests.node.kit import QUIET, make
 
+pytestmark = pytest.mark.slow
 WRITTEN = Path(__file__).parents[2] / "privacy" / "ledgers"  # by nodes of p2pfl 0.1.0
 CONFIG = from_mapping({"course": {"name": "fedavg"}, "topology": {"n": 3}, "data": {"subsample": 0.05}})
 
@@ -85,7 +86,6 @@ async def test_all_who_join_play_the_same_run_in_seats_of_their_own(site: Site) 
     assert told == f"course fedavg {course_hash(CONFIG)[:8]}: topology.n=3 data.subsample=0.05"
 
 
-@pytest.mark.slow
 async def test_who_is_interrupted_while_its_run_folder_is_made_leaves_it_free(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,7 +125,6 @@ async def test_who_was_killed_goes_on_with_its_run_in_its_seat_without_being_sea
         end(first, after)
 
 
-@pytest.mark.slow
 async def test_who_has_rounds_goes_on_although_nobody_is_there_who_has_the_course(site: Site) -> None:
     """All others are through, or the first node is lost for good."""
     async with site.node("hub") as hub, site.node("a") as a, site.node("b") as b:
@@ -173,7 +172,6 @@ async def test_a_first_node_that_was_killed_knows_run_and_seats(site: Site) -> N
         end(after)
 
 
-@pytest.mark.slow
 async def test_the_seat_of_who_has_lost_its_key_is_given_to_another(site: Site) -> None:
     async with site.node("hub") as hub, site.node("a") as a:
         end(await site.enrol(hub), await site.enrol(a))
@@ -242,6 +240,7 @@ async def test_a_host_says_once_that_earlier_charges_count(tmp_path: Path, monke
     assert sum("3 rounds that an earlier p2pfl charged in" in line for line in site.lines) == 1
 
 
+@pytest.mark.smoke
 async def test_a_host_with_a_limit_trusts_no_coordinator_that_a_peer_names(tmp_path: Path) -> None:
     """It may have the course file itself. Then its user has chosen to."""
     site, own = Site(tmp_path, noised("cdp")), {"privacy_ledgers": tmp_path / "ledgers"}
@@ -301,7 +300,6 @@ def test_where_a_host_keeps_its_files_is_no_part_of_the_course() -> None:
     assert course_hash(here) != course_hash(from_mapping(course | {"data": {"source": "digits"}}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("field", ["model.name", "course.name"])
 async def test_a_peers_course_runs_code_of_this_host_only_with_its_users_word(tmp_path: Path, field: str) -> None:
     """Also with data of its own, and after a restart."""
@@ -395,7 +393,6 @@ async def test_a_host_may_have_another_name_for_the_label(tmp_path: Path) -> Non
         end(first, other)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["iid", "own"])
 async def test_the_first_host_may_have_no_data(tmp_path: Path, scheme: str) -> None:
     """Its model is made for what the first client describes, also after a restart with no client there."""
@@ -444,7 +441,6 @@ async def test_a_run_scales_features_as_it_did_when_it_began(tmp_path: Path, old
     assert after.setup.dataset.scaling == (None if older else before.setup.dataset.scaling)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "needed"), [("fedavg", False), ("dpsgd", True), ("fedper", True)])
 async def test_existing_weights_are_needed_where_no_server_sends_them(
     algorithm: str, needed: bool, tmp_path: Path

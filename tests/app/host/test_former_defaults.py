@@ -29,6 +29,7 @@ def begun_with(folder: Path, config: Config[Any]) -> ProcessOptions:
     return options
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FORMER)
 def test_a_run_goes_on_with_the_defaults_that_it_began_with(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -15,11 +15,11 @@ from p2pfl.app.host.options import LocalData, host_command
 from p2pfl.errors import ConfigError, PolicyError
 from tests.app.host.kit import Sites, course, played, take_seat
 
+pytestmark = pytest.mark.slow
 ALLOWS = {"hosts_may_set": ["batch_size", "lr", "steps"], "rounds": 2}
 OWN = {1: {"batch_size": 8, "lr": 0.03}, 2: {}, 3: {"steps": 2}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_simulation_of_the_hubs_folder_repeats_the_run(tmp_path, name) -> None:
     config = course(course=ALLOWS | {"name": name})
@@ -45,6 +45,7 @@ async def test_a_setting_that_the_course_does_not_list_is_refused_by_host_and_hu
     assert not list(tmp_path.glob("*/*/hosts.json"))
 
 
+@pytest.mark.smoke
 async def test_the_policy_judges_the_settings_that_the_site_trains_with(tmp_path) -> None:
     sites = Sites(tmp_path, course(course=ALLOWS, train={"steps": 1, "batch_size": 16}))
     async with sites.node("hub") as hub, sites.node("a") as a, sites.node("b") as b:
@@ -101,6 +102,7 @@ async def test_a_course_without_the_setting_is_sent_as_before(tmp_path) -> None:
     assert not {"hosts_may_set", "ask", "deadline", "finetune_reset"} & set(sent)
 
 
+@pytest.mark.smoke
 def test_the_command_line_has_the_options(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     _, _, data = host_command(["--peers", "127.0.0.1:1", "--train.batch-size", "8", "--train.lr", "1"])

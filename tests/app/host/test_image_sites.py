@@ -15,6 +15,7 @@ from tests.app.host.joining.test_pooled_statistics import enrol
 from tests.app.host.kit import Sites, course
 from tests.data.arrays.image_kit import scans, write
 
+pytestmark = pytest.mark.slow
 PLAIN = {"course": {"evaluate": "clients"}, "topology": {"n": 3}}
 MASKED = {"course": {"privacy": "secagg", "evaluate": "none"}}
 NAMES = ["clear", "lesion"]
@@ -32,7 +33,6 @@ async def enrolled(folder, config, seats):
     return hosts, sites.told["site2"] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "seats", "sums"),
     [
@@ -52,7 +52,6 @@ async def test_hosts_scale_scans_alike(tmp_path, tables, seats, sums):
     assert torch.equal(hosts["site2"].setup.dataset.x, prepare(config).shards[2].dataset.x)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("labels", [[], NAMES])
 @pytest.mark.parametrize(("shallow", "sums"), [(1, set()), (2, {Reveals.MASKED_SUMS})])
 async def test_the_depth_of_the_first_site_decides_whether_all_add(tmp_path, labels, shallow, sums):
@@ -64,6 +63,7 @@ async def test_the_depth_of_the_first_site_decides_whether_all_add(tmp_path, lab
     assert told == sums
 
 
+@pytest.mark.smoke
 async def test_a_hub_gets_no_sums_of_pixels_unless_its_course_needs_them(tmp_path, monkeypatch):
     for seat in (1, 2):
         scans(tmp_path / str(seat), 15, seed=seat)

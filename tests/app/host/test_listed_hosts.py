@@ -22,6 +22,7 @@ from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
 from tests.node.kit import SETTLED
 
+pytestmark = pytest.mark.slow
 LISTED = ("a", "b", "c")
 COURSES = {
     "server": {},
@@ -90,7 +91,6 @@ async def equal_sites(base: Path, config: Config[Any] | None = None) -> AsyncIte
         await sites.stop(*sites.tasks)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", COURSES)
 async def test_a_majority_founds_one_run_that_each_restart_resumes(tmp_path: Path, kind: str) -> None:
     async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
@@ -128,6 +128,7 @@ async def test_restarted_hosts_listen_at_their_listed_addresses(
         assert sites.network.doors.keys() == {"a", "b"}
 
 
+@pytest.mark.smoke
 async def test_a_host_whose_listed_port_is_taken_says_so_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def listen_as_listed(*_: object) -> ListenFailed:
         return ListenFailed("in use")
@@ -152,7 +153,6 @@ async def test_hosts_that_have_a_run_help_to_found_no_other(tmp_path: Path) -> N
         assert await sites.one_run(*LISTED) == run
 
 
-@pytest.mark.slow
 async def test_a_founder_that_has_missed_the_end_of_its_run_joins_the_next(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start(*LISTED)
@@ -168,7 +168,6 @@ async def test_a_founder_that_has_missed_the_end_of_its_run_joins_the_next(tmp_p
         assert await sites.one_run(*LISTED) == second
 
 
-@pytest.mark.slow
 async def test_a_host_does_not_leave_its_run_for_that_of_a_minority(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites:
         sites.start(*LISTED)
@@ -231,7 +230,6 @@ async def test_the_host_that_asks_for_seat_0_is_the_founder(tmp_path: Path) -> N
         assert any(line.startswith("note:") and "--peers" in line for line in sites.lines["a"]), "it has lost its seat"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_a_host_with_another_course_names_the_settings(tmp_path: Path, is_late: bool) -> None:
     async with equal_sites(tmp_path) as sites:
@@ -258,7 +256,7 @@ async def test_a_host_with_another_course_names_the_settings(tmp_path: Path, is_
         ({"model": {"name": "logistic", "loss": "hinj"}}, {}, "model.loss"),
         ({"model": {"name": "own"}, "course": {"name": "dpsgd"}}, {}, "model.name"),
         ({"metrics": {"groups": {"north": [0]}}}, {}, "metrics.groups"),
-        pytest.param({"train": {"optimizer": "Adamm"}}, {}, "train.optimizer", marks=pytest.mark.slow),
+        ({"train": {"optimizer": "Adamm"}}, {}, "train.optimizer"),
         ({"course": {"name": "dpsgd"}}, {"require": "noise"}, "noise"),
         ({}, {"seat": 7}, "--seat"),
     ],

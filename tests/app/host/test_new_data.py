@@ -13,6 +13,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
 ROWS = [50]
 
 
@@ -79,7 +80,6 @@ async def test_no_training_row_of_any_earlier_data_becomes_a_test_row(tmp_path):
             trained |= rows(learner.at(1).shard)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "spoil",
     [
@@ -102,6 +102,7 @@ async def test_bad_data_leave_the_former_ones_with_one_warning(tmp_path, spoil):
         assert await trained_rows(learner) == about(160)
 
 
+@pytest.mark.smoke
 async def test_a_file_is_not_read_while_it_grows(tmp_path):
     async with site(tmp_path) as (learner, lines):
         for row in range(10):
@@ -112,6 +113,7 @@ async def test_a_file_is_not_read_while_it_grows(tmp_path):
         assert (await trained_rows(learner), len(lines)) == (about(88), 1)
 
 
+@pytest.mark.smoke
 async def test_a_function_is_called_again(tmp_path, monkeypatch):
     async with site(tmp_path, f"{__name__}:examples") as (learner, lines):
         assert (await trained_rows(learner), lines) == (40, [])

@@ -30,6 +30,8 @@ from p2pfl.node.overlay.seats import default_seat
 from p2pfl.rounds.algorithm import HoldsModel
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
+
 
 def open_course(source: str = "digits", least: int = 2, **settings: Any) -> Config[Any]:
     topology = {"open": True, "least": least, "degree": 3}
@@ -93,7 +95,6 @@ async def running(base: Path, config: Config[Any]) -> AsyncIterator[OpenSites]:
             await sites.stop(name)
 
 
-@pytest.mark.slow
 async def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
     async with running(tmp_path, open_course(rounds=24, finish="agree")) as sites:
         sites.start("hub")
@@ -134,6 +135,7 @@ async def test_a_killed_node_resumes_through_another_node(tmp_path: Path) -> Non
     assert len(list((tmp_path / "b").glob("dpsgd*"))) == 1
 
 
+@pytest.mark.smoke
 async def test_a_stopped_node_hands_its_mass_over_once(tmp_path: Path) -> None:
     async with running(tmp_path, open_course(name="pushsum", rounds=14)) as sites:
         sites.start("hub")
@@ -181,6 +183,7 @@ async def test_a_changed_course_is_refused_without_asking_its_author(tmp_path: P
             await sites.enrol(b, peers=("a",))
 
 
+@pytest.mark.smoke
 async def test_own_code_takes_only_the_first_weights_that_the_author_has_signed(tmp_path: Path) -> None:
     sites = Sites(tmp_path, open_course())
     code = OwnCode(fit=print, score=None, check=lambda course: None, entered=lambda *_: None)

@@ -30,8 +30,8 @@ from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import files, rows, sent
 from tests.end_to_end.process import free_port, places
 from tests.node.kit import until
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 sockets = pytest.mark.sockets(patient=True)
 
 STAR = '[course]\nname = "fedavg"\nrounds = 3\nevaluate = "clients"\n[topology]\nn = 2\n'
@@ -73,7 +73,6 @@ async def adding(address: Any, model: Any, *, examples: int = 20, until: int = 0
     return seen
 
 
-@pytest.mark.slow
 @sockets
 @pytest.mark.parametrize(
     ("course", "options", "from_script"),
@@ -104,6 +103,7 @@ async def test_a_server_needs_no_data(course: str, options: list[str], from_scri
 FITS_DIGITS = "from torch import nn\ndef Net():\n    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))\n"
 
 
+@pytest.mark.smoke
 @sockets
 async def test_a_server_never_tests_on_digits_that_the_course_does_not_name(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
@@ -122,7 +122,6 @@ async def test_a_peer_never_trains_on_digits_that_the_course_does_not_name(tmp_p
             await run
 
 
-@pytest.mark.slow
 @sockets
 async def test_a_function_without_a_model_ends_both_with_a_message(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR, "--without-data") as (address, run):
@@ -158,7 +157,6 @@ async def test_a_function_gossips_with_an_ordinary_node_and_imports_nothing(tmp_
 
 
 @sockets
-@pytest.mark.slow
 async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     noisy = STAR.replace('evaluate = "clients"', "") + OWN + '[privacy]\nmode = "ldp"\nepsilon = 2.0\n'
     strict = {"require": "noise", **files(tmp_path, 1)}
@@ -178,8 +176,9 @@ async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     assert Reveals.OWN_MODEL not in sent(tmp_path / "few", 1)
 
 
+@pytest.mark.smoke
 @sockets
-@pytest.mark.parametrize("left", [0, slow(1)])
+@pytest.mark.parametrize("left", [0, 1])
 async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left: int, tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace('evaluate = "clients"', "min_clients = 2"))
     address = f"127.0.0.1:{free_port()}"
@@ -196,6 +195,7 @@ async def test_the_same_script_starts_and_joins_and_a_stopped_hub_continues(left
     assert [sorted(set(each.result())) for each in sites] == [[0, 1, 2]] * 2
 
 
+@pytest.mark.smoke
 @sockets
 @pytest.mark.parametrize(
     ("course", "cure"),
@@ -218,7 +218,6 @@ async def test_a_listed_script_refuses_its_course_without_waiting_for_the_others
 
 
 @sockets
-@pytest.mark.slow
 async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace("fedavg", "scaffold"))
     with pytest.raises(ConfigError, match=r"course\.name.*torch module"):
@@ -234,7 +233,6 @@ async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> Non
 
 
 @sockets
-@pytest.mark.slow
 async def test_a_script_is_told_how_a_course_takes_its_model_and_can_read_the_terms(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR) as (address, _):
         with pytest.raises(ConfigError, match=r"model\.name = 'own'"):
@@ -244,7 +242,6 @@ async def test_a_script_is_told_how_a_course_takes_its_model_and_can_read_the_te
 
 
 @sockets
-@pytest.mark.slow
 async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) -> None:
     ours, other = (nn.Sequential(nn.Flatten(), nn.Linear(64, 10)) for _ in "12")
     save_file({name: tensor.numpy() for name, tensor in ours.state_dict().items()}, tmp_path / "start.safetensors")
@@ -258,7 +255,6 @@ async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) ->
 
 
 @sockets
-@pytest.mark.slow
 async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) -> None:
     course, listen = STAR.replace("fedavg", "fedprox") + OWN, ("--listen", f"127.0.0.1:{free_port()}")
     model, seen = nn.Linear(1, 1), []
@@ -281,7 +277,6 @@ async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) 
 
 
 @sockets
-@pytest.mark.slow
 async def test_a_script_joins_sites_that_prepare_their_tables_together(tmp_path: Path) -> None:
     table = np.random.default_rng(0).normal(50, 10, (100, 3))
     np.savetxt(tmp_path / "table.csv", table, delimiter=",", header="a,b,y", comments="")
@@ -305,6 +300,7 @@ def test_weights_that_have_trained_never_pass_as_first_ones() -> None:
         late.first()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("layout", "params"),
     [

@@ -33,7 +33,7 @@ from tests.app.host.kit import course
 from tests.app.host.test_open_entry import OpenSites
 from tests.group.conftest import one_thread  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
 NAMES = ("hub", "ann", "bob", "cleo")
 PEERS = {"coordinator": "elect", "server_trains": True}
@@ -174,7 +174,6 @@ async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) 
         await sites.end()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [PEERS, {"server_trains": True}], ids=["peers", "server"])
 async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -204,6 +203,7 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("peers", "dead", "fewest", "left_out", "may_fail"),
     [(5, 0, 1, 0, 2), (5, 0, 4, 0, 1), (3, 0, 3, 0, 0), (4, 2, 1, 0, -1), (5, 0, 3, 1, 1), (4, 0, 3, 2, 0)],

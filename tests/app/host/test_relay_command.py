@@ -32,7 +32,7 @@ from p2pfl.node.credentials.records import Member, Roster
 from p2pfl.node.node import Node
 from p2pfl.wire.codec import Body, Incoming
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 RUN = "abc-1"
 
 
@@ -99,6 +99,7 @@ async def test_a_site_gets_the_course_although_one_relay_is_dead_and_the_other_l
             assert [peer.connection().link.remote_caps for peer in live.peers] == [{}, {}]
 
 
+@pytest.mark.smoke
 async def test_scripts_that_know_only_a_relay_train_one_model(tmp_path: Path) -> None:
     course = tmp_path / "course.toml"
     course.write_text('course = {name = "fedavg", rounds = 1, server_trains = true}\ntopology = {n = 2}')
@@ -117,7 +118,6 @@ async def test_scripts_that_know_only_a_relay_train_one_model(tmp_path: Path) ->
     assert [each.result() for each in both] == [[2, 2]] * 2
 
 
-@pytest.mark.slow
 async def test_members_meet_again_when_their_relay_has_restarted() -> None:
     first = await relay().start()
     async with author(*first.addresses) as (hub, invitation), host("site", **accept(invitation))[1].up() as site:
@@ -177,6 +177,7 @@ async def test_a_relay_limits_the_tunnels_of_a_peer() -> None:
                 await two.relay.dial(way(middle.id, hub.id))
 
 
+@pytest.mark.smoke
 async def test_invitations_name_the_relays_and_a_removed_site_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     async with relay() as middle, author(*middle.addresses) as (hub, shared):
         capsys.readouterr()
@@ -210,6 +211,7 @@ def test_every_member_derives_the_key_that_the_hub_prints(capsys: pytest.Capture
     assert {key.secret, *key.psks}.isdisjoint((hub_key().secret, *hub_key().psks))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("line", "field"),
     [
@@ -227,7 +229,6 @@ def test_mistakes_are_named(line: str, field: str, capsys: pytest.CaptureFixture
     assert field in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_command_needs_no_torch_and_ends_cleanly(number: int) -> None:
     program = "import sys; sys.modules['torch'] = None; from p2pfl.app.commands.main import run; run()"

@@ -44,6 +44,7 @@ async def test_a_client_leaves_a_run_that_its_server_has_left_for_another(tmp_pa
                 await restart(network, node, "new")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["the same run", "no server", "a result"])
 async def test_all_others_stay(case: str, tmp_path: Path) -> None:
     """The server may go on with its run; a gossip node has none; and a client that has the result needs none."""

@@ -15,6 +15,7 @@ from p2pfl.app.host.joining.offers import FetchCourse, stored_text
 from p2pfl.errors import ConfigError, PolicyError, RemoteError
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
 LDP = {"course": {"weights": "equal", "evaluate": "none"}, "privacy": {"mode": "ldp", "epsilon": 1.0}}
 ALONE = {"data": {"prepare": "alone"}}
 TOWNS = ["Aarau"] * 9 + ["Bern"] * 41 + ["Chur"] * 10
@@ -34,7 +35,6 @@ async def described(tmp_path: Path, table: str, tables: dict[str, Any], **policy
             await asyncio.wait([founding])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "policy", "towns", "classes"),
     [
@@ -69,6 +69,7 @@ async def test_under_noise_only_listed_values_leave(tmp_path: Path) -> None:
     assert (await described(tmp_path / "again", numbered, LDP)).setup.dataset.classes == ("0", "1")
 
 
+@pytest.mark.smoke
 async def test_a_hub_that_trains_under_noise_is_told_what_to_list(tmp_path: Path) -> None:
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"name": "dpsgd"}, privacy=LDP["privacy"]))
     async with sites.node("hub") as hub:
@@ -81,7 +82,6 @@ async def test_a_course_cannot_make_a_row_of_cells_the_header(tmp_path: Path) ->
         await described(tmp_path, patients(tmp_path / "a.csv"), {"data": {"label": "ill"}})
 
 
-@pytest.mark.slow
 async def test_sites_with_the_same_rare_values_get_the_data_of_a_simulation(tmp_path: Path) -> None:
     for seat in range(4):
         patients(tmp_path / f"{seat}.csv", town=TOWNS, diagnosis=RARE)

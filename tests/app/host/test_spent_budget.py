@@ -17,6 +17,7 @@ from tests.app.host.kit import Sites, course, patients
 from tests.app.host.test_dry_run import page
 from tests.app.runs.test_statistics import places, until
 
+pytestmark = pytest.mark.slow
 NOISE = {"mode": "ldp", "unit": "example", "epsilon": 3.0}
 PUBLIC = {"ranges": {"age": [20, 90], "pressure": [100, 190]}, "labels": ["ill", "well"]}
 
@@ -26,7 +27,6 @@ def spend(ledgers: Path) -> None:
         ledger.charge("earlier", 0, Spent(4.0), 0.0, 1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("of_table", [True, False])
 async def test_a_site_without_a_round_left_refuses_and_keeps_no_seat(of_table: bool, tmp_path: Path) -> None:
     table = patients(tmp_path / "p.csv") if of_table else ""
@@ -43,6 +43,7 @@ async def test_a_site_without_a_round_left_refuses_and_keeps_no_seat(of_table: b
         assert (await sites.enrol(b, table, example_epsilon_max=5.0)).kept.mark.seat == 1
 
 
+@pytest.mark.smoke
 async def test_a_site_without_a_round_left_resumes_its_run(tmp_path: Path) -> None:
     table = patients(tmp_path / "p.csv")
     sites = Sites(tmp_path, course(table, topology={"n": 2}, privacy=NOISE, data=PUBLIC))
@@ -55,7 +56,6 @@ async def test_a_site_without_a_round_left_resumes_its_run(tmp_path: Path) -> No
             assert (await sites.enrol(a, table, example_epsilon_max=5.0)).kept.folder.path == begun
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_site_that_runs_out_says_so_once_and_counts_its_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture

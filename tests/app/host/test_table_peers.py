@@ -9,7 +9,10 @@ import pytest
 from p2pfl.app.host import enrolment
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 @pytest.mark.parametrize("family", ["full", "star"])
 async def test_only_peers_open_a_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
     opened = []

@@ -64,6 +64,7 @@ def test_shipped_courses_are_sound(name) -> None:
     assert flow.edges
 
 
+@pytest.mark.slow
 def test_flow_of_federated_averaging() -> None:
     flow = check_course(ALGORITHMS["fedavg"])
     assert flow.edges == (

@@ -19,6 +19,7 @@ from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.stored import status_of
 from p2pfl.host.status.status import MemberStatus
 
+pytestmark = pytest.mark.slow
 LABEL, FILES = "<b>ill", ["north.csv", "south.csv", "west.csv"]
 
 
@@ -45,7 +46,6 @@ def _here(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedavg", "boost", "glm"])
 def test_the_document_has_the_study_its_rows_and_its_results(algorithm):
     html, report = reported(algorithm, *["--course.rounds", "10"] * (algorithm != "glm"))
@@ -72,6 +72,7 @@ def test_a_metric_that_is_not_defined_is_left_out():
     assert "guessing accuracy 0.25 " in text_of(Path("report.html").read_text())
 
 
+@pytest.mark.smoke
 def test_with_noise_the_rows_that_are_learned_from_and_those_held_out_add_up():
     text = text_of(reported("boost", "--course.rounds", "10", init=("--epsilon", "8"))[0])
     counts = re.search(r"with noise ([\d,]+) Learned from at all sites, with noise ([\d,]+)", text).groups()
@@ -79,6 +80,7 @@ def test_with_noise_the_rows_that_are_learned_from_and_those_held_out_add_up():
     assert "Left for training" not in text
 
 
+@pytest.mark.smoke
 def test_a_peer_lists_itself_among_the_sites():
     reported("glm")
     result = Result.read(Path("runs/a"))

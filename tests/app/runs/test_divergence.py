@@ -29,6 +29,7 @@ def test_examples() -> None:
     assert not doctest.testmod(divergence).failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "warned"), [(1, False), (100_000, True)])
 def test_a_simulation_says_so(scale: int, warned: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [f"{(age - 40) * scale},{age % 7},{'ill' if age > 40 else 'well'}" for age in range(20, 60)]
@@ -48,6 +49,7 @@ def test_a_loss_that_ends_far_above_its_start_is_a_sign(name: str) -> None:
     assert not sign_in([{name: 5e6}, {name: 6e11}, {name: 4e6}])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("lr", "warned"), [(0.01, False), (1e6, True)])
 def test_the_end_tells_of_each_table_and_of_its_divergence(
     lr: float, warned: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]

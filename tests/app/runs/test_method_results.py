@@ -40,6 +40,7 @@ PICTURES = st.one_of(
 )
 
 
+@pytest.mark.smoke
 @given(PICTURES)
 def test_any_picture_stays_within_its_axes_and_its_text_stays_text(picture):
     html = "".join(map(markup, drawn(ShownResult("", pictures=[picture])).figures))

@@ -31,6 +31,7 @@ from tests.app.host.kit import course, patients
 from tests.end_to_end.process import places
 from tests.node.kit import until
 
+pytestmark = pytest.mark.slow
 MARKUP = "<b>[red]Ulm\x1b[2J"
 
 
@@ -44,7 +45,6 @@ def training(tmp_path, **settings):
     return str(tmp_path / "course.toml")
 
 
-@pytest.mark.slow
 def test_the_file_of_a_training_gives_tables_in_the_terminal_the_report_and_the_status(tmp_path, capsys):
     options = ["--course.name", "statistics", "--course.by", "diagnosis", "--course.sites"]
     assert simulate_command([training(tmp_path), *options, "--runs", str(tmp_path), "--run", "run"]) == 0
@@ -81,12 +81,12 @@ def test_commands_for_models_refuse_statistics(tmp_path):
             command(arguments)
 
 
+@pytest.mark.smoke
 def test_a_training_that_leaves_sites_out_cannot_be_described(tmp_path):
     with pytest.raises(ConfigError, match=r"course\.fraction"):
         load_config(training(tmp_path, privacy="plain", fraction=0.5), "statistics")
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("family", ["star", "full"])
 async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_path, family):

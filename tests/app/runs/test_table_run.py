@@ -31,6 +31,7 @@ from p2pfl.errors import ConfigError
 from tests.end_to_end.process import places
 from tests.node.kit import until
 
+pytestmark = pytest.mark.slow
 BOOST = {"name": "boost", "rounds": 8, "depth": 3, "lr": 0.4, "holdout": 0.3}
 
 
@@ -93,7 +94,6 @@ def boosted(tmp_path_factory):
     return run(tmp_path_factory.mktemp("boosted"), BOOST)
 
 
-@pytest.mark.slow
 def test_another_export_of_the_same_rows_gets_the_same_predictions(boosted, predicted):
     new = patients(50, 9)
     new.loc[0, "age"], new.loc[1, "town"], new.loc[2, "town"] = np.nan, "Oslo", None
@@ -108,7 +108,6 @@ def test_another_export_of_the_same_rows_gets_the_same_predictions(boosted, pred
     np.testing.assert_allclose(model(other).softmax(1)[:, 1], plain["probability yes"], atol=1e-6)
 
 
-@pytest.mark.slow
 def test_xgboost_predicts_the_same_from_the_export_alone(boosted, predicted, tmp_path):
     xgboost = pytest.importorskip("xgboost")
     assert export_command([str(boosted), "--to", str(tmp_path / "out")]) == 0
@@ -123,7 +122,6 @@ def test_xgboost_predicts_the_same_from_the_export_alone(boosted, predicted, tmp
     assert (boosted / "model.json").read_bytes() == (tmp_path / "out/model.json").read_bytes()
 
 
-@pytest.mark.slow
 def test_evaluate_agrees_with_scikit_learn_and_with_the_verdict(boosted, predicted, evaluated, tmp_path):
     found = predicted(boosted, patients(120, 9))
     count, metrics = evaluated(boosted, "--data", tmp_path / "new.csv", "--metrics", "f1")
@@ -151,6 +149,7 @@ def test_bad_rows_are_named(boosted, tmp_path, change, words):
         evaluate_command([str(boosted), "--data", str(tmp_path / "new.csv")])
 
 
+@pytest.mark.smoke
 def test_rows_of_a_class_that_the_model_lacks_are_left_out_with_a_note(boosted, tmp_path, capsys):
     patients(20, 9).assign(ill=["perhaps"] * 3 + ["yes"] * 17).to_csv(tmp_path / "new.csv", index=False)
     assert evaluate_command([str(boosted), "--json", "--data", str(tmp_path / "new.csv")]) == 0
@@ -163,6 +162,7 @@ def test_a_site_without_held_out_rows_does_not_hinder_an_evaluation(boosted):
     assert opened.measured([table.take(np.zeros(len(table), bool)), table], ()) == opened.measured([table], ())
 
 
+@pytest.mark.smoke
 def test_options_for_networks_are_refused(boosted):
     for command, options in (
         (evaluate_command, ["--untrained"]),
@@ -175,6 +175,7 @@ def test_options_for_networks_are_refused(boosted):
         p2pfl.load_run(boosted)(np.zeros((2, 3)))
 
 
+@pytest.mark.smoke
 def test_a_damaged_result_is_refused(boosted, predicted, tmp_path):
     figures = report_of(folder := shutil.copytree(boosted, tmp_path / "run"))
     figures["boost"]["rounds"][0]["splits"][0] = 10**9
@@ -183,7 +184,6 @@ def test_a_damaged_result_is_refused(boosted, predicted, tmp_path):
         predicted(folder, patients(5, 9))
 
 
-@pytest.mark.slow
 def test_report_and_status_need_no_torch(boosted, tmp_path):
     program = """
 import sys, pathlib
@@ -213,7 +213,6 @@ def test_a_site_that_lacks_a_class_does_worse_alone(tmp_path):
     assert sum(site["rows"] for site in (first, *others)) == verdict["quality"]["rows"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [BOOST, {"name": "glm"}, {"name": "cox"}])
 def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, course):
     def interval(visits):
@@ -227,7 +226,6 @@ def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, co
     assert np.ptp(interval(9)) == pytest.approx(np.ptp(interval(1)), rel=0.3)
 
 
-@pytest.mark.slow
 def test_noise_is_no_better_than_guessing_although_trees_memorise_it(tmp_path, predicted):
     def shuffled(frame, seat):
         return frame.assign(ill=np.random.default_rng(seat + 10).normal(size=len(frame)))
@@ -239,7 +237,6 @@ def test_noise_is_no_better_than_guessing_although_trees_memorise_it(tmp_path, p
     assert list(predicted(folder, patients(5, 9)))[-1] == "predicted"
 
 
-@pytest.mark.slow
 def test_a_regression_says_that_it_is_measured_on_its_training_rows(tmp_path, predicted, evaluated):
     api = pytest.importorskip("statsmodels.formula.api")
     folder, new = run(tmp_path, {"name": "glm"}), patients(30, 9)
@@ -256,7 +253,6 @@ def test_a_regression_says_that_it_is_measured_on_its_training_rows(tmp_path, pr
     assert (folder / "coefficients.csv").is_file()
 
 
-@pytest.mark.slow
 def test_cox_predicts_risks_and_curves_predict_nothing(tmp_path, predicted, evaluated):
     folder = run(tmp_path, {"name": "cox"}, drop=[], time="days")
     found = predicted(folder, patients(60, 9).drop(columns=["ill", "days"]))
@@ -271,7 +267,6 @@ def test_cox_predicts_risks_and_curves_predict_nothing(tmp_path, predicted, eval
             command([str(folder)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"by": "loss"}, {"rare": 7}, {"guessing": {}}, {"metrics": {"<b>": 1.0}}])
 def test_malformed_metrics_of_a_server_give_no_verdict(boosted, change):
     figures = report_of(boosted)
@@ -279,7 +274,6 @@ def test_malformed_metrics_of_a_server_give_no_verdict(boosted, change):
     assert table_verdict(prepare(load_config(boosted)), figures, "never")["verdict"]["quality"] is None
 
 
-@pytest.mark.slow
 def test_clusters_are_predicted_but_not_evaluated(tmp_path, predicted):
     folder = run(tmp_path, {"name": "kmeans"})
     found = predicted(folder, pd.concat(patients(200, seat) for seat in range(1, 4)))
@@ -289,7 +283,6 @@ def test_clusters_are_predicted_but_not_evaluated(tmp_path, predicted):
         evaluate_command([str(folder)])
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_host_judges_and_predicts_with_its_own_names_of_columns(boosted, tmp_path, predicted, evaluated):
     def renamed(frame, seat):

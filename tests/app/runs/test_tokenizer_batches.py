@@ -14,6 +14,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from tests.learn.kit import WORDS
 
+pytestmark = pytest.mark.slow
 TEXTS = [" ".join(WORDS[:length]) for length in (5, 1, 3)]
 SMALL = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "initializer_range": 0.3}
 SPECIAL = {
@@ -69,7 +70,6 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bert", "roberta"])
 def test_a_classifier_gives_each_text_the_logits_that_it_has_alone(kind: str) -> None:
     tokenizer = trained(kind)
@@ -95,6 +95,7 @@ def test_a_simulated_module_takes_batches_and_can_be_trained_further(caplog: pyt
     assert "state_dict" not in caplog.text
 
 
+@pytest.mark.smoke
 def test_a_language_model_without_a_padding_token_goes_by_the_mask() -> None:
     tokenizer = trained("gpt2")
     model, texts = p2pfl.load_run("runs/a"), [f"{text} [END]" for text in TEXTS]

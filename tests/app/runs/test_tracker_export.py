@@ -16,6 +16,7 @@ from p2pfl.errors import MissingPackage
 from p2pfl.host import tracker_processes as tracking
 from p2pfl.host.tracker_processes import check_trackers, tracked
 
+pytestmark = pytest.mark.slow
 COURSE = {"seed": 7, "train": {"lr": 0.5}, "metrics": {"own": ["f1"], "groups": {"far/away?": [2]}}}
 ROOT = Path(__file__).parents[3]
 HASH = "8171711ed5bb6a32939ef5aa08bd3af5"
@@ -61,11 +62,11 @@ def play_twice(folder: Path, name: str) -> list[str]:
     return said + play(folder, name, 2, 3, resumed=True, ended=True)
 
 
+@pytest.mark.smoke
 def test_examples() -> None:
     assert doctest.testmod(trackers).failed == 0
 
 
-@pytest.mark.slow
 def test_tensorboard(folder: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     said = play_twice(folder, "tensorboard")
@@ -79,7 +80,6 @@ def test_tensorboard(folder: Path) -> None:
     assert all(path.stat().st_mode & 0o077 == 0 for path in folder.glob("events*"))
 
 
-@pytest.mark.slow
 def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     where = folder.parents[1].as_uri() + "/store"
     monkeypatch.setenv("MLFLOW_TRACKING_URI", where)
@@ -98,7 +98,6 @@ def test_mlflow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(each.step, each.value) for each in history] == [(1, 0.25), (2, 0.5), (3, 0.75)]
 
 
-@pytest.mark.slow
 def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     records = pytest.importorskip("wandb.proto.wandb_internal_pb2")
     said = play_twice(folder, "wandb")
@@ -136,7 +135,6 @@ tracker.end({{}})
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["wandb", "mlflow", "tensorboard"])
 def test_a_tracker_has_all_of_a_round_before_the_next_one(name: str, tmp_path: Path) -> None:
     pytest.importorskip(name)
@@ -163,6 +161,7 @@ def records_of(content: bytes) -> Iterator[bytes]:
             record = b""
 
 
+@pytest.mark.smoke
 def test_a_tracker_that_fails_is_a_warning(
     folder: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -184,7 +183,6 @@ def test_a_tracker_that_hangs_holds_up_nothing(
     assert "wandb failed with code 3; the run continues" in caplog.text
 
 
-@pytest.mark.slow
 def test_a_run_that_is_prolonged_has_not_ended(folder: Path) -> None:
     reader = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     (folder / "report.json").write_text(json.dumps({"model_hash": "of the shorter run"}))
@@ -192,13 +190,13 @@ def test_a_run_that_is_prolonged_has_not_ended(folder: Path) -> None:
     assert "model_hash" not in reader.EventAccumulator(str(folder)).Reload().Tags()["tensors"]
 
 
-@pytest.mark.slow
 def test_a_program_in_the_working_folder_is_not_run(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("tensorboard.py").write_text("raise SystemExit(3)")
     monkeypatch.setattr("sys.path", [entry for entry in sys.path if entry not in ("", str(Path.cwd()))])
     assert play(folder, "tensorboard", 1) == [f"tensorboard: tensorboard --logdir {folder.parent}"]
 
 
+@pytest.mark.smoke
 def test_a_slow_tracker_goes_on_after_the_run(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C ends the wait for it."""
 
@@ -220,6 +218,7 @@ def test_a_slow_tracker_goes_on_after_the_run(folder: Path, monkeypatch: pytest.
     ]
 
 
+@pytest.mark.smoke
 def test_a_missing_package_is_named_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("wandb").mkdir()  # the data of earlier runs
     monkeypatch.setattr(tracking, "find_spec", lambda name: PathFinder.find_spec(name, [str(Path.cwd())]))

@@ -13,6 +13,7 @@ from p2pfl import ConfigError, Message, MessageError, Node, Peer, Request
 from p2pfl.app.course.building import setup as setups
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 
+pytestmark = pytest.mark.slow
 COURSES: dict[str, dict[str, Any]] = {
     "server": {},
     "elected": {"course.coordinator": "elect", "course.server_trains": True},
@@ -94,6 +95,7 @@ def test_roles_are_made_anew_at_each_checkpoint() -> None:
     assert outcome.params.equal(simulated({}).params)
 
 
+@pytest.mark.smoke
 def test_the_course_goes_on_if_a_peer_lacks_the_role(caplog: pytest.LogCaptureFixture) -> None:
     class Asker:
         async def run(self, node: Node) -> None:

@@ -23,6 +23,7 @@ from tests.matrix.table import ALGORITHMS as LINES
 from tests.matrix.table import tables_of
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 DIGITS = Path(__file__).parents[3] / "examples" / "digits.toml"
 # Beside the lines of the matrix: what else remembers something between rounds.
 MORE = {
@@ -65,7 +66,6 @@ def prepared(name, rounds=5):
     return prepare(from_mapping({"seed": 3, **tables}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("stopped_at", [full(0), 1])
 def test_a_resumed_run_has_the_bytes_of_an_uninterrupted_one(name, stopped_at, tmp_path):
@@ -82,7 +82,6 @@ def test_a_resumed_run_has_the_bytes_of_an_uninterrupted_one(name, stopped_at, t
     )  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sleepers", [False, True], ids=["resident", "asleep"])
 def test_a_world_in_which_nodes_come_and_go_is_resumed_with_the_same_bytes(sleepers, tmp_path):
     course = {"name": "fedavg", "rounds": 6, "quorum": 0.5, "deadline_seconds": 30.0, "min_clients": 3}
@@ -102,7 +101,6 @@ def test_a_world_in_which_nodes_come_and_go_is_resumed_with_the_same_bytes(sleep
     assert resumed.train_flops == whole.train_flops
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "fedavg, compressed", "scaffold", "feddyn", "hierarchical", "dpsgd"])
 def test_where_rounds_are_in_step_a_checkpoint_changes_no_model(name):
     plain = simulate(prepared(name))
@@ -112,7 +110,6 @@ def test_where_rounds_are_in_step_a_checkpoint_changes_no_model(name):
     assert paused.virtual_seconds > plain.virtual_seconds
 
 
-@pytest.mark.slow
 def test_a_course_that_ends_early_ends(tmp_path):
     course = {"name": "fedavg", "rounds": 50, "target_accuracy": 0.2}
     tables = {"course": course, "topology": {"n": 7}, "data": {"subsample": 0.1}}
@@ -129,7 +126,6 @@ names = st.text(st.characters(codec="ascii", categories=("L", "N", "P")), min_si
 states = st.dictionaries(names, values | tensors, min_size=1)
 
 
-@pytest.mark.slow
 @given(
     st.dictionaries(st.integers(0, 10**6), st.lists(states, min_size=1, max_size=2)),
     st.builds(RunTotals, st.integers(0, 99), st.integers(0, 9), st.floats(0, 1e9), trace=st.text("0123abc")),
@@ -153,6 +149,7 @@ def test_tensors_that_share_memory_are_saved_each(tmp_path):
     assert Checkpoint.load(tmp_path).roles[0][0]["b"].tolist() == [2, 3, 4, 5]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("damage", [b"", b"garbage" * 100, "cut", "bits"])
 def test_a_damaged_file_is_one_clear_error(damage, tmp_path):
     Checkpoint(RunTotals(round=1), {0: [{"params": torch.ones(9)}]}).save(tmp_path)
@@ -176,7 +173,6 @@ def command(*arguments: str) -> None:
     assert main(["simulate", *arguments]) == 0
 
 
-@pytest.mark.slow
 def test_the_command_goes_on_where_the_last_checkpoint_is(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "p2pfl.app.commands.simulate._can_go_on", lambda *_: False
@@ -194,7 +190,6 @@ def test_the_command_goes_on_where_the_last_checkpoint_is(tmp_path, monkeypatch)
         assert again[figure] == report[figure]
 
 
-@pytest.mark.slow
 def test_the_command_prolongs_a_finished_run(tmp_path, capsys):
     small = ("--topology.n", "3", "--train.epochs", "1", "--runs", str(tmp_path))
     command(
@@ -220,7 +215,6 @@ def ended_run(tmp_path_factory):
     return runs / "run"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "mend"),
     [

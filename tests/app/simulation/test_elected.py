@@ -21,6 +21,7 @@ from p2pfl.sim.report import Departed
 from p2pfl.sim.world import Seat
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 ROUNDS = 6
 
 
@@ -46,7 +47,6 @@ def offline(folder: Path, since: dict[int, float]) -> dict[str, str]:
     return {"trace": str(folder / "trace.csv")}
 
 
-@pytest.mark.slow
 def test_the_command_ends_with_the_model_and_all_rounds_when_the_first_server_never_returns(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -63,7 +63,6 @@ def test_the_command_ends_with_the_model_and_all_rounds_when_the_first_server_ne
     assert len(kept) == 6 and (tmp_path / "r" / "model.safetensors").read_bytes() in kept
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "tables"),
     [
@@ -90,7 +89,6 @@ def test_a_minority_may_go_for_good(course: dict[str, Any], tables: dict[str, An
     assert model_hash(outcome.params) == models[best.round if "keep" in course else ROUNDS]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("moments", [range(0, 60, 11), full(range(60))])
 def test_every_round_is_reported_whenever_the_server_goes(moments: range, tmp_path: Path) -> None:
     """Also if a majority has accepted a round of which the server never hears that."""
@@ -112,7 +110,6 @@ def test_a_successor_stops_early_and_says_why(tmp_path: Path) -> None:
     assert [done.metrics["accuracy"] >= 0.25 for done in outcome.rounds[-2:]] == [False, True]
 
 
-@pytest.mark.slow
 def test_the_survivors_have_personal_models_beside_the_common_one(tmp_path: Path) -> None:
     course, models = {"name": "ditto"}, {}
     second = simulate(setup_of(course)).rounds[1].virtual_seconds
@@ -123,6 +120,7 @@ def test_the_survivors_have_personal_models_beside_the_common_one(tmp_path: Path
     assert len({model_hash(each) for each in (outcome.params, *outcome.own.values())}) == 5
 
 
+@pytest.mark.smoke
 def test_a_slow_peer_gets_the_time_to_make_its_own_model(tmp_path: Path) -> None:
     course = {"rounds": 1, "finetune_epochs": 5, "server_trains": False}
     devices = {"examples_per_second": 5.0, "spread": 1.0}
@@ -130,7 +128,6 @@ def test_a_slow_peer_gets_the_time_to_make_its_own_model(tmp_path: Path) -> None
     assert sorted(simulate(setup).own) == [1, 2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("trains", "speed"), [(True, 100.0), (False, 5000.0)])
 def test_seat_0_is_a_peer_like_any_other_if_all_train(trains: bool, speed: float) -> None:
     seats: list[Seat] = []
@@ -140,7 +137,6 @@ def test_seat_0_is_a_peer_like_any_other_if_all_train(trains: bool, speed: float
     assert setup.servers == ([] if trains else [0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", full("plain")])
 def test_an_open_course_outlives_all_its_first_nodes(privacy: str) -> None:
     opened = {"topology": {"n": 5, "open": True, "least": 5}, "availability": {"replaced": 1.0}}
@@ -151,7 +147,6 @@ def test_an_open_course_outlives_all_its_first_nodes(privacy: str) -> None:
     assert outcome.rounds[-1].participants == 5 and not outcome.own
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [5, 4])
 def test_only_a_majority_goes_on_in_a_split(n: int) -> None:
     """Of four nodes, neither side has one, so the split ends by time."""

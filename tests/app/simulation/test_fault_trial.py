@@ -24,6 +24,8 @@ from p2pfl.sim.faults.invariants import checked
 from p2pfl.sim.faults.nemesis import Crash, schedule
 from p2pfl.topology.families import build
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", autouse=True)
 def settled() -> Iterator[None]:
@@ -35,7 +37,6 @@ def star(rounds: int = 2) -> Trial:
     return Trial(FEDAVG, FedAvgSettings(rounds=rounds), build("star", 4), checked(FEDAVG))
 
 
-@pytest.mark.slow
 def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     trial = star()
     found, history = trial.violations(3, ())
@@ -49,7 +50,6 @@ def test_a_run_under_no_faults_ends_with_a_model_everywhere() -> None:
     assert history.entries[-1].seconds < 10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "trial",
     [
@@ -96,7 +96,6 @@ def test_a_course_that_cannot_run_on_a_topology_is_refused() -> None:
         Trial(FEDAVG, FedAvgSettings(), build("ring", 5), ())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [
@@ -113,6 +112,7 @@ def test_where_a_part_of_the_model_stays_it_has_parts(course: Algorithm, setting
     assert not found and sorted(history.models) == [0, 1, 2]
 
 
+@pytest.mark.smoke
 def test_a_course_that_refuses_the_model_says_so() -> None:
     with pytest.raises(ConfigError, match=r"with the small model of this test, .* shares nothing"):
         _ = Trial(FEDPER, FedPerSettings(layers=9), build("star", 3), ()).ground

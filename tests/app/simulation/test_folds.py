@@ -16,6 +16,7 @@ from p2pfl.app.simulation import folds
 from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.terminal.exit_codes import Exit
 
+pytestmark = pytest.mark.slow
 PERSONS, VISITS = 60, 4
 
 
@@ -58,7 +59,6 @@ def trained_persons(monkeypatch: pytest.MonkeyPatch) -> list[set[int]]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("source", ["{seat}.csv", "all.csv"])
 @pytest.mark.parametrize("name", ["fedavg", "boost"])
 def test_each_person_is_held_out_once(name: str, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,7 +68,6 @@ def test_each_person_is_held_out_once(name: str, source: str, monkeypatch: pytes
     assert [each["rows"] for each in report()["cross_validation"]["folds"]] == [PERSONS * VISITS // 3] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "forest"])
 def test_no_person_of_the_left_out_site_is_trained_on(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     trained = trained_persons(monkeypatch)
@@ -76,7 +75,6 @@ def test_no_person_of_the_left_out_site_is_trained_on(name: str, monkeypatch: py
     assert trained == [{*range(PERSONS)} - {*pl.read_csv(f"{seat}.csv")["who"]} for seat in (1, 2, 3)]
 
 
-@pytest.mark.slow
 def test_the_sites_have_the_errors_of_least_squares(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("glm", "--leave-site-out", source="all.csv") == 0
     frame, errors = pl.read_csv("all.csv").with_columns(one=1.0), []
@@ -96,7 +94,6 @@ def test_the_sites_have_the_errors_of_least_squares(capsys: pytest.CaptureFixtur
     assert f"cross-validation: {found['lines'][0]}" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_cox_ranks_the_rows_of_each_fold() -> None:
     for seat in (1, 2, 3):  # the time falls with the dose, up to some noise
         frame = pl.read_csv(f"{seat}.csv")
@@ -109,6 +106,7 @@ def test_cox_ranks_the_rows_of_each_fold() -> None:
     assert found["mean"] == pytest.approx(0.5 + np.arctan(2) / np.pi, abs=0.04)  # from Kendall's tau of two normals
 
 
+@pytest.mark.smoke
 def test_an_interruption_keeps_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: Any) -> Outcome:
         raise KeyboardInterrupt
@@ -135,7 +133,6 @@ def test_what_cannot_work_is_refused_before_the_run(
     assert options[0] in capsys.readouterr().err and not Path("runs").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("hub", [(), ("--course.server-trains", "--topology.n", "3")])
 def test_sites_with_successive_periods_have_all_folds(hub: tuple[str, ...]) -> None:
     rng = np.random.default_rng(0)

@@ -13,6 +13,7 @@ import p2pfl
 from p2pfl.algorithms.server.fedprox import FedProxSettings
 from p2pfl.app.simulation import api
 
+pytestmark = pytest.mark.slow
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] + X[:, 1] > 0).long()
 
@@ -21,7 +22,6 @@ def sweep(algorithms: Any, course: Any = None, **given: Any) -> p2pfl.Sweep:
     return p2pfl.sweep(course, algorithms=algorithms, **{"seeds": [0], "data": (X, Y), "rounds": 2, **given})
 
 
-@pytest.mark.slow
 def test_all_algorithms_get_the_same_rows_and_first_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     seen, simulate = [], api.simulate_setup
 
@@ -36,12 +36,12 @@ def test_all_algorithms_get_the_same_rows_and_first_weights(monkeypatch: pytest.
     assert all(each == seen[0] for each in seen)
 
 
+@pytest.mark.smoke
 def test_gossip_among_all_is_the_server_s_mean() -> None:
     found = sweep(["fedavg", "dpsgd"], {"topology": {"n": 4, "family": "full"}}, settings={"train.batch_size": 80})
     torch.testing.assert_close(found.outcomes["fedavg"][0].params, found.outcomes["dpsgd"][0].params)
 
 
-@pytest.mark.slow
 def test_personal_and_common_models_share_a_metric_of_unseen_rows() -> None:
     noise = torch.randint(2, (400,), generator=torch.Generator().manual_seed(1))
     settings = {
@@ -73,7 +73,6 @@ def test_a_settings_object_gets_the_rounds_of_the_course_unless_it_has_its_own(
     assert "name 3, object 3, own 1" in caplog.text
 
 
-@pytest.mark.slow
 def test_what_stays_unlike_is_said(caplog: pytest.LogCaptureFixture) -> None:
     sweep(["fedavg", "fedprox"])
     assert not any(word in caplog.text for word in ("amounts of training", "first weights", "own models", "like with"))

@@ -2,9 +2,14 @@
 
 import re
 
+import pytest
+
 from p2pfl.app.commands.main import main
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 def test_twenty_missing_updates_are_named_and_the_others_are_counted(tmp_path, capsys):
     course = "digits --topology.n 101 --partition.scheme bootstrap --course.rounds 2 --course.deadline-seconds 0.08"
     words = ["simulate", *course.split(), "--network.coordinator-mbps", "100", "--runs", str(tmp_path), "--run", "run"]

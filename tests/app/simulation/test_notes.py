@@ -14,11 +14,11 @@ from p2pfl.app.commands.main import main
 from p2pfl.node.events import Event
 from p2pfl.rounds.secure.cuts import SumDominated
 
+pytestmark = pytest.mark.slow
 X = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 
 
-@pytest.mark.slow
 def test_python_logs_the_notes_that_the_command_line_prints(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -55,6 +55,7 @@ def test_a_failure_is_logged_and_each_kind_of_event_once(caplog: pytest.LogCaptu
     assert failed.startswith("FAILED: training failed on seat 2")
 
 
+@pytest.mark.smoke
 def test_a_warning_of_a_sweep_names_its_run(caplog: pytest.LogCaptureFixture) -> None:
     settings = {"data.standardise": False, "train.lr": 10.0}
     p2pfl.sweep(algorithms=["fedavg"], seeds=[4], data=(X + 300, Y), rounds=1, settings=settings)

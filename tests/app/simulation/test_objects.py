@@ -20,6 +20,7 @@ from p2pfl.algorithms.server.fedprox import FedProxSettings
 from p2pfl.bounds import choices_of
 from p2pfl.learn.specs import TrainSpec
 
+pytestmark = pytest.mark.slow
 X = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] + X[:, 1] > 0).long()
 MARKUP = "=<img src=x>"
@@ -46,7 +47,6 @@ def filling(usual):
     return server_algorithm("fedavg", Settings, strategy)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fedavg", "scaffold"])
 def test_the_module_has_the_reported_metrics_in_plain_torch(algorithm):
     class Net(nn.Sequential):
@@ -130,6 +130,7 @@ def test_a_personal_model_needs_a_seat():
             outcome.module(seat)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "given",
     [
@@ -148,7 +149,6 @@ def test_a_mistake_names_its_argument(given):
         p2pfl.sweep(**{"algorithms": ["fedavg"], "model": nn.Linear(4, 2), "data": (X, Y), **given})
 
 
-@pytest.mark.slow
 def test_a_sweep_equals_single_runs_and_draws_their_range():
     found = p2pfl.sweep({"topology": {"n": 4}}, algorithms=["fedavg", "dpsgd"], seeds=[3, 4], data=(X, Y), rounds=2)
     losses = np.array([run(algorithm="dpsgd", settings={"seed": seed}).frame().loss for seed in (3, 4)])
@@ -158,7 +158,6 @@ def test_a_sweep_equals_single_runs_and_draws_their_range():
     assert {*axes.collections[1].get_paths()[0].vertices[:, 1]} == {*losses.flat}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["glm", "statistics", "kmeans", "boost", "cox", "kaplan-meier"])
 def test_results_of_tables_show_themselves(method):
     table = pd.DataFrame({MARKUP: X[:, 0].double(), "y": (X[:, 0] + X[:, 1]).double()})

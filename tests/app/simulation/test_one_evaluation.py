@@ -21,6 +21,7 @@ from p2pfl.data.specs import PartitionSpec
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round, seconds_to_accuracy
 
+pytestmark = pytest.mark.slow
 UNSEEN = 1  # the one of four sites that seed 0 draws
 
 
@@ -103,8 +104,8 @@ def test_a_server_with_test_rows_keeps_them():
     [
         ("ditto", {}),
         ("local", {}),
-        pytest.param("fedper", {"private": ["2.*"], "privacy": "secagg"}, marks=pytest.mark.slow),
-        pytest.param("ditto", {"coordinator": "elect", "server_trains": True}, marks=pytest.mark.slow),
+        ("fedper", {"private": ["2.*"], "privacy": "secagg"}),
+        ("ditto", {"coordinator": "elect", "server_trains": True}),
     ],
 )
 def test_clients_end_with_the_personal_models_of_the_best_round(algorithm, course):
@@ -125,6 +126,7 @@ def test_personal_models_decide_when_a_course_ends_and_what_a_plot_shows():
     assert f"{first['client_accuracy']:.4f} has" in stopped.reason
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "metric"),
     [
@@ -158,7 +160,6 @@ def test_no_client_evaluates_on_training_rows(settings):
     assert any(measured) and all(tests.issuperset(rows) for rows in measured)
 
 
-@pytest.mark.slow
 def test_a_client_without_test_rows_does_not_spoil_a_masked_sum_of_metrics():
     x, y, test_x, test_y = sites((3,))[3]
     settings = {"topology.n": 4, "course.evaluate": "both", "course.privacy": "secagg"}
@@ -176,6 +177,7 @@ def test_clients_get_test_rows_by_class_if_none_has_their_id():
     assert sum(map(len, tests)) == len(dataset.test_indices)
 
 
+@pytest.mark.smoke
 def test_the_best_personal_model_survives_a_checkpoint():
     tables = {
         "course": {"name": "local", "rounds": 3, "keep": "best", "best_by": "client_loss", "best_is": "highest"},

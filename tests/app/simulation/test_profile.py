@@ -88,6 +88,7 @@ def test_what_is_listed_exists(name: str) -> None:
     assert pkgutil.resolve_name(name)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(Purpose), st.integers(0, 10**6), st.integers(0, 10**6))))
 def test_every_moment_is_in_one_part(stretches: list[tuple[Purpose, int, int]]) -> None:
     ticks = accumulate(
@@ -242,6 +243,7 @@ def test_the_parts_of_a_run_are_the_whole(compute: str, tmp_path: Path, capsys: 
     assert whole["share"] == pytest.approx(1.0)
 
 
+@pytest.mark.slow
 def test_a_person_sees_a_table_and_is_told_of_the_option(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run(tmp_path, "shown", "--profile")
     shown = capsys.readouterr().out

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import pytest
+
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_hash, from_mapping
 from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.learn.params import model_hash
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 def test_a_run_is_told_by_its_course_its_model_and_its_costs() -> None:
     tables = {"course": {"name": "fedavg", "rounds": 2}, "topology": {"n": 3}, "data": {"subsample": 0.1}}
     setup = prepare(from_mapping(tables))

@@ -22,12 +22,15 @@ from tests.learn.kit import save_language_model
 from tests.matrix.places import in_memory, simulated
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _one_thread() -> None:
     torch.set_num_threads(1)
 
 
+@pytest.mark.smoke
 def test_a_program_can_simulate_without_a_command_line() -> None:
     config = from_mapping({"course": {"name": "fedavg", "rounds": 2}, "topology": {"n": 3}})
     rounds: list[int] = []
@@ -48,7 +51,6 @@ def test_a_run_that_is_left_at_a_checkpoint_is_gone_on_with_elsewhere() -> None:
     assert left.rounds + rest.rounds == simulate(setup, start=start).rounds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "topology"), [("fedavg", {"n": 4}), ("dpsgd", {"family": "ring", "n": 3})], ids=["server", "gossip"]
 )
@@ -96,7 +98,6 @@ QUICKER = {"examples_per_second": 1.0}
 CHURN = {"online_seconds": 300.0, "offline_seconds": 60.0}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_federated_averaging_gets_on_with_phones_that_come_and_go(seed: int) -> None:
     outcome, told = played(PHONES, "phones", seed=seed)
@@ -116,7 +117,6 @@ def test_sleeping_phones_come_and_go_too() -> None:
     assert told["PeerUnreached"] == 0, "only those are called who would wake"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     [
@@ -142,7 +142,6 @@ def test_every_course_gets_on_with_links_that_break() -> None:
         assert told["PeerLost"] > 20 and told["PeerJoined"] == told["PeerLost"]
 
 
-@pytest.mark.slow
 def test_the_same_world_comes_about_from_the_same_seed_only() -> None:
     traces = [played(PHONES | {"rounds": 4}, "phones", seed=seed)[0].trace for seed in (1, 1, 2)]
     assert traces[0] == traces[1] != traces[2]
@@ -177,7 +176,6 @@ def uneven(course: dict[str, object], **tables: object) -> dict[str, object]:
     }  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", ADAPTIVE, ids=lambda course: str(course["name"]))
 def test_slow_devices_do_what_they_get_through_in_the_time(course: dict[str, object]) -> None:
     seconds, train = 0.4, {"epochs": 3, "batch_size": 8}
@@ -204,7 +202,6 @@ def test_seats_that_train_otherwise_do_so_over_links_too() -> None:
     assert there[0] == model_hash(simulate(setup).params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(3), [0]))
 @pytest.mark.parametrize("name", ["dpsgd", "pushsum", "adpsgd", "swift", "epidemic", "relaysgd", "plexus"])
 def test_gossip_comes_to_its_end_though_neighbours_are_hardly_ever_there_together(name: str, seed: int) -> None:

@@ -20,6 +20,7 @@ from p2pfl.app.simulation.scripts.sharing import TensorOwners
 from p2pfl.errors import ConfigError, CourseError, UserError
 from p2pfl.sim.loop import Stalled
 
+pytestmark = pytest.mark.slow
 HOUR = 3600
 X = torch.randn(60, 3, generator=torch.Generator().manual_seed(1))
 Y = X @ torch.tensor([1.0, -2.0, 3.0])
@@ -254,6 +255,7 @@ def test_a_loop_of_bare_means_and_a_sleep_take_virtual_time():
     assert [(round(site.training_seconds), site.counted) for site in outcome.sites] == [(20, 2), (120, 2), (220, 2)]
 
 
+@pytest.mark.smoke
 def test_a_scripts_clock_sees_its_sleeps():
     def timed():
         with p2pfl.Group():
@@ -346,6 +348,7 @@ def test_pooled_is_not_shown_if_the_script_reads_one_sites_rows():
     assert outcome.baselines["alone"].history and "pooled is not shown" in repr(outcome)
 
 
+@pytest.mark.smoke
 def test_a_baseline_that_fails_does_not_end_the_run_and_the_scripts_files_are_the_groups(tmp_path):
     def needs_others():
         with p2pfl.Group() as group:
@@ -412,6 +415,7 @@ def test_frozen_weights_and_constants_may_be_shared_but_a_baseline_leaves_no_tra
         p2pfl.simulate(function, nodes=3, baselines=True)
 
 
+@pytest.mark.smoke
 def test_freed_memory_may_serve_another_member():
     owners = TensorOwners()
     addresses = []
@@ -445,6 +449,7 @@ def at_import():
     import entering  # noqa: F401
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("function", [in_a_thread, in_another_loop, in_a_course, at_import])
 def test_what_cannot_be_simulated_points_to_launch(function, script, tmp_path, monkeypatch):
     script("import p2pfl\nwith p2pfl.Group():\n    pass", "entering.py")
@@ -505,7 +510,6 @@ def test_mistakes_in_python(keywords, said):
         p2pfl.simulate(counting, **keywords)
 
 
-@pytest.mark.slow
 def test_optuna_tunes_a_script():
     optuna = pytest.importorskip("optuna")
 
@@ -521,7 +525,6 @@ def test_optuna_tunes_a_script():
     assert study.best_params == {"x": 1} and study.best_value == pytest.approx(2 / 3)
 
 
-@pytest.mark.slow
 def test_each_member_has_its_own_singletons_of_accelerate():
     accelerate = pytest.importorskip("accelerate")
 

@@ -49,6 +49,7 @@ from p2pfl.wire.message import Request, handled_by
 from p2pfl.wire.reveals import Reveals
 from tests.group.members import Hosts, until
 
+pytestmark = pytest.mark.slow
 ROLES = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, PieceSlicer, StepLeader)
 MEMBERS = 4
 PLANTED = np.full(600, 1234.567, np.float32)
@@ -191,6 +192,7 @@ async def halted_before(stage, monkeypatch):
             await hosts.kill(number)
 
 
+@pytest.mark.smoke
 def test_each_handler_has_a_probe():
     assert {kind for role in ROLES for _, kind in handled_by(role)} == set(PROBES)
 

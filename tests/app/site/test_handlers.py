@@ -96,6 +96,7 @@ from tests.matrix.table import ALGORITHMS, tables_of
 from tests.node.kit import until
 from tests.package_classes import package_classes
 
+pytestmark = pytest.mark.slow
 OF_EVERY_HOST = (
     Membership,
     Relay,
@@ -500,7 +501,6 @@ async def prove(proofs, setup, seats):
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*ALGORITHMS, *VARIANTS])
 async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
     if name == "fedavg, elected":  # as in a large group
@@ -521,7 +521,6 @@ async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
             await prove({handler: needed[handler] for handler in needed if handler not in refusals}, setup, seats)
 
 
-@pytest.mark.slow
 def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST, OF_THE_HUB or test_group_handlers.py."""
     plain = [Course(prepare(from_mapping(tables_of(name)))) for name in ALGORITHMS]
@@ -532,7 +531,6 @@ def test_the_courses_here_have_every_handler_of_the_package():
     assert {handler.__qualname__ for handler in lacking} == set()
 
 
-@pytest.mark.slow
 def test_every_protection_and_every_proof_is_used():
     chosen = [course for name in ("fedavg", "dpsgd", "hierarchical", *VARIANTS) for course in courses(name)]
     terms = [course.terms for course in chosen]
@@ -541,6 +539,7 @@ def test_every_protection_and_every_proof_is_used():
     assert {handler for course in chosen for handler in proofs_needed(course)} == {*REFUSALS, *CHARGES}
 
 
+@pytest.mark.smoke
 def test_a_client_without_torch_takes_no_seat_in_a_protected_course():
     """It can neither mask its update nor add noise, so its handlers must never run there."""
     for course in courses("fedavg"):

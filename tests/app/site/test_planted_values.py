@@ -27,6 +27,7 @@ from p2pfl.errors import UserError
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.tables.vertical.parties import PassiveParty
 
+pytestmark = pytest.mark.slow
 # -- what is planted ---------------------------------------------------------------------------------------------------
 
 RARE_WARD, RARE_CLASS = "Xanthic-ward", "Zygomycosis"
@@ -121,6 +122,7 @@ def found_in(head, buffers, texts=TEXTS, numbers=NUMBERS):
     return set().union(*in_head, *(found_in_bytes(buffer, texts, numbers) for buffer in buffers))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("fields", "buffer", "planted"),
     [
@@ -322,7 +324,6 @@ def cases():
                 yield pytest.param(*case, id=name, marks=() if is_usual else pytest.mark.full)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("engine", "sums", "noise", "hub_has_data"), list(cases()))
 async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noise, hub_has_data):
@@ -340,7 +341,6 @@ async def test_no_planted_value_leaves_in_a_course(federation, engine, sums, noi
     assert federation.unrecorded() == set()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypatch, name):
@@ -370,7 +370,6 @@ async def test_no_planted_value_leaves_in_a_vertical_course(federation, monkeypa
     assert federation.unrecorded() == set()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("hub_has_data", [True, False])
 async def test_a_client_with_its_own_code_sends_what_it_returns_but_not_its_errors(federation, hub_has_data):
@@ -403,7 +402,6 @@ async def ask_for_names(federation, noise):
     return refusals
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_names_that_a_course_makes_features_of_stay_behind_placeholders(federation):
     assert not await ask_for_names(federation, "plain")

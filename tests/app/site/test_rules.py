@@ -17,6 +17,7 @@ from p2pfl.learn.training.batches import batches
 from p2pfl.privacy.policy import Policy
 from tests.app.host.kit import course
 
+pytestmark = pytest.mark.slow
 SUM = {"course": {"privacy": "secagg+consistency"}}
 HOOD = {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}}
 ONE_ROW = {"train": {"batch_size": 1, "steps": 1}}
@@ -80,6 +81,7 @@ def test_a_limit_for_epsilon_refuses_the_unit_that_it_cannot_count() -> None:
     assert broken(example, EXAMPLES, gives_model=True) == ["example_epsilon_max"]
 
 
+@pytest.mark.smoke
 def test_a_multiplier_for_examples_counts_every_step() -> None:
     assert broken({"require": "noise"}, MULTIPLIED) == ["require"]  # the steps of a pass depend on the rows
     assert not broken({"require": "noise"}, MULTIPLIED, {"train": {"steps": 2}})
@@ -199,6 +201,7 @@ def test_rows_behind_an_update_are_those_of_its_batches(rows: int, size: int, st
     assert found.rows_behind(1, rows) == used or (drop_last and found.rows_behind(1, rows) < used)
 
 
+@pytest.mark.smoke
 def test_columns() -> None:
     policy = {"columns": ("Age", "diagnosis")}
     assert not broken(policy, columns=("age ", "diagnosis"))
@@ -221,7 +224,6 @@ def test_the_first_weights_of_a_site_leave_only_with_its_consent() -> None:
     assert not broken(policy, SUM, own_course=True, **giving) and not broken({}, SUM, **giving)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "setting"),
     [

@@ -36,7 +36,7 @@ from p2pfl.wire.tensor import Tensors
 from tests.tables.methods.regressions import decoded
 from tests.tables.sums.test_engine import played, world_of
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 ROWS, LEAST = 360, 10
 OUTLIER = 9.87654321e14  # no other number of a result comes near it, or near its share in a mean
@@ -198,13 +198,13 @@ def declares_rows(setup, *, strict=False):
     return any(each.is_honest for each in exposures(terms_of(config), strict=strict))
 
 
+@pytest.mark.smoke
 def test_every_method_has_a_declaration_and_a_case():
     tables = {name for name, entry in CATALOGUE.items() if entry.kind == "tables"}
     assert {*tables, *VERTICAL} <= set(DECLARED)
     assert tables == {case.course["name"] for case in CASES.values()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_totals_show_a_row_only_where_that_is_declared(name):
     case, run = CASES[name], honest(name)
@@ -241,7 +241,6 @@ def exported(setup, result):
     return [orjson.loads(result), *texts]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if not (case.strict and case.rare_pair)])
 def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
     run = honest(name)
@@ -251,7 +250,6 @@ def test_no_result_export_or_question_has_a_trace_of_the_outlier(name):
         assert [each for each in traces(content) if abs(each) > 1] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["statistics", "kmeans", "linear", "boost of numbers"])
 def test_without_min_rows_the_outlier_is_found(name):
     case = replace(CASES[name], course=CASES[name].course | {"min_rows": 0})
@@ -262,7 +260,6 @@ def test_without_min_rows_the_outlier_is_found(name):
 # -- parties with different columns ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", VERTICAL)
 def test_seat_0_gets_values_of_single_rows_only_where_that_is_declared(name, tmp_path, monkeypatch):
     """Seat 0 trains only on columns without an outlier. A reply that has an entry for each row shows these rows."""

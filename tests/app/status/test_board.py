@@ -30,12 +30,13 @@ from tests.matrix.table import ALGORITHMS, prepared, tables_of
 from tests.node.kit import WEIGHT
 from tests.node.tunnelling import X, apart, hub, place
 
+pytestmark = pytest.mark.slow
+
 
 def course(name: str, tables: dict[str, Any], **settings: Any) -> Setup:
     return prepare(from_mapping({**tables_of(name, **settings), **tables}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
@@ -50,12 +51,14 @@ def test_every_node_of_every_algorithm_reports(name: str, tmp_path: Path) -> Non
         assert kinds and not [kind for kind in kinds if kind.startswith("message")], "name it in live/sent.py"
 
 
+@pytest.mark.smoke
 def test_a_site_whose_weight_is_cut_shows_it(tmp_path: Path) -> None:
     secure = {"name": "fedavg", "rounds": 2, "privacy": "secagg", "server_trains": True, "secagg": {"most_examples": 5}}
     for board in watched(course("fedavg", {"course": secure, "topology": {"n": 3}}), tmp_path):
         assert "secagg most_examples" in [row.key for row in board.seen[-1].troubles]
 
 
+@pytest.mark.smoke
 def test_weights_are_those_of_the_mean(tmp_path: Path) -> None:
     setup = course("fedavg", {"partition": {"scheme": "dirichlet"}}, rounds=2)
     members = watched(setup, tmp_path / "star")[0].seen[-1].members
@@ -76,7 +79,6 @@ def test_a_client_that_is_not_always_asked_does_not_claim_to_know_the_round(tmp_
     assert {sentence(status)[:19] for board in clients for status in board.seen} == {"Last asked in round"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "sums"), [("ldp", "plain"), ("cdp", "plain"), ("ddp", "secagg")])
 def test_each_update_is_listed_with_the_budget_after_it(mode: str, sums: str, tmp_path: Path) -> None:
     noise = {"privacy": {"mode": mode, "epsilon": 8.0, "clip": 1.0}}
@@ -90,6 +92,7 @@ def test_each_update_is_listed_with_the_budget_after_it(mode: str, sums: str, tm
     assert read_sent(tmp_path / "1", skip=2) == items[:1] and not read_sent(tmp_path / "1", skip=9)
 
 
+@pytest.mark.smoke
 def test_a_budget_that_earlier_runs_have_used_ends_when_the_status_says(tmp_path: Path) -> None:
     noise = {"privacy": {"mode": "ldp", "epsilon": 7.0, "epsilon_max": 8.0, "clip": 1.0}}
     setup = course("fedavg", noise, rounds=6, weights="equal", quorum=0.5)
@@ -106,6 +109,7 @@ def test_a_budget_that_earlier_runs_have_used_ends_when_the_status_says(tmp_path
     assert kinds[0] == "the kind of a failure"
 
 
+@pytest.mark.smoke
 def test_the_coordinator_hears_of_a_full_disk_and_of_its_end(tmp_path: Path) -> None:
     def fail(board: WatchedBoard) -> None:
         if board.tracker.facts.seat == 2 and len(board.seen) == 1:
@@ -119,6 +123,7 @@ def test_the_coordinator_hears_of_a_full_disk_and_of_its_end(tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.smoke
 async def test_a_gossip_node_says_for_whom_it_waits_and_keeps_its_record_over_a_restart(tmp_path: Path) -> None:
     network, tables = MemoryNetwork(), to_mapping(from_mapping(tables_of("d2")))
     facts = CourseFacts(tables=tables, view="gossip", below=[1], rounds=5)
@@ -155,7 +160,6 @@ class LargeUpdates:
         return Update(ask.round, params, 1, None)
 
 
-@pytest.mark.slow
 async def test_both_ends_of_a_relayed_link_see_its_carrier_and_the_progress(tmp_path: Path) -> None:
     network, tables = MemoryNetwork(delay=lambda *_: 0.05), to_mapping(from_mapping(tables_of("fedavg")))
     with RunFolder(tmp_path, tables, "x") as here, RunFolder(tmp_path, tables, "y") as there:

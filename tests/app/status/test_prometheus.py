@@ -64,6 +64,7 @@ async def test_traffic_agrees_with_the_statistics_of_the_node() -> None:
         assert seen["p2pfl_peer_received_bytes_total", "b"] == counts.bytes_received
 
 
+@pytest.mark.slow
 async def test_the_round_trip_is_there_once_it_was_measured() -> None:
     async with linked() as (a, b):
         await b.members.announce(seat=1)

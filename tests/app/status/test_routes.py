@@ -29,6 +29,7 @@ from p2pfl.link.web.pages import PagePort, Pages
 from p2pfl.node.events import Listening
 from tests.node.kit import Log
 
+pytestmark = pytest.mark.slow
 PATHS = ("/live", "/live/status", "/live/events", "/live/sent", "/live/runs")
 Output = pytest.CaptureFixture[str]
 sockets = pytest.mark.sockets(patient=True)
@@ -74,6 +75,7 @@ async def test_only_this_machine_reads_by_default_even_if_metrics_are_open() -> 
         assert await codes(url, ("/live/sent?skip=-1",)) == {400}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("peer", "host", "code"),
     [
@@ -96,6 +98,7 @@ async def test_behind_a_proxy_no_request_counts_as_local(options: dict[str, Any]
         assert await codes(url) == {404}
 
 
+@pytest.mark.smoke
 @sockets
 async def test_a_token_admits_from_anywhere_and_nothing_else_does(capsys: Output, tmp_path: Path) -> None:
     file = tmp_path / "token"
@@ -153,7 +156,6 @@ async def test_open_pages_are_limited_and_get_a_last_event() -> None:
         assert [orjson.loads(events[at])["state"] for at in (1, -1)] == ["starting", "finished"]
 
 
-@pytest.mark.slow
 @sockets
 async def test_watch_goes_on_after_a_lost_connection_until_the_run_has_finished(capsys: Output) -> None:
     statuses, ended = [NodeStatus(time=2, state="finished"), NodeStatus(time=1, state="running")], asyncio.Event()
@@ -167,6 +169,7 @@ async def test_watch_goes_on_after_a_lost_connection_until_the_run_has_finished(
     assert [row["state"] for row in rows] == ["running", "stopped", "finished"]
 
 
+@pytest.mark.smoke
 def test_a_folder_shows_names_as_text_and_no_old_status_as_new(capsys: Output) -> None:
     assert main(["status"]) == main(["status", "nothing"]) == 2
     assert "nothing is neither a run folder nor an address" in capsys.readouterr().err

@@ -38,6 +38,7 @@ def test_the_page_follows_the_rounds(name: str, tmp_path: Path) -> None:
     assert (live.status.state, live.status.curve[-1].round) == ("finished", 4)
 
 
+@pytest.mark.smoke
 def test_watching_changes_no_result(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unseen = run(tmp_path, "unseen", "--checkpoint-every", "1")
     seen = run(tmp_path, "seen", "--checkpoint-every", "1", "--live", "--live-round-seconds", "0")

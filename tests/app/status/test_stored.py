@@ -34,6 +34,7 @@ def test_hosts_of_the_first_release(
     assert status.privacy.readers.answer.startswith(readers) and status.privacy.spent.answer.startswith(spent)
 
 
+@pytest.mark.smoke
 def test_all_simulations_of_the_first_release_are_listed_and_compared(tmp_path: Path) -> None:
     root = unpacked("simulations", tmp_path, only=".json") / "runs"
     listed = runs_answer(root, []).runs

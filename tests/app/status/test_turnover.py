@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from p2pfl.app.course.build import prepare
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.rounds import RoundTracker
@@ -18,6 +20,7 @@ from tests.app.status.kit import sentence, watched
 from tests.node.kit import QUIET, until
 
 
+@pytest.mark.slow
 async def test_the_status_does_not_grow_with_the_nodes_that_came() -> None:
     network = MemoryNetwork()
     async with Node(transport=network.transport("own"), listen="own", seat=0, settings=QUIET) as node:
@@ -50,6 +53,7 @@ def test_a_removed_site_is_not_lost() -> None:
     assert change.kind == "parted" and "removed" in change.text
 
 
+@pytest.mark.smoke
 def test_a_paced_peer_says_that_it_pauses_and_a_lone_one_that_it_waits(tmp_path: Path) -> None:
     paced = {"name": "dpsgd", "rounds": 3, "round_seconds": 5.0}
     setup = prepare(course(course=paced, topology={"open": True, "n": 3}, model={"name": "logistic"}))

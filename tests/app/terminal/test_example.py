@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from tests.learn.kit import save_chat_template, save_tokenizer
 
+pytestmark = pytest.mark.slow
 Show = Callable[..., str]
 RANDOM = np.random.default_rng(0).random((20, 3))
 SEEN: list[tuple[Tensor, int]] = []
@@ -117,7 +118,6 @@ def test_a_scaled_label_is_shown_in_both_units(show: Show) -> None:
     assert re.search(r"label: -1\.\d+, scaled from 100\d\n", show("--data", "a.csv", "--data.task", "regression"))
 
 
-@pytest.mark.slow
 def test_a_chat_is_shown_with_the_tokens_that_are_trained_on(show: Show) -> None:
     Path("a.jsonl").write_text('{"prompt": "to be", "answer": "or not"}\n' * 200)
     words = str(save_chat_template(save_tokenizer(Path("words").absolute())))
@@ -125,6 +125,7 @@ def test_a_chat_is_shown_with_the_tokens_that_are_trained_on(show: Show) -> None
     assert re.search(r"context \| .*to be", shown) and re.search(r"trained \| .*or not", shown)
 
 
+@pytest.mark.smoke
 def test_text_stays_text(show: Show) -> None:
     Path("a.txt").write_text("\x1b[2J[red]:smile:\u202e\n" * 40)
     shown = show("--data", "a.txt", "--data.task", "language", "--data.window", "20")
@@ -132,6 +133,7 @@ def test_text_stays_text(show: Show) -> None:
     assert r"label: '[2J[red]:smile:\u202e\n\x1b'" in shown
 
 
+@pytest.mark.smoke
 def test_a_link_is_shown_with_the_fields_of_its_graph(show: Show) -> None:
     np.savez("a.npz", edges=np.arange(40).reshape(2, 20))
     assert "input edge_index: int64" in show("--data", "a.npz", "--data.task", "links", "--data.negatives", "1")

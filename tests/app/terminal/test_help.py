@@ -45,6 +45,7 @@ def test_the_first_page_has_the_common_options(command: list[str], page: HelpPag
     assert "-v, --verbose" in text
 
 
+@pytest.mark.slow
 def test_the_listed_tables_have_all_options() -> None:
     tables = re.findall(r"\w+", shown("host", "--help").partition("The tables:")[2].partition("exit codes")[0])
     assert {"train", "policy", "general"} < set(tables)

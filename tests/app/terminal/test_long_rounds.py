@@ -24,6 +24,7 @@ from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training import pulse
 
+pytestmark = pytest.mark.slow
 COURSE = "[course]\nname = 'fedavg'\nrounds = 2\n[topology]\nn = 3\n[train]\noptimizer = 'Adam'\n"
 
 
@@ -53,7 +54,6 @@ def simulated(folder: Path, *options: str) -> None:
     assert main(["simulate", str(folder / "course.toml"), "--runs", str(folder), "--run", "run", *options]) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 @pytest.mark.parametrize(
     "train", [{}, {"tier": "plain", "repeat": 2}, {"accumulate": 3}, {"accumulate": 4, "steps": 15, "drop_last": True}]
@@ -71,6 +71,7 @@ def test_lines_begin_after_ten_seconds_and_get_rarer(capsys: pytest.CaptureFixtu
     assert re.findall(r"round 5 after (\d+) s", capsys.readouterr().out) == ["10", "20", "40", "80", "140", "200"]
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("slow")
 def test_the_last_display_restores_the_logger_beside_a_handler_of_the_application() -> None:
     pulse.PULSE.addHandler(own := logging.NullHandler())
@@ -82,7 +83,6 @@ def test_the_last_display_restores_the_logger_beside_a_handler_of_the_applicatio
     assert (pulse.PULSE.handlers, pulse.PULSE.propagate, pulse.PULSE.level) == ([own], True, logging.NOTSET)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_a_simulation_shows_the_training_and_its_step(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     simulated(tmp_path)
@@ -91,7 +91,6 @@ def test_a_simulation_shows_the_training_and_its_step(tmp_path: Path, capsys: py
         assert re.search(r"round 2 after 40 s: training 2 of 2, step \d+ of 23", text)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_worker_processes_show_their_steps_but_keep_json_clean(
@@ -103,7 +102,6 @@ def test_worker_processes_show_their_steps_but_keep_json_clean(
     assert all(line.startswith("{") for line in capfd.readouterr().out.splitlines())
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_the_trainings_of_the_verdict_are_no_rounds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     simulated(tmp_path, "--compare-alone", "always")
@@ -126,7 +124,6 @@ async def test_a_host_shows_the_steps_of_its_training(tmp_path: Path, capsys: py
     assert "round 5 after 10 s: step 11 of 15" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow")
 def test_a_round_of_very_many_clients_counts_their_replies(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -12,6 +12,7 @@ import pytest
 
 from tests.reference.fields import ROOT
 
+pytestmark = pytest.mark.slow
 FIELD = """
     spare_keys: tuple[Path, ...] = ()
     '''Keys that lie under the mat.'''
@@ -37,7 +38,6 @@ for command in ("join", "client"):
 """
 
 
-@pytest.mark.slow
 def test_a_new_option_needs_one_declaration(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "p2pfl", tmp_path / "p2pfl")
     file = tmp_path / "p2pfl/host/link_options.py"

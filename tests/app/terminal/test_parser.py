@@ -72,6 +72,7 @@ class Partial:
     rest: Unrecognized = ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

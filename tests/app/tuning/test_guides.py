@@ -23,6 +23,7 @@ from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 from tests.benchmarks.tuning import least_branin
 
+pytestmark = pytest.mark.slow
 SPACE = {"lr": Range(0.001, 1.0), "hidden": Choices(([], [32]))}
 
 
@@ -36,7 +37,6 @@ def test_a_guide_proposes_near_the_best_and_repeats_itself(kind):
     assert point == kind(SPACE, 0).propose(22, told)
 
 
-@pytest.mark.slow
 def test_guides_find_the_minimum_of_branin():
     assert least_branin("gp", 0) < 0.45
     assert median(least_branin("forest", seed) for seed in range(5)) < median(
@@ -44,6 +44,7 @@ def test_guides_find_the_minimum_of_branin():
     )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("kind", "module"), [(GaussianProcessGuide, "optuna"), (ForestGuide, "sklearn.ensemble")])
 def test_a_missing_package_is_named(kind, module, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
@@ -77,6 +78,7 @@ def steps_of(folder: Path, guide: Recording, most: int):
     return steps
 
 
+@pytest.mark.smoke
 def test_bohb_learns_from_the_highest_full_rung_and_leaves_every_third_trial_random(tmp_path):
     steps = steps_of(tmp_path, guide := Recording(), 99)
     assert guide.asked == {5: 4, 7: 6, 8: 7, 10: 4, 11: 5}

@@ -9,6 +9,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.tuning.search import TrialSearch
 
+pytestmark = pytest.mark.slow
 CODE = """
 import numpy as np, torch
 def net():
@@ -19,7 +20,6 @@ def rows():
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "changed", "named"),
     [

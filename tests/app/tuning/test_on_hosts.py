@@ -21,11 +21,13 @@ from p2pfl.learn.params import model_hash
 from tests.app.host.kit import Sites, course
 from tests.end_to_end.process import free_port, launch
 
+pytestmark = pytest.mark.slow
 RATE = SearchedSetting("train.lr", (0.01, 1.0), True, 0.1)
 TRIAL = AnnouncedTrial(2, 3, (RATE,))
 CODE = TRIAL.code(to_mapping(course()))
 
 
+@pytest.mark.smoke
 def test_one_code_accepts_all_trials_of_a_search():
     for number, lr in ((1, 0.01), (2, 0.5), (3, 1.0)):
         assert not trial_breaches(replace(TRIAL, number=number), to_mapping(course(train={"lr": lr})), CODE, 10, {})
@@ -76,6 +78,7 @@ async def test_a_site_is_told_the_code_and_joins_only_with_it(tmp_path):
         assert (mark.search, mark.trial, mark.is_last_trial) == (CODE, 2, False)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "field"),
     [
@@ -127,7 +130,6 @@ class Hosts(AsyncExitStack):
         return [json.loads((path / "report.json").read_text()) for path, _ in found]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_a_search_on_hosts_survives_restarts_and_equals_its_simulation(tmp_path):
     search = f"{HELD_OUT} --over train.lr=0.001,1e30,0.3 --scheduler grid"
@@ -155,7 +157,6 @@ async def test_a_search_on_hosts_survives_restarts_and_equals_its_simulation(tmp
     assert model_hash(simulated.params) == reports[-1]["model_hash"]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_each_trial_is_charged_to_the_ledger(tmp_path):
     search = (

@@ -18,7 +18,7 @@ from p2pfl.app.tuning.worker import TrialWorker
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.rounds.stopping import Goal
 
-pytestmark = pytest.mark.usefixtures("preloaded_workers")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("preloaded_workers")]
 
 RATES = (0.001, 0.01, 0.1, 0.3)
 
@@ -49,7 +49,6 @@ def searched(folder: Path, workers: int, goal: Goal = Goal(), **model: Any) -> t
                 player.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, workers: int) -> None:
     search, best = searched(tmp_path, workers)
@@ -58,7 +57,6 @@ def test_the_best_go_on_and_the_very_best_is_a_course_file(tmp_path: Path, worke
     assert load_config(tmp_path / "best.toml") == config(0.3)
 
 
-@pytest.mark.slow
 def test_what_was_found_is_not_played_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first, _ = searched(tmp_path, 1)
     told = capsys.readouterr().out
@@ -70,7 +68,6 @@ def test_what_was_found_is_not_played_again(tmp_path: Path, capsys: pytest.Captu
     assert (tmp_path / "trials.jsonl").read_bytes().splitlines(keepends=True) == lines
 
 
-@pytest.mark.slow
 def test_where_every_trial_fails_it_says_why(tmp_path: Path) -> None:
     with pytest.raises(
         CourseError, match=r"every trial failed; the error of trial 1: model.name: there is no file nobody\.py"
@@ -78,7 +75,6 @@ def test_where_every_trial_fails_it_says_why(tmp_path: Path) -> None:
         searched(tmp_path, 1, name="./nobody.py:Net")
 
 
-@pytest.mark.slow
 def test_a_metric_that_no_round_tells_ends_it_at_once(tmp_path: Path) -> None:
     with pytest.raises(
         ConfigError, match="--metric is 'f1', which no round reports; choose one of accuracy, loss, train_"

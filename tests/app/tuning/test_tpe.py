@@ -19,6 +19,7 @@ def merit(point: Point) -> float:
     return -abs(point["lr"] - 0.1) - abs(point["epochs"] - 5) / 10 + (point["hidden"] == [32])
 
 
+@pytest.mark.slow
 @needs_optuna
 def test_it_closes_in_on_what_is_good() -> None:
     tpe = Tpe(SPACE, seed=1)

@@ -22,6 +22,8 @@ from p2pfl.app.tuning.worker import TrialDone, TrialFailed, TrialJob, TrialWorke
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _one_thread() -> None:
@@ -33,7 +35,6 @@ def tables(name: str = "fedavg", **more: Any) -> dict[str, Any]:
     return to_mapping(from_mapping({"course": course, "topology": {"n": 4}, "data": {"subsample": 0.1}, **more}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "scaffold", "fedbuff", "dpsgd", "adpsgd"])
 def test_a_trial_that_pauses_has_the_bytes_of_one_that_does_not(name: str, tmp_path: Path) -> None:
     course, told = tables(name), []
@@ -48,6 +49,7 @@ def test_a_trial_that_pauses_has_the_bytes_of_one_that_does_not(name: str, tmp_p
     assert found == whole.rounds
 
 
+@pytest.mark.smoke
 def test_what_was_played_before_the_process_was_ended_is_not_played_again(tmp_path: Path) -> None:
     task = TrialJob(tables(), str(tmp_path / "trial"), 2, every=2)
     found = run_trial(task, lambda done: None)
@@ -69,7 +71,6 @@ def heard(worker: TrialWorker) -> list[int | TrialDone | TrialFailed]:
     return answers
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> None:
     worker = TrialWorker()
@@ -88,7 +89,6 @@ def test_a_process_tells_each_round_and_survives_what_fails(tmp_path: Path) -> N
         worker.close()
 
 
-@pytest.mark.slow
 def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: Path) -> None:
     worker = TrialWorker()
     try:
@@ -102,6 +102,7 @@ def test_a_process_that_has_died_costs_its_trial_and_there_is_another(tmp_path: 
         worker.close()
 
 
+@pytest.mark.smoke
 def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -> None:
     with Record(tmp_path, {}) as record:
         worker = TrialWorker(record.lock)
@@ -114,7 +115,6 @@ def test_a_folder_stays_locked_while_a_process_may_write_to_it(tmp_path: Path) -
         pass
 
 
-@pytest.mark.slow
 def test_a_process_ends_with_its_parent_though_there_are_others() -> None:
     """A pipe ends when nobody holds its near end any more: neither may a process that was started later."""
     first = TrialWorker()

@@ -33,6 +33,8 @@ from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import patients
 from tests.learn.kit import save_tokenizer
 
+pytestmark = pytest.mark.slow
+
 
 def config(**tables):
     usual = {
@@ -100,7 +102,6 @@ def test_a_site_with_few_rows_gains_and_one_with_other_labels_does_not():
     assert [site["lead"] for site in verdict["comparison"]["sites"][1:]] == [1, -1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "width", "train", "cause"),
     [
@@ -173,6 +174,7 @@ def test_a_site_does_not_gain_over_a_model_that_has_diverged():
     assert "diverged" in text and "gains" not in text and "undefined" not in text
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("measured", "warned"), [({"auc": 0.85}, False), ({"auc": 0.52}, True), ({}, False)])
 def test_several_rare_labels_are_not_judged_by_accuracy(measured, warned):
     examples = sites(lambda x, seat, rng: (x[:, :2] > 1.3).astype("f"))
@@ -243,7 +245,6 @@ def test_clients_evaluate_on_held_out_rows():
         assert len(setup.learner(1, Inline()).measured) == 80
 
 
-@pytest.mark.slow
 def test_terminal_report_and_page_tell_the_same(tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for seat, (x, y) in sites(lambda x, seat, rng: rng.random(len(x)) < 0.1, rows=200).items():
@@ -285,7 +286,6 @@ class Reader(torch.nn.Module):
         return self.head(self.body(x.ge(0).float()[..., None].expand(-1, -1, 32).contiguous()).mean(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "uneven"])
 @pytest.mark.parametrize(("rows", "measures", "compares"), [(3, False, False), (20, True, False), (400, True, True)])
 def test_auto_stays_within_its_budget_with_a_few_long_examples(tmp_path, monkeypatch, kind, rows, measures, compares):

@@ -35,6 +35,7 @@ from tests.app.host.kit import Sites, course, patients
 from tests.end_to_end.process import places
 from tests.node.kit import Log, until
 
+pytestmark = pytest.mark.slow
 NAMES = ("hub", "a", "b")
 
 
@@ -122,7 +123,6 @@ async def ends(these, delays=(0, 3, 20)):
     return [task.result() for task in tasks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("names", "kind"), [(NAMES, Reveals.MASKED_SUMS), (NAMES[:2], Reveals.PLAIN_SUMS)])
 async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
     async with hosts(tmp_path, names) as found:
@@ -133,7 +133,6 @@ async def test_all_sites_get_the_metrics_of_all_rows(tmp_path, names, kind):
     assert found[1].sent - {Reveals.NOTHING, Reveals.NODE} == {kind}
 
 
-@pytest.mark.slow
 async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(tmp_path):
     async with hosts(tmp_path, table=visits, person="who") as found:
         first, *others = await ends(found)
@@ -143,7 +142,6 @@ async def test_hosts_count_the_persons_of_all_sites_and_show_no_counts_of_them(t
     assert first.quality.confusion is first.quality.calibration is None
 
 
-@pytest.mark.slow
 async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path, caplog):
     async with hosts(tmp_path, min_rows=(10, 21, 10)) as found:
         results = await ends(found)
@@ -152,7 +150,6 @@ async def test_a_site_with_too_few_rows_sends_no_sum(tmp_path, caplog):
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("absent", [0, 2])
 @pytest.mark.parametrize(("stops", "seconds"), [(True, 15), (False, 75)])
 async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, absent, stops, seconds):
@@ -165,7 +162,6 @@ async def test_nobody_waits_long_for_a_site_that_has_gone_or_hangs(tmp_path, abs
     assert all(each.quality is None and each.reason for each in results)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("asker", "masked", "sites"), [(0, False, [0, 1, 2]), (0, False, [1]), (1, True, [0, 1, 2])])
 async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker, masked, sites):
     async with hosts(tmp_path) as found, asyncio.TaskGroup() as group:
@@ -178,7 +174,6 @@ async def test_a_site_refuses_other_sums_than_that_of_its_course(tmp_path, asker
     assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found[1:])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "quality",
     [
@@ -227,7 +222,6 @@ async def run_hosts(tmp_path, config):
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simulation(tmp_path):
     ages = [str(row % 7 / 7 + row % 2 / 2) for row in range(100)]
@@ -246,7 +240,6 @@ async def test_hosts_with_secure_aggregation_end_with_the_verdict_of_their_simul
         assert verdict["comparison"]["sites"] == own and len(own) == (seat > 0)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
     for seat in range(3):
@@ -260,7 +253,6 @@ async def test_peers_that_meet_through_the_hub_get_a_pooled_verdict(tmp_path):
         )
 
 
-@pytest.mark.slow
 async def test_an_open_course_pools_over_the_sites_that_are_there(tmp_path):
     four = hosts(tmp_path, (*NAMES, "late"), (10,) * 4, topology={"n": 2, "open": True})
     async with four as found, asyncio.TaskGroup() as group:
@@ -292,7 +284,6 @@ def accuracy_in_torch(found):
     return torch.cat(hits).double().mean().item(), sum(map(len, hits))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [None, {"n": 3, "least": 3, "open": True}], ids=["closed", "open"])
 @pytest.mark.parametrize(("dead", "after_seconds"), [((), 0), ((0, 1), 0), ((0, 3), 2), ((1, 4), 2)])
 async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
@@ -318,7 +309,6 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
     assert not any(Reveals.PLAIN_SUMS in host.sent for host in found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, privacy):
     async with five_peers(tmp_path, privacy=privacy) as found:
@@ -327,7 +317,6 @@ async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path
     assert {each.quality.merged for each in results} == {privacy != "plain"}
 
 
-@pytest.mark.slow
 async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
     async with five_peers(tmp_path, rejoin_seconds=200.0) as found:
         await linked(found)
@@ -335,7 +324,6 @@ async def test_peers_wait_for_a_last_leader_that_waits_for_the_absent(tmp_path):
     assert [each.sites for each in results] == [5] * 5
 
 
-@pytest.mark.slow
 async def test_the_leader_adds_and_a_seat_without_rows_is_told(tmp_path):
     async with five_peers(tmp_path, server_trains=False, late=1) as found:
         await linked(found)
@@ -347,7 +335,6 @@ async def test_the_leader_adds_and_a_seat_without_rows_is_told(tmp_path):
     assert others == [first] * 4 and first.seats == (1, 2, 3, 4) and first.quality.rows == 80
 
 
-@pytest.mark.slow
 async def test_sites_without_a_majority_give_up_soon(tmp_path):
     async with hosts(tmp_path, (*NAMES, "c", "d", "e"), (10,) * 6, coordinator="elect") as found:
         await linked(found)
@@ -358,7 +345,6 @@ async def test_sites_without_a_majority_give_up_soon(tmp_path):
     assert all(each.quality is None and "elect" in each.reason for each in results)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_an_elected_course_on_hosts_ends_with_a_pooled_verdict(tmp_path):
     for seat in range(3):
@@ -369,7 +355,6 @@ async def test_an_elected_course_on_hosts_ends_with_a_pooled_verdict(tmp_path):
         assert verdict["quality"]["rows"] == 60
 
 
-@pytest.mark.slow
 async def test_two_survivors_send_no_sum(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
@@ -380,7 +365,6 @@ async def test_two_survivors_send_no_sum(tmp_path):
     assert not any(host.sent & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS} for host in found)
 
 
-@pytest.mark.slow
 async def test_a_peer_gets_no_second_total_over_fewer_sites_and_its_own_result_is_not_believed(tmp_path):
     async with five_peers(tmp_path) as found:
         await linked(found)
@@ -428,6 +412,7 @@ def test_merged_totals_have_enough_persons_behind_each_number_and_nearly_the_sam
     assert merged == pytest.approx({name: exact[name] for name in ("auc", "accuracy")}, abs=0.02)
 
 
+@pytest.mark.smoke
 def test_a_site_that_forbids_single_rows_leaves_an_extreme_label_out():
     labels = np.sin(np.arange(40.0))[:, None]
     usual = guarded_totals(Predictions(0 * labels, labels), np.arange(40), 10)
@@ -488,6 +473,7 @@ async def test_metrics_that_hidden_predictions_would_falsify_are_left_out(tmp_pa
         assert result.quality.metrics == dict.fromkeys(shown, 1.0)
 
 
+@pytest.mark.smoke
 async def test_nothing_is_pooled_if_hidden_predictions_leave_no_metric(tmp_path, monkeypatch):
     result, _ = await pooled_verdict(tmp_path, monkeypatch, np.arange(2).repeat((20, 9)), np.zeros(29, np.int64))
     assert result.quality is None and "min_rows" in result.reason
@@ -502,7 +488,6 @@ def test_totals_tell_that_predictions_are_hidden_but_not_how_many_or_whether_the
     assert counts == [counts[0]] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("listed", "falls_back"), [(3, False), (2, False), (2, True)])
 async def test_a_peer_pools_only_with_three_known_hosts_or_warns(tmp_path, listed, falls_back):
     async def known(node, round):
@@ -516,7 +501,6 @@ async def test_a_peer_pools_only_with_three_known_hosts_or_warns(tmp_path, liste
     assert any(isinstance(event, HostsUnverified) for _, event in log.events) == falls_back
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_bind_their_masks_to_their_course_and_count_the_hosts_of_the_sum(tmp_path, monkeypatch):
     check, found = MetricsPool._check_hosts, []

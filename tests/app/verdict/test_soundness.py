@@ -29,6 +29,7 @@ from p2pfl.node.events import PeerMisbehaved
 from tests.end_to_end.process import places
 from tests.node.kit import until
 
+pytestmark = pytest.mark.slow
 PEERS = {"coordinator": "elect", "server_trains": True}
 COURSES: dict[str, dict[str, Any]] = {
     "server": {},
@@ -67,7 +68,6 @@ def test_an_exploded_model_is_replaced_by_the_last_one_that_trained_well(kind: s
     assert outcome.params.equal(models[2])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["server", "masked server", "peers", "masked peers"])
 def test_a_run_fails_if_all_of_its_last_trainings_give_nan(kind: str) -> None:
     events: list[object] = []
@@ -92,12 +92,12 @@ def test_the_optimizer_of_the_server_is_named_as_a_cause() -> None:
     assert "course.server_lr" in outcome.divergence
 
 
+@pytest.mark.smoke
 def test_a_run_without_any_update_names_the_cause() -> None:
     with pytest.raises(NoUpdates, match=r"train\.lr"):
         played(course(train={"lr": OVERFLOW}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "tables",
     [
@@ -172,7 +172,6 @@ async def hosts(home: Path, config: Config[Any]) -> list[BaseException | None]:
     return [run.exception() for run in runs]
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("factor", [HUGE, OVERFLOW])
 @pytest.mark.parametrize("kind", ["server", "masked peers", "gossip"])

@@ -19,6 +19,8 @@ from p2pfl.app.course.config import load_config
 from p2pfl.app.verdict import judge
 from tests.app.verdict.test_judge import judged, sites
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, capsys):
@@ -32,6 +34,7 @@ def run(tmp_path, monkeypatch, capsys):
     return simulated
 
 
+@pytest.mark.smoke
 def test_the_last_round_of_a_large_model_has_the_rows_of_all_sites(monkeypatch):
     examples = sites(lambda x, seat, rng: (x[:, 0] > seat - 1).astype(int), rows=100)
     monkeypatch.setattr(judge, "_MAX_NUMBERS", 0)

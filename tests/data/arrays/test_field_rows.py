@@ -30,6 +30,7 @@ def load(value: Any, **settings: Any) -> Dataset:
     return load_dataset(DataSpec(**settings), 0, Given(value, "load.py:mine"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value",
     [
@@ -51,6 +52,7 @@ def test_no_field_is_lost(value: Any) -> None:
     torch.testing.assert_close([*batch.inputs.values(), batch.targets], [IDS[SOME], NUMBERS[SOME], Y[SOME]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value",
     [
@@ -120,6 +122,7 @@ def test_row_numbers_are_never_features() -> None:
         dataset.with_inputs(torch.neg)
 
 
+@pytest.mark.smoke
 def test_hosts_compare_fields_but_not_their_order_or_lengths() -> None:
     kind = kind_of(load({"tokens": TEXTS, "numbers": NUMBERS, "y": Y}))
     like = ExpectedSchema(msgspec.json.decode(msgspec.json.encode(kind), type=DataSchema), "the hub")

@@ -44,6 +44,7 @@ def test_patterns_that_give_no_id(pattern: str) -> None:
         id_of(pattern, "a" * 200 + ".png")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("above", ["", "bern/"])
 def test_the_advised_setting_keeps_persons_whole(tmp_path: Path, above: str) -> None:
     source = write(tmp_path, [name.replace("/p", f"/{above}p") for name in VISITS])
@@ -83,6 +84,7 @@ def test_natural_ids_and_a_pattern_of_the_site(tmp_path: Path) -> None:
         read(tmp_path, group="town")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("person", ["", "{id}/*"])
 def test_under_dp_sgd_no_image_moves_another(tmp_path: Path, person: str) -> None:
     spec = replace(

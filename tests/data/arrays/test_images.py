@@ -25,6 +25,7 @@ def one(tmp_path: Path, name: str = "a.png") -> Path:
     return tmp_path / "cat" / name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("orientation", range(1, 9))
 def test_photographs_are_upright(tmp_path: Path, orientation: int) -> None:
     turns = [GREY, GREY[:, ::-1], GREY[::-1, ::-1], GREY[::-1], GREY.T, np.rot90(GREY), GREY[::-1, ::-1].T]
@@ -42,6 +43,7 @@ def test_sixteen_bits(tmp_path: Path, name: str) -> None:
     assert read(tmp_path, colour=True)[0, :, 3, 5].tolist() == [230] * 3
 
 
+@pytest.mark.slow
 def test_damaged_and_missing_images(tmp_path: Path) -> None:
     one(tmp_path).write_bytes(b"\x89PNG")
     with pytest.raises(ConfigError, match=r"a.png cannot be read as an image"):
@@ -60,6 +62,7 @@ def test_what_is_transparent_is_white(tmp_path: Path, mode: str) -> None:
     np.testing.assert_array_equal(read(tmp_path)[0, 0], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("above", ["", "pets", "pets/all"])
 @pytest.mark.parametrize("parts", [("Train", "Test"), ("TRAINING", "Validation"), ("train", "test")])
 def test_parts_in_any_capitals_and_one_level_too_high(tmp_path: Path, parts: tuple[str, str], above: str) -> None:
@@ -129,6 +132,7 @@ def test_parts_that_are_called_sets(tmp_path: Path, parts: tuple[str, str]) -> N
     assert (found.classes, len(found.train), len(found.test)) == (("cat", "dog"), 4, 4)
 
 
+@pytest.mark.slow
 def test_classes_that_may_be_none_are_told(tmp_path: Path) -> None:
     source = folder_of(tmp_path, ["cat", "dog"])
     (tmp_path / "old").mkdir()

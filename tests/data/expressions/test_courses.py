@@ -31,6 +31,7 @@ from p2pfl.data.tables.vertical import read_party
 from p2pfl.errors import ConfigError
 from tests.tables.methods.noisy import kit
 
+pytestmark = pytest.mark.slow
 DERIVE = {"bmi": "kg / m^2", "days": "due - '2020-01-01'", "due": "seen + 30", "size": "ifelse(bmi > 25, 'l', 's')"}
 DATA = {"source": "raw.csv", "label": "y", "where": "age >= 30", "derive": DERIVE | {"y": "state == 'ill'"}}
 DATA["use"] = ["age", "sex", *DERIVE]
@@ -73,7 +74,6 @@ def test_a_table_that_is_read_already_tells_its_rows(raw):
     assert used.take(np.arange(5, 9)).origins.tolist() == raw.index[raw.age >= 30][5:9].tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -103,7 +103,6 @@ def test_new_rows_need_only_the_columns_of_the_file(raw, capsys, settings):
     assert export_command(["runs/run", "--to", "out", "--format", kind]) == 0  # it compares the file with predict
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "glm"])
 @pytest.mark.parametrize("setting", [{"where": "nothing > 1"}, {"derive": {"AGE": "kg"}}, {"use": ["nothing"]}])
 def test_a_wrong_column_is_named_with_its_setting(name, setting):
@@ -116,7 +115,6 @@ def test_data_without_columns_take_no_subset():
         load_dataset(DataSpec(where="a > 1"))
 
 
-@pytest.mark.slow
 def test_each_party_derives_from_its_own_columns(raw):
     raw[["name", "state", "age", "sex"]].to_csv("0.csv", index=False)
     raw[["name", "kg", "m", "seen"]].to_csv("1.csv", index=False)
@@ -134,7 +132,6 @@ def test_each_party_derives_from_its_own_columns(raw):
             prepare(course("vertical-logistic", data | {setting: value}, **tables))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "glm"])
 def test_a_site_maps_its_columns_and_its_policy_knows_their_sources(raw, name):
     def read(host):
@@ -174,6 +171,7 @@ def test_dp_sgd_states_the_same_size_for_every_subset():
     assert {load_dataset(replace(spec, where=where)).train.stated for where in ("", "age > 30", "age > 60")} == {320}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("own", [False, True])
 def test_a_training_with_noise_takes_expressions_only_from_the_sites_user(own):
     terms = terms_of(course("fedavg", privacy={"mode": "ldp", "unit": "example", "epsilon": 1.0}))
@@ -181,7 +179,6 @@ def test_a_training_with_noise_takes_expressions_only_from_the_sites_user(own):
     assert any(each.rule == "data.where" and each.binding for each in found) != own
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "family"),
     [
@@ -204,7 +201,6 @@ def test_with_noise_a_site_answers_for_an_empty_subset(name, family, person):
     assert kit.result(setup).shown().sentence
 
 
-@pytest.mark.slow
 def test_with_noise_a_formula_finds_the_true_coefficients():
     frame, data = kit.study("binomial", 30_000, 0)
     data = data | {"ranges": data["ranges"] | {"I(b / 10)": [-10, 10]}}
@@ -213,7 +209,6 @@ def test_with_noise_a_formula_finds_the_true_coefficients():
     assert {each.name: each.estimate for each in result.coefficients} == pytest.approx(true, abs=0.1)
 
 
-@pytest.mark.slow
 def test_a_model_without_features_predicts_for_each_row(raw):
     Path("course.toml").write_text(course_text(course("", course={"name": "glm", "formula": "kg ~ 1"})))
     assert simulate_command(["course.toml", "--run", "run"]) == 0
@@ -222,7 +217,6 @@ def test_a_model_without_features_predicts_for_each_row(raw):
     assert pd.read_csv("found.csv").iloc[:, -1].tolist() == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_with_noise_conditions_and_listed_levels_need_no_lists():
     frame, data = kit.study("binomial", 5000, 0)
     formula = "y ~ I(flag == 1):a + cut(b, c(-Inf, 0, Inf), labels = c('low', 'high'))"

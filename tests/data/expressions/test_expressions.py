@@ -33,6 +33,7 @@ def values(text, rows=(0, 1, 2, 3)):
     return [None if np.isnan(cell) else found.values[int(cell)] if found.values else cell for cell in found.cells]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -172,6 +173,7 @@ def test_any_name_and_text_can_be_quoted():
         assert [(each.kind, each.value) for each in found.arguments] == [("column", text), ("constant", text)]
 
 
+@pytest.mark.slow
 def test_random_formulas_have_the_terms_that_formulaic_expands():
     for seed in range(200):
         text = drawn(random.Random(seed), ["{} + {}", "{} * {}", "{}:{}", "({} - {})", "(a + b + {})^2"], "abcd", 3)

@@ -46,6 +46,7 @@ def graph(n: int = 60, links: int = 150, seed: int = 0) -> Dataset:
     return Dataset("random", x, y, ("a", "b", "c"), rows[::3], rows[1::3], edges=edges)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 9), st.integers(0, 30), st.integers(0, 3), st.integers(0, 99))
 def test_propagation_is_the_closed_form(n: int, links: int, hops: int, seed: int) -> None:
     nodes = graph(n, links, seed)
@@ -117,6 +118,7 @@ def test_where_all_have_several_neighbors_elsewhere_sums_give_the_whole_graph() 
     assert not torch.allclose(own, whole, atol=0.1)
 
 
+@pytest.mark.slow
 def test_communities_have_few_edges_between_them() -> None:
     nodes = load_dataset(DataSpec(source="polblogs"))
     shares = []

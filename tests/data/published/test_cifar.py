@@ -33,6 +33,7 @@ def check(found: Dataset, classes: tuple[str, ...] = tuple(NAMES)) -> None:
     np.testing.assert_array_equal((found.x * 255).round().numpy(), PIXELS.reshape(-1, 3, 32, 32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", range(2, 6))
 @pytest.mark.parametrize("key", [bytes, str])
 def test_batches_of_cifar_10(tmp_path: Path, protocol: int, key: type) -> None:

@@ -40,6 +40,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(plain, st.integers(2, 5))
 def test_lists_dicts_and_numbers_are_what_they_were(
     tmp_path_factory: pytest.TempPathFactory, value: object, protocol: int

@@ -80,6 +80,7 @@ def test_the_picture_has_a_bar_for_every_count(tmp_path: Path) -> None:
     assert widths[2] == pytest.approx(640)
 
 
+@pytest.mark.slow
 def test_pictures_of_many_clients_and_classes(tmp_path: Path) -> None:
     path = tmp_path / "skew.svg"
     PartitionReport(np.ones((500, 40), np.int64), tuple(map(str, range(40)))).picture(path)

@@ -16,6 +16,7 @@ from p2pfl.data.tables.features import Table, read_columns, read_csv
 from p2pfl.errors import ConfigError
 from tests.data.tables.test_numerals import read
 
+pytestmark = pytest.mark.slow
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MOMENTS = [EPOCH + timedelta(minutes=random.Random(row).randrange(-15_000_000, 36_000_000)) for row in range(300)]
 
@@ -28,7 +29,6 @@ def days(*dates: str) -> list[int]:
     return [(date.fromisoformat(each) - EPOCH.date()).days for each in dates]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "spelling",
     [
@@ -45,7 +45,6 @@ def test_every_spelling_gives_the_days_since_1970(tmp_path: Path, spelling: str)
     assert any("two digits" in note for note in found.notes) == ("%y" in spelling)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spelling", "minutes"),
     [
@@ -60,7 +59,6 @@ def test_times_are_fractions_of_a_day(tmp_path: Path, spelling: str, minutes: in
     np.testing.assert_allclose(found, [each.timestamp() / 86_400 for each in MOMENTS], rtol=0, atol=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "expected"),
     [
@@ -77,6 +75,7 @@ def test_names_of_months_and_mixed_spellings(tmp_path: Path, cells: list[str], e
     assert column(tmp_path, cells).x[:, 0].tolist() == days(*expected)
 
 
+@pytest.mark.smoke
 def test_typed_dates_equal_written_ones() -> None:
     times = pl.Series(MOMENTS)
     frame = pl.DataFrame({"a": times.dt.date(), "b": times.dt.convert_time_zone("Asia/Tokyo"), "label": [0, 1] * 150})
@@ -84,7 +83,6 @@ def test_typed_dates_equal_written_ones() -> None:
     np.testing.assert_allclose(read_csv(Path("frame"), DataSpec(), grid_of(frame)).x, expected, rtol=1e-7)
 
 
-@pytest.mark.slow
 def test_day_and_month_that_cannot_be_told_apart_are_asked_about(tmp_path: Path) -> None:
     cells = ["01/01/2024", "01/02/2024"]
     with pytest.raises(ConfigError, match=r"line 3, column 'a' .*data\.dates"):
@@ -96,7 +94,6 @@ def test_day_and_month_that_cannot_be_told_apart_are_asked_about(tmp_path: Path)
         column(tmp_path, ["24-01-13", "23-05-20"])
 
 
-@pytest.mark.slow
 def test_other_cells_tell_day_and_month_apart(tmp_path: Path) -> None:
     found = read(tmp_path, "a,b,label\n01/02/2024,01/13/2024,0\n")
     assert found.x[0].tolist() == days("2024-01-02", "2024-01-13")
@@ -107,21 +104,18 @@ def test_other_cells_tell_day_and_month_apart(tmp_path: Path) -> None:
         read(tmp_path, "a,b,c,label\n01/02/2024,01/13/2024,13/01/2024,0\n")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cell", ["30/02/2023", "01/13/2024", "soon", "13/01/2024 25:00", "1 Foo 2024", "5"])
 def test_a_cell_that_is_no_date_is_refused(tmp_path: Path, cell: str) -> None:
     with pytest.raises(ConfigError, match="line 4, column 'a'"):
         column(tmp_path, ["13/01/2024", "14/01/2024", cell])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cell", ["", "NaT", "-", "0000-00-00"])
 def test_a_missing_date_is_filled_like_a_number(tmp_path: Path, cell: str) -> None:
     found = column(tmp_path, ["2024-01-01", cell, "2024-01-03"], missing="fill")
     assert (found.x[1].tolist(), found.columns[0].missing) == (days("2024-01-02"), 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cells", [["2011-12", "2012-13"], ["120/80"], ["1.2.3"], ["08:30"], ["May"], ["Area 2020"]])
 def test_other_texts_stay_categories(tmp_path: Path, cells: list[str]) -> None:
     assert column(tmp_path, cells).columns[0].kind == "categories"

@@ -137,6 +137,7 @@ def prepared(folder, frames, codebooks, **data):
     return prepare(from_mapping({"data": {"files": files, "source": files[0], "label": "y", **data}, **sites}))
 
 
+@pytest.mark.slow
 def test_sites_that_train_must_mean_the_same_by_the_codes_of_their_label(tmp_path):
     frames = [pd.DataFrame({"x": np.arange(60) / 7, "y": [1, 2, 3] * 20})] * 3
     flipped = dict(zip(PAIN, reversed(PAIN.values()), strict=True))

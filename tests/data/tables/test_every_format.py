@@ -12,6 +12,7 @@ from p2pfl.data.tables.features import read_csv
 from tests.data.tables.formats import FORMATS, grid_in
 from tests.tables.methods.test_levels import estimates, result_of
 
+pytestmark = pytest.mark.slow
 ROWS = 240
 FORMULA = "dead ~ C(stage, 'early') + gene + insured + I(dose > 0.1) + I(seen - entry) + I(wait / 3600)"
 
@@ -45,6 +46,7 @@ def fit(grids, kinds, **course):
     return {term.lower().removesuffix("=true") if "insured" in term else term: each for term, each in found.items()}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", FORMATS)
 def test_each_format_has_the_same_numbers(grids, kind):
     tables = [whole_table(DataSpec(missing="fill"), grids[each]) for each in ("csv", kind)]

@@ -69,6 +69,7 @@ def test_regression_drops_and_number_classes(tmp_path: Path) -> None:
     assert found.y.tolist() == [0, 1]
 
 
+@pytest.mark.slow
 def test_texts_with_their_labels_and_groups(tmp_path: Path) -> None:
     path = tmp_path / "notes.csv"
     path.write_text('note,ward,label,more\n"coughs, a lot",b,ill,\nsings,a,well,1\n,a,ill,2\n', "utf-8")
@@ -92,6 +93,7 @@ def test_hosts_with_different_files_agree_by_listing_values(tmp_path: Path) -> N
     assert (found.x.tolist(), found.y.tolist()) == ([[0, 1, 0, 1, 0]], [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "options", "words"),
     [

@@ -15,6 +15,7 @@ from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.features import Table, read_csv
 from p2pfl.errors import ConfigError, MissingPackage
 
+pytestmark = pytest.mark.slow
 LABELS = {"pain": {1: "None", 2: "Severe"}, "score": {1: "poor"}, "label": {0: "well", 1: "ill"}}
 
 
@@ -35,7 +36,6 @@ def read(path: Path) -> Table:
     return read_csv(path, DataSpec(source=str(path), missing="drop"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["t.dta", "t.sav"])
 def test_labels_replace_codes_and_declared_values_are_missing(name: str, tmp_path: Path) -> None:
     found = read(write(tmp_path / name))
@@ -54,7 +54,6 @@ def test_a_packed_transport_file_of_sas(tmp_path: Path) -> None:
     assert read(path).x.tolist() == [[30.5], [50]]
 
 
-@pytest.mark.slow
 def test_init_keeps_the_order_of_two_codes(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path), "--data", str(write(tmp_path / "t.sav", 20))]) == 0
     assert load_config(tmp_path / "course.toml").data.labels == ("well", "ill")

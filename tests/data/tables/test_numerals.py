@@ -17,6 +17,7 @@ def read(folder: Path, content: str | bytes, name: str = "people.csv", **options
     return read_csv(path, DataSpec(source=str(path), **options))  # type: ignore[arg-type]  # names are checked by the class
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cell", ["-", "n.a.", "#DIV/0!", "NaN", ""])
 def test_an_odd_cell_is_missing_among_numbers(tmp_path: Path, cell: str) -> None:
     table = "a,label\n1,0\n2,1\n" + cell + ",1\n3,0\n"
@@ -26,6 +27,7 @@ def test_an_odd_cell_is_missing_among_numbers(tmp_path: Path, cell: str) -> None
         read(tmp_path, table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "numbers"),
     [

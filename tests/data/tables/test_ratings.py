@@ -61,6 +61,7 @@ def test_a_table_with_a_label_is_no_file_of_ratings(tmp_path: Path) -> None:
     assert find_ratings(tmp_path / "digits", DataSpec()) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "options", "words"),
     [

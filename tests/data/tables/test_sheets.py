@@ -3,9 +3,12 @@
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.features import read_csv
 
+pytestmark = pytest.mark.slow
 RELATIONS = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 
 
@@ -38,6 +41,7 @@ def test_durations_are_seconds_and_dates_stay_days(tmp_path: Path) -> None:
     assert features(tmp_path / "t.xlsx", rows) == [[200.5, 1], [129_600, 2]]
 
 
+@pytest.mark.smoke
 def test_a_merged_cell_fills_its_rows_and_no_others(tmp_path: Path) -> None:
     doses = [5, None, None, 7, None, None]
     rows = [["n", "dose", "label"], *([n, dose, "ab"[n % 2]] for n, dose in enumerate(doses))]

@@ -15,6 +15,7 @@ from p2pfl.data.tables.cells import column_names, read_grid
 from p2pfl.errors import ConfigError
 from tests.data.test_limits import MIB, refusal, small_limit, written  # noqa: F401 - small_limit is a fixture
 
+pytestmark = pytest.mark.slow
 ONE = "<c><v>1</v></c>"
 linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the memory of the trial")
 
@@ -36,7 +37,6 @@ def workbook(path: Path, rows: str, strings: str = "<sst/>") -> Path:
     return path
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize(
     ("rows", "strings", "cause"),
@@ -53,7 +53,6 @@ def test_sheets_that_stand_for_too_much(tmp_path: Path, rows: str, strings: str,
     assert cause in refusal(workbook(tmp_path / "a.xlsx", rows, strings))
 
 
-@pytest.mark.slow
 def test_empty_columns_before_a_stray_cell_are_left_out(tmp_path: Path) -> None:
     header = '<row><c t="inlineStr"><is><t>label</t></is></c></row>'
     path = workbook(tmp_path / "a.xlsx", f'{header}<row>{ONE}<c r="ZZ2"><v>2</v></c></row>')
@@ -63,7 +62,6 @@ def test_empty_columns_before_a_stray_cell_are_left_out(tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_limit")
 @pytest.mark.parametrize(
     "column",
@@ -79,13 +77,11 @@ def test_parquet_that_stands_for_too_much(tmp_path: Path, column: pl.Expr) -> No
     assert "memory" in refusal(tmp_path / "a.parquet")
 
 
-@pytest.mark.slow
 def test_parquet_whose_footer_claims_billions_of_columns(tmp_path: Path) -> None:
     footer = b"\x15\x02\x19\xfc\xff\xff\xff\xff\x07"
     refusal(written(tmp_path / "a.parquet", b"PAR1" + footer + struct.pack("<I", len(footer)) + b"PAR1"))
 
 
-@pytest.mark.slow
 def test_parquet_that_is_nested_too_deeply(tmp_path: Path) -> None:
     frame = pl.DataFrame({"a": [1], "label": [1]})
     for _ in range(64):
@@ -94,7 +90,6 @@ def test_parquet_that_is_nested_too_deeply(tmp_path: Path) -> None:
     assert "64 levels" in refusal(tmp_path / "a.parquet")
 
 
-@pytest.mark.slow
 def test_all_types_of_parquet_pass(tmp_path: Path) -> None:
     values = [None, b"a", Decimal(1), datetime.date(2024, 1, 1), [], [["a"], None], [{"a": [1]}], {"a": {"b": "c"}}]
     frame = pl.DataFrame({str(place): [value, None] for place, value in enumerate(values)})
@@ -106,13 +101,13 @@ def test_all_types_of_parquet_pass(tmp_path: Path) -> None:
     assert pl.DataFrame(dict(read_grid(tmp_path / "a.parquet").columns)).equals(frame[:, :-1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("opening", "closing", "encoding"), [("[", "]", "utf-8"), ('{"a":', "}", "utf-16")])
 def test_json_lines_that_are_nested_too_deeply(tmp_path: Path, opening: str, closing: str, encoding: str) -> None:
     text = f'{{"label":1}}\n{{"label":1,"a":{opening * 64}1{closing * 64}}}\n'
     assert "line 2" in refusal(written(tmp_path / "a.jsonl", text.encode(encoding)))
 
 
+@pytest.mark.smoke
 def test_brackets_in_texts_and_side_by_side_are_no_depth(tmp_path: Path) -> None:
     line = json.dumps({"text": '\\"[{' * 100, "lists": [[1]] * 100})
     assert column_names(written(tmp_path / "a.jsonl", line.encode())) == ("text", "lists")
@@ -124,13 +119,11 @@ def test_json_lines_that_each_have_another_key(tmp_path: Path) -> None:
     assert "same keys" in refusal(written(tmp_path / "a.jsonl", lines))
 
 
-@pytest.mark.slow
 def test_too_many_columns(tmp_path: Path) -> None:
     line = json.dumps(dict.fromkeys(range(50_001), 1))
     assert "50,001 columns" in refusal(written(tmp_path / "a.jsonl", line.encode()))
 
 
-@pytest.mark.slow
 def test_a_file_that_has_changed_is_tried_again(tmp_path: Path) -> None:
     assert column_names(written(tmp_path / "a.jsonl", b'{"a":1}')) == ("a",)
     with pytest.raises(ConfigError, match=r"a\.jsonl cannot be read"):

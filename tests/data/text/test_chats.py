@@ -103,6 +103,7 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("record", "messages", "tools"),
     [
@@ -256,6 +257,7 @@ def test_an_answer_with_two_meanings_gets_advice_that_works(bench: Bench) -> Non
             assert bench.answers(source=source) == [f"{letter}</s>"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("other", "letters", "reading"), [(0, "CA", "index"), (5.0, "AD", "text")])
 def test_other_examples_show_what_an_answer_means(bench: Bench, other: float, letters: str, reading: str) -> None:
     records = [{"question": "1+1?", "choices": ["2", "3", "4", "5"], "answer": answer} for answer in (2, other)]
@@ -266,6 +268,7 @@ def test_other_examples_show_what_an_answer_means(bench: Bench, other: float, le
         read_instructions(replace(SiteSpec.of(bench.spec), apart=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "records",
     [
@@ -281,6 +284,7 @@ def test_csv_and_json_agree(bench: Bench, records: list[dict[str, Any]]) -> None
     assert bench.rows(one) == bench.rows(other)
 
 
+@pytest.mark.slow
 def test_parquet_adds_no_arguments(bench: Bench) -> None:
     records = [{"messages": [ASK, turn("assistant", "", tool_calls=call({name: "x"}))]} for name in "ab"]
     bench.write(*records)
@@ -288,6 +292,7 @@ def test_parquet_adds_no_arguments(bench: Bench) -> None:
     assert bench.rows(table) == bench.rows(bench.file)
 
 
+@pytest.mark.slow
 def test_files_as_people_save_them(bench: Bench) -> None:
     records = [{"messages": [turn("user", "ä\u2028b\x85c\r\nd"), SAY]}] * 2
     bench.write(*records)
@@ -348,6 +353,7 @@ def open_ended(folder: Path, between: str = "", settings: str = "generation_conf
     return bench
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("between", "settings"), [("", "generation_config.json"), ("\n", "config.json")])
 def test_the_next_speakers_mark_ends_an_open_answer(tmp_path: Path, between: str, settings: str) -> None:
     bench = open_ended(tmp_path, between, settings)

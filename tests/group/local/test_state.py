@@ -21,6 +21,8 @@ from p2pfl.group.local.state import LocalStateBehind, LocalStateDamaged, LocalSt
 from p2pfl.journal import disk
 from tests.group.members import Hosts, until
 
+pytestmark = pytest.mark.slow
+
 
 def site(number):
     torch.manual_seed(0)
@@ -55,7 +57,6 @@ def by_hand(rounds):
     return [model.state_dict() for model, *_ in sites]
 
 
-@pytest.mark.slow
 async def test_sites_that_are_killed_in_a_training_end_as_an_undisturbed_loop_does(tmp_path):
     hanging = set()
 
@@ -118,6 +119,7 @@ async def test_a_kill_after_a_mean_costs_one_round_and_says_so(tmp_path):
     assert behind.rounds == 1 and "1 round older" in str(behind) and "scheduler" in str(behind)
 
 
+@pytest.mark.smoke
 async def test_a_round_that_is_left_after_its_mean_is_saved_as_far_as_it_got(tmp_path):
     hosts = alone(tmp_path)
     await hosts.run(counting(3, lambda number: number == 1))
@@ -127,7 +129,6 @@ async def test_a_round_that_is_left_after_its_mean_is_saved_as_far_as_it_got(tmp
     assert behind.rounds == 0 and "left round 1" in str(behind)
 
 
-@pytest.mark.slow
 async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_path):
     async def program(group, number):
         numbers = []
@@ -143,6 +144,7 @@ async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_
     assert sum(each.rounds for each in hosts.told(LocalStateBehind)) == 8 - len(late)
 
 
+@pytest.mark.smoke
 async def test_a_damaged_or_missing_file_gives_its_name_and_a_cure(tmp_path):
     hosts = alone(tmp_path)
     await hosts.run(counting(3))
@@ -160,6 +162,7 @@ async def test_a_damaged_or_missing_file_gives_its_name_and_a_cure(tmp_path):
     assert hosts.told(LocalStateBehind)[-1].rounds == 3 and pattern in str(hosts.told(LocalStateBehind)[-1])
 
 
+@pytest.mark.smoke
 async def test_a_full_disk_loses_no_save_and_is_named_once(tmp_path, monkeypatch):
     def fill(number):
         def whole_file(path, **options):
@@ -179,6 +182,7 @@ async def test_a_full_disk_loses_no_save_and_is_named_once(tmp_path, monkeypatch
     assert [each.rounds for each in hosts.told(LocalStateBehind)] == [3]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("stop", [None, "finish"])
 async def test_a_slow_disk_gets_fewer_saves_and_the_last_one(tmp_path, monkeypatch, stop):
     """A round takes 10 seconds, and a save 3."""
@@ -207,6 +211,7 @@ async def test_a_slow_disk_gets_fewer_saves_and_the_last_one(tmp_path, monkeypat
     assert saved == [1, 4, 7, 8] and "takes 3 s" in str(*hosts.told(LocalStateUnsaved))
 
 
+@pytest.mark.smoke
 async def test_without_a_folder_the_member_says_that_nothing_is_saved():
     hosts = alone(None)
     assert await hosts.run(counting(2)) == [[0, 1]]
@@ -231,6 +236,7 @@ async def test_a_local_object_that_holds_the_model_does_not_bring_old_weights_ba
     assert await hosts.run(program) == await hosts.run(program) == [2]
 
 
+@pytest.mark.smoke
 async def test_what_local_cannot_keep_at_its_site_is_refused_before_any_round(tmp_path):
     model = nn.Sequential(nn.Embedding(3, 2), nn.Linear(2, 3))
     model[1].weight = model[0].weight
@@ -249,6 +255,7 @@ async def test_what_local_cannot_keep_at_its_site_is_refused_before_any_round(tm
     assert await alone(tmp_path).run(program) == [None]
 
 
+@pytest.mark.smoke
 def test_the_files_of_another_run_or_number_of_ranks_are_not_loaded(tmp_path):
     def files(origin="run", size=1):
         return LocalFiles(tmp_path, 1, origin, SiteRanks(0, size))
@@ -272,7 +279,6 @@ def test_a_forked_child_that_drops_its_copy_of_the_loop_saves_nothing(tmp_path, 
     assert len(list(tmp_path.iterdir())) == 1
 
 
-@pytest.mark.slow
 async def test_a_learning_rate_that_the_script_has_changed_is_not_replaced_in_silence(tmp_path):
     def script(count, rate, within=None):
         async def program(group, number):

@@ -46,6 +46,7 @@ def test_three_blocks_find_what_one_regression_finds() -> None:
     np.testing.assert_allclose(np.concatenate(apart), [*joint.coef_[0], joint.intercept_[0]], atol=2e-3)
 
 
+@pytest.mark.slow
 def test_steps_never_go_up_and_momentum_pays() -> None:
     x, y = columns()
     parts = [x[:, :10], x[:, 10:20], x[:, 20:]]

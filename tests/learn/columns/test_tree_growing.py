@@ -17,6 +17,7 @@ from p2pfl.learn.columns.tree_objectives import ONE, TreeObjective, fixed
 from p2pfl.tables.models.binned_rows import TreeNodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_the_best_split_is_that_of_a_search_over_the_rows(seed):
     random = np.random.default_rng(seed)

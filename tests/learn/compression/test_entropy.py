@@ -57,6 +57,7 @@ def test_bytes_of_a_stranger_expand_to_just_the_size_or_are_refused(name, data, 
         assert "the bytes received" in str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("size", [0, 999, 1001, 1 << 24])
 def test_what_expands_to_another_size_is_refused(name, size):

@@ -81,6 +81,7 @@ def test_sparse_ternary_compression_by_hand():
     assert torch.allclose(found, torch.tensor([0.0, -mean, 0.0, mean, 0.0, -mean]))
 
 
+@pytest.mark.slow
 @given(seed=st.integers(0, 1000), rounds=st.integers(1, 8))
 def test_with_error_feedback_what_was_sent_and_what_is_withheld_is_all_there_was(seed, rounds):
     """A telescoping sum: the decoded vectors plus the last error equal the sum of the inputs."""

@@ -27,6 +27,7 @@ def test_halves_are_those_of_torch_and_saturate():
     assert torch.equal(there_and_back(chain(5, bfloat16), vector), vector.bfloat16().float())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 4, 8])
 @given(seed=SEEDS)
 def test_uniform_is_at_most_half_a_step_away(bits, seed):
@@ -56,6 +57,7 @@ def test_signs_with_the_mean_magnitude_have_the_error_of_the_closed_form(seed, n
     assert error <= (1 - 1 / numel) * vector.square().sum() * 1.0001 + 1e-6
 
 
+@pytest.mark.slow
 def test_qsgd_by_hand_where_nothing_is_left_to_chance():
     """Nine times 3 has the norm 9, so each is at 7/3 of 7 levels, between the second and the third."""
     vector = torch.tensor([0.0, 3, -3, 3, 3, 3, 3, 3, -3, 0, -3])

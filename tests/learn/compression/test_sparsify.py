@@ -24,6 +24,7 @@ def test_top_k_by_hand():
     assert there_and_back(chain(5, top_k(0.4)), vector).tolist() == [0.0, -5.0, 3.0, 0.0, 0.0]
 
 
+@pytest.mark.slow
 @given(seed=SEEDS, numel=st.integers(1, 60), fraction=st.floats(0.01, 1.0))
 def test_top_k_keeps_those_numbers_exactly_and_contracts(seed, numel, fraction):
     """|Q(v) - v|^2 <= (1 - k/d) |v|^2."""
@@ -68,6 +69,7 @@ def test_places_take_the_shorter_of_marks_and_the_code_of_elias_and_fano():
         assert 8 * (nbytes - 2) <= count * (2 + math.log2(numel / count))
 
 
+@pytest.mark.slow
 @given(data=st.data(), numel=st.integers(1, 5000))
 def test_places_come_back_from_their_bytes(data, numel):
     chosen = sorted(data.draw(st.sets(st.integers(0, numel - 1), min_size=1, max_size=60)))
@@ -77,6 +79,7 @@ def test_places_come_back_from_their_bytes(data, numel):
     assert places.decode(sent).tolist() == chosen
 
 
+@pytest.mark.slow
 @given(data=st.data(), numel=st.integers(1, 300), share=st.floats(0.01, 1))
 def test_bytes_of_a_stranger_are_places_in_order_or_refused(data, numel, share):
     places = Places(numel, max(1, int(share * numel)))

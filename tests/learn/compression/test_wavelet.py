@@ -19,6 +19,7 @@ def matrix(levels):
     return found
 
 
+@pytest.mark.slow
 @given(st.lists(numbers, min_size=1, max_size=200), st.integers(0, 6))
 def test_a_vector_comes_back_from_its_coefficients(given_numbers, levels):
     vector = torch.tensor(given_numbers)

@@ -27,6 +27,7 @@ from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.stopping import Goal
 from tests.learn.kit import VOCABULARY, save_language_model
 
+pytestmark = pytest.mark.slow
 SIGNS = "$?!\n. ABCabcdefg"
 
 
@@ -61,7 +62,6 @@ def following(module: Any, tokens: list[int]) -> torch.Tensor:
     return module.eval()(torch.tensor([tokens]))[0, :, -1]
 
 
-@pytest.mark.slow
 def test_rouge_is_that_of_the_reference_package() -> None:
     from rouge_score.rouge_scorer import RougeScorer
 
@@ -74,7 +74,6 @@ def test_rouge_is_that_of_the_reference_package() -> None:
     assert [OVERLAPS["exact_match"](said, "a b") for said in (" a  b\n", "A b", "a b c")] == [1, 0, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["lora", "prefix", "prompt"])
 def test_answers_are_those_of_one_token_after_the_other(
     method: str, speller: str, monkeypatch: pytest.MonkeyPatch
@@ -124,6 +123,7 @@ def test_the_choice_is_the_most_likely_letter_among_those_offered(speller: str) 
     assert 0 < evaluate(model.initial, model, shard, own=["multiple_choice"]).own["multiple_choice"] == fmean(hits) < 1
 
 
+@pytest.mark.smoke
 def test_metrics_that_the_data_rule_out(speller: str) -> None:
     model, shard = prepared(speller, [{"prompt": "abc def", "answer": "A"}])
     assert evaluate(model.initial, model, shard, own=["multiple_choice"]).own == {}
@@ -131,7 +131,6 @@ def test_metrics_that_the_data_rule_out(speller: str) -> None:
         check_language_metrics(["perplexity", "rouge_l"], DataSpec(text="note", tokenizer=speller), model)
 
 
-@pytest.mark.slow
 def test_a_course_learns_to_answer(
     speller: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +160,7 @@ def test_a_course_learns_to_answer(
     assert measured("--data", "new.csv", "--metrics", "rouge_l")["rouge_l"] == 0.5
 
 
+@pytest.mark.smoke
 def test_the_bookings_for_testing_have_other_names(speller: str) -> None:
     train, test = ({each["answer"].split(",")[0] for each in part} for part in bookings())
     assert train.isdisjoint(test)

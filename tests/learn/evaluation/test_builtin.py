@@ -11,6 +11,7 @@ from torch import Tensor
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.metrics import builtin
 
+pytestmark = pytest.mark.slow
 sklearn = pytest.importorskip("sklearn.metrics")
 CASES = range(40)
 
@@ -25,7 +26,6 @@ def drawn(seed: int, classes: int) -> tuple[Tensor, Tensor]:
     return torch.tensor(np.round(logits, 1), dtype=torch.float32), torch.from_numpy(targets)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("metric", ["f1", "precision", "recall"])
 @pytest.mark.parametrize("seed", CASES)
 def test_hits(metric: str, seed: int) -> None:
@@ -40,7 +40,6 @@ def test_hits(metric: str, seed: int) -> None:
     assert builtin(metric, logits, y) == pytest.approx(expected, nan_ok=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", CASES)
 def test_area_under_the_curve(seed: int) -> None:
     logits, y = drawn(seed, 4)
@@ -57,7 +56,6 @@ def test_area_under_the_curve(seed: int) -> None:
     assert builtin("auc", logits, y) == pytest.approx(expected, nan_ok=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", CASES)
 def test_calibration(seed: int) -> None:
     reference = pytest.importorskip("torchmetrics.functional.classification")
@@ -82,6 +80,7 @@ def test_errors_of_numbers(shape: tuple[int, ...]) -> None:
     assert builtin("mae", outputs.reshape(-1, 1), y) == builtin("mae", outputs, y)
 
 
+@pytest.mark.smoke
 def test_what_is_not_defined_is_no_number() -> None:
     nobody = torch.zeros(4, dtype=torch.int64)
     surely = torch.tensor([[1.0, 0.0]]).expand(4, 2)
@@ -90,6 +89,7 @@ def test_what_is_not_defined_is_no_number() -> None:
     assert math.isnan(builtin("f1", surely * math.inf, nobody))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("metric", "outputs", "reason"),
     [

@@ -25,6 +25,7 @@ def evaluated(y: Tensor, loss: Loss, weights: Tensor, batch_size: int = 2) -> tu
     return found.loss, found.accuracy, found.num_examples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 2, 5, 100])
 def test_classes(batch_size: int) -> None:
     y = torch.tensor([0, 1, 1, 1, 0])
@@ -125,6 +126,7 @@ OTHER_OUTPUTS = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("form", OTHER_OUTPUTS.values(), ids=OTHER_OUTPUTS)
 @pytest.mark.parametrize("batch_size", [3, 100])
 def test_other_outputs_have_a_loss_alone(form, batch_size: int) -> None:

@@ -8,6 +8,8 @@ from p2pfl.learn.evaluation.intervals import lead_of
 from p2pfl.learn.evaluation.predictions import Predictions
 from p2pfl.learn.evaluation.totals import quality_from, quality_of, totals_of, totals_size
 
+pytestmark = pytest.mark.slow
+
 
 def classified(seed: int, shares: list[float], signal: float = 1.0, rows: int = 900) -> Predictions:
     rng = np.random.default_rng(seed)
@@ -48,6 +50,7 @@ def test_guessing_a_number_is_the_mean_of_each_target():
     assert quality.guessing == {"rmse": pytest.approx(y.var(axis=0).mean() ** 0.5)}
 
 
+@pytest.mark.smoke
 def test_outputs_that_are_not_finite_at_one_site_leave_no_metrics():
     good = classified(0, [0.5, 0.5])
     broken = Predictions(good.outputs * np.nan, good.targets)
@@ -55,7 +58,6 @@ def test_outputs_that_are_not_finite_at_one_site_leave_no_metrics():
     assert (lead_of(good, broken, "auc"), lead_of(broken, good, "auc")) == (1, -1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shares", [[0.5, 0.5], [0.9, 0.1], [0.5, 0.45, 0.05]])
 def test_luck_is_rarely_taken_for_skill(shares):
     lucky = [quality_of(classified(seed, shares, signal=0, rows=200)) for seed in range(200)]
@@ -64,7 +66,6 @@ def test_luck_is_rarely_taken_for_skill(shares):
     assert skilled.lead > skilled.chance
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("metric", ["auc", "accuracy"])
 def test_only_a_real_difference_is_a_lead(metric):
     rng = np.random.default_rng(0)

@@ -19,6 +19,7 @@ def test_the_cnn_of_the_fedavg_paper() -> None:
     assert Layout.of(cnn((1, 28, 28), 10)).numel == 1_663_370  # "1,663,370 total parameters", McMahan et al., section 3
 
 
+@pytest.mark.slow
 def test_the_shakespeare_model_of_leaf() -> None:
     model = CharLSTM(outputs=80)
     assert Layout.of(model).numel == 80 * 8 + 4 * 256 * (8 + 256 + 2) + 4 * 256 * (256 + 256 + 2) + 257 * 80
@@ -33,6 +34,7 @@ def test_the_small_ones() -> None:
     assert cnn((3, 9, 13), 4, hidden=(5,))(torch.zeros(2, 3, 9, 13)).shape == (2, 4)
 
 
+@pytest.mark.slow
 def test_matrix_factorisation_learns_as_the_textbook_does() -> None:
     """Koren et al., 2009: e = r - r', q <- q + lr (e p - lambda q), p <- p + lr (e q - lambda p), and so the biases."""
     rng = np.random.default_rng(0)

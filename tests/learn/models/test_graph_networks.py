@@ -68,6 +68,7 @@ def test_layer_agrees_with_torch_geometric(pyg, kind, density):
     torch.testing.assert_close(*gradients, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pooling", ["mean", "sum", "max"])
 @pytest.mark.parametrize("name", GRAPH_NETWORKS)
 def test_whole_graphs_are_pooled_as_in_torch_geometric(pyg, name, pooling):

@@ -114,6 +114,7 @@ def test_no_file_leads_to_pickled_weights(by_index: bool, folder: Path) -> None:
         LanguageModel(VOCABULARY, str(folder))
 
 
+@pytest.mark.slow
 def test_classes_and_generate_of_a_model_are_not_imported(folder: Path) -> None:
     (folder / "custom_generate").mkdir()
     for name in ("own.py", "custom_generate/generate.py"):

@@ -14,7 +14,10 @@ from p2pfl.learn.model import Model
 from p2pfl.learn.models.builtin import MODELS
 from tests.learn.pretend_device import BACKEND, DEVICE
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "shape", "classes", "count"),
     [("resnet8", (3, 32, 32), 10, 78_042), ("resnet18", (3, 32, 32), 10, 11_173_962),
@@ -33,7 +36,6 @@ def trained(model: dict, rounds: int) -> list[float]:
     return [each.metrics["train_loss"] for each in simulate(prepare(from_mapping({**tables, "model": model}))).rounds]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("norm", "layer"), [("group", nn.GroupNorm), ("batch", nn.BatchNorm2d)])
 def test_a_resnet_learns_with_either_normalisation(norm: str, layer: type) -> None:
     assert sum(isinstance(each, layer) for each in MODELS["resnet8"]((1, 8, 8), 10, norm).modules()) == 9
@@ -41,6 +43,7 @@ def test_a_resnet_learns_with_either_normalisation(norm: str, layer: type) -> No
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("shape", "norm", "field"), [((30,), "group", "name"), ((1, 8, 8), "layer", "parameters.norm")]
 )
@@ -103,6 +106,7 @@ def test_a_pretrained_classifier_does_not_wait_for_a_device(tmp_path: Path) -> N
     assert BACKEND.waits == before
 
 
+@pytest.mark.smoke
 def test_a_pretrained_classifier_finds_the_size_of_images_in_nested_settings(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}

@@ -22,6 +22,7 @@ from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.learn.training.train import fit
 from tests.learn.kit import VOCABULARY, save_encoder, save_language_model, save_tokenizer
 
+pytestmark = pytest.mark.slow
 ROWS = torch.tensor([[4, 5, 6, 7, 4, 5], [6, 7, 4, 5, 6, PADDING], [5, 6, PADDING, PADDING, PADDING, PADDING]] * 4)
 
 
@@ -51,7 +52,6 @@ def made(name: str, dataset: Dataset, pretrained: str, rank: int, seed: int = 0)
     return build_model(ModelSpec(name, parameters={"pretrained": pretrained, "rank": rank}), dataset, seed)
 
 
-@pytest.mark.slow
 def test_adapters_are_all_that_trains_and_begin_by_adding_nothing(llama: str) -> None:
     model = made("language-model", texts(), llama, 2)
     names = [entry.name for entry in model.layout.entries]
@@ -66,7 +66,6 @@ def test_adapters_are_all_that_trains_and_begin_by_adding_nothing(llama: str) ->
     assert torch.equal(*before)
 
 
-@pytest.mark.slow
 def test_equal_seeds_begin_alike_and_other_seeds_differ_in_nothing_that_is_frozen(llama: str, bert: str) -> None:
     for name, dataset, folder in (("language-model", texts(), llama), ("text-classifier", labelled(), bert)):
         first, same, other = (made(name, dataset, folder, 2, seed) for seed in (1, 1, 2))
@@ -75,7 +74,6 @@ def test_equal_seeds_begin_alike_and_other_seeds_differ_in_nothing_that_is_froze
         assert frozen_hash(first.module) == frozen_hash(other.module) != ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rank", "gain"), [(0, 0.9), (2, 0.1)])  # random frozen embeddings limit the second
 def test_both_learn(llama: str, bert: str, rank: int, gain: float) -> None:
     spec = TrainSpec(steps=60, batch_size=9, optimizer="AdamW", lr=0.02)
@@ -120,7 +118,6 @@ def test_examples_that_share_a_row_do_not_see_each_other(kind: str, llama: str, 
             torch.testing.assert_close(logits, module(alone[None])[0])
 
 
-@pytest.mark.slow
 def test_a_head_is_always_its_own_and_trains(bert: str) -> None:
     from transformers import BertForSequenceClassification
 
@@ -176,6 +173,7 @@ def test_weights_are_taken_from_safetensors_only(llama: str, tmp_path: Path) -> 
         LanguageModel(VOCABULARY, str(tmp_path))
 
 
+@pytest.mark.smoke
 def test_no_code_of_a_model_is_run(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text('{"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}')
     (tmp_path / "user_function.py").write_text(f"open({str(tmp_path / 'was here')!r}, 'w')")
@@ -195,7 +193,6 @@ def test_a_published_model() -> None:
     assert model.layout.numel < 60_000 < 22e6 < sum(weight.numel() for weight in module.parameters())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind", "dataset"),
     [
@@ -224,7 +221,6 @@ def test_peft_opens_a_run_with_adapters(
         torch.testing.assert_close(found(tokens).logits, expected, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.slow
 def test_a_classifier_pads_each_batch_to_its_longest_text_and_evaluates_by_length(bert: str) -> None:
     module, shapes = made("text-classifier", labelled(), bert, 2).module, []
     module.model.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape)))

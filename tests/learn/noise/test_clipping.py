@@ -17,6 +17,7 @@ def _norm(vector: Tensor) -> float:
     return float(torch.linalg.vector_norm(vector.double()))
 
 
+@pytest.mark.slow
 @given(UPDATES, BOUNDS)
 @example(torch.zeros(3), 1.0)
 @example(torch.full((3,), 3e38), 1.0)
@@ -34,6 +35,7 @@ def test_no_update_counts_for_more_than_the_bound(update: Tensor, bound: float) 
         assert not is_within(update, bound)
 
 
+@pytest.mark.slow
 @given(st.lists(UPDATES, min_size=1, max_size=5), st.data(), BOUNDS)
 @settings(max_examples=60)
 def test_neighbouring_cohorts_have_near_sums(updates: list[Tensor], data: st.DataObject, bound: float) -> None:

@@ -42,6 +42,7 @@ def test_a_sum_without_noise_is_that_of_the_clipped_updates() -> None:
     assert way.dim == 128
 
 
+@pytest.mark.slow
 def test_the_noise_is_as_wide_as_was_promised() -> None:
     """All ten clients add noise. Eight are expected to be honest, and the charge is for their noise only."""
     way = Distributed(4096, clients=10, clip=1.0, multiplier=2.0, absent=0.1, dishonest=0.1)
@@ -58,6 +59,7 @@ def test_costs_little_more_than_gaussian_noise() -> None:
     assert way.cost(2.0).epsilon(1e-5) == pytest.approx(Distributed(4096, 10, 1.0, 1.0).cost().epsilon(1e-5), rel=0.02)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-3, 3), min_size=6, max_size=6), st.binary(min_size=32, max_size=32), st.integers(4, 12))
 @settings(max_examples=50)
 def test_no_rounded_update_is_longer_than_was_charged_for(entries: list[float], seed: bytes, bits: int) -> None:

@@ -22,6 +22,7 @@ from p2pfl.learn.evaluation.probe import _balanced
 from p2pfl.learn.training.batches import step_rows
 from p2pfl.rounds.seeds import seed_of
 
+pytestmark = pytest.mark.slow
 TEMPERATURE, LR = 0.5, 0.2
 COURSE = """
 course = { name = "fedavg", rounds = 2 }
@@ -94,6 +95,7 @@ def test_a_batch_has_two_different_views_of_each_example() -> None:
         assert (first - second).std() == pytest.approx(0.1 * 2**0.5, rel=0.1)
 
 
+@pytest.mark.smoke
 def test_the_probe_is_ridge_regression_on_normalised_features() -> None:
     linear = pytest.importorskip("sklearn.linear_model")
     setup = course(data={"subsample": 0.4}, model={"hidden": [32]})

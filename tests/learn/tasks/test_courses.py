@@ -32,6 +32,7 @@ from tests.learn.pretend_plugin import python_path
 from tests.learn.tasks import mine
 from tests.matrix.table import ALGORITHMS, tables_of
 
+pytestmark = pytest.mark.slow
 FILE = mine.__file__
 COURSES: dict[str, dict[str, dict[str, Any]]] = {
     "unet": {"data": {"source": f"{FILE}:scans"}, "model": {"name": f"{FILE}:UNet", "loss": f"{FILE}:dice"}},
@@ -69,7 +70,6 @@ def by_hand(name: str, module: Any, rows: list[int]) -> Tensor:
     return functional.cross_entropy(module(tokens, seen, tokens > 0).transpose(1, 2), wanted, ignore_index=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("peers", [False, True], ids=["server", "peers"])
 @pytest.mark.parametrize("name", FOUR)
 def test_a_round_agrees_with_plain_torch(name: str, peers: bool) -> None:
@@ -92,7 +92,6 @@ def test_a_round_agrees_with_plain_torch(name: str, peers: bool) -> None:
         assert found.rounds[-1].metrics["loss"] == pytest.approx(loss.item(), rel=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", ["translator", "own"])
 def test_worker_processes_give_the_same_model(name: str) -> None:
@@ -100,7 +99,6 @@ def test_worker_processes_give_the_same_model(name: str) -> None:
     assert torch.equal(p2pfl.simulate(config, Processes(1)).params, p2pfl.simulate(config).params)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_workers_with_a_device_give_the_same_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", python_path(tmp_path))
@@ -118,7 +116,6 @@ async def test_workers_with_a_device_give_the_same_model(tmp_path: Path, monkeyp
         await compute.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "hub_has_data"), [("translator", False), ("both", False), ("own", True)])
 async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_data: bool, tmp_path: Path) -> None:
     config = course(name, train={"batch_size": 5}, course={"evaluate": "clients"}, partition={"scheme": "own"})
@@ -128,7 +125,6 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_dat
     assert torch.equal(models[0], (await p2pfl.simulate(config)).params)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", [name for name in ALGORITHMS if not ALGORITHMS[name].more.keys() & {"partition", "data"}]
 )
@@ -144,11 +140,13 @@ def test_each_algorithm_trains_on_a_store_or_refuses_it(name: str) -> None:
     assert (len(found.rounds), found.skipped) == (2, 0)
 
 
+@pytest.mark.smoke
 def test_hosts_need_permission_for_a_task() -> None:
     found = references(to_mapping(course("own")))
     assert [each.is_code for each in found if each.field == "data.task"] == [True]
 
 
+@pytest.mark.smoke
 def test_an_own_task_has_its_batches_loss_and_metrics() -> None:
     metrics = p2pfl.simulate(course("own", course={"rounds": 8}, train={"lr": 0.05})).rounds
     first, last = metrics[0].metrics, metrics[-1].metrics
@@ -157,7 +155,6 @@ def test_an_own_task_has_its_batches_loss_and_metrics() -> None:
     assert "accuracy" not in last
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "more", "field"),
     [
@@ -202,7 +199,6 @@ async def test_an_algorithm_wraps_the_task_and_asks_for_features() -> None:
     assert torch.equal(found.targets, setup.shards[1].labels)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 def test_a_run_is_judged_and_evaluated_and_predicts_or_says_why_not(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -52,6 +52,7 @@ class Mine:
         return by_place(outputs, batch.targets)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("make", "outputs", "targets"),
     [

@@ -18,6 +18,7 @@ from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask
 from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from tests.learn.tasks.test_many import figures_of
 
+pytestmark = pytest.mark.slow
 OWN = ("auc", "f1", "precision")
 
 
@@ -38,6 +39,7 @@ def measured(task, last, x, y, *own):
     return {name: value for name, value in found.items() if name != "loss"}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("loss", "last"), [(squared, [nn.Sigmoid(), nn.Flatten()]), (binary, [nn.Sigmoid(), nn.Hardtanh(0.001, 0.999)])]
 )
@@ -72,7 +74,6 @@ def logistic():
     return nn.Sequential(nn.Linear(2, 1), nn.Sigmoid())
 
 
-@pytest.mark.slow
 def test_the_verdict_predict_and_export_give_the_probabilities_of_the_model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     x = np.random.default_rng(0).normal(size=(300, 2)).astype("f")

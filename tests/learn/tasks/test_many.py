@@ -20,6 +20,7 @@ from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask, 
 from p2pfl.learn.tasks.table import TASKS
 from p2pfl.learn.tasks.usual import ClassificationTask
 
+pytestmark = pytest.mark.slow
 WEIGHTS = torch.tensor([0.1, 1.0, 5.0])
 
 
@@ -64,6 +65,7 @@ def test_a_loss_is_weighted_as_torch_does(loss: Callable[[Tensor, Tensor], Tenso
     assert (found["loss"], found["accuracy"], found["f1"]) == pytest.approx((loss(logits, y).item(), *expected))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("classes", "average"), [(2, "binary"), (4, "macro")])
 @pytest.mark.parametrize("ignored", [-1, 255])
 def test_pixels(classes: int, average: str, ignored: int) -> None:
@@ -108,6 +110,7 @@ def test_several_labels_for_a_row() -> None:
     assert figures(MultiLabelTask(), logits, y, "precision", "auc") == pytest.approx(expected)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("shape", [(4, 5), (1, 4, 5), (2, 4, 5)])
 def test_masks(shape: Any) -> None:
     logits, y = torch.randn(7, *shape), torch.randint(2, (7, *shape)).float()

@@ -20,6 +20,8 @@ from p2pfl.data.files import read_npz
 from tests.learn.tasks import mine
 from tests.learn.tasks.test_courses import FILE, tables
 
+pytestmark = pytest.mark.slow
+
 
 class TrainedRun:
     def __init__(self, folder: Path, name: str, **more: dict[str, Any]) -> None:
@@ -41,7 +43,6 @@ class TrainedRun:
         return list(csv.DictReader((self.folder / "said.csv").read_text().splitlines()))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("masks", [False, True], ids=["segmentation", "masks"])
 def test_each_pixel_gets_its_label(tmp_path: Path, masks: bool) -> None:
     more: Any = {"data": {"source": f"{FILE}:masked_scans"}, "model": {"loss": "auto"}} if masks else {}
@@ -60,6 +61,7 @@ def test_each_pixel_gets_its_label(tmp_path: Path, masks: bool) -> None:
         np.testing.assert_allclose(chances, run.module(images)[:, 0].sigmoid(), atol=1e-5)
 
 
+@pytest.mark.smoke
 def test_each_token_gets_its_label(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run, tokens = TrainedRun(tmp_path, "tagger"), pad_sequence(mine.texts(), batch_first=True)
     chances = run.module(tokens, tokens > 0).softmax(2)[tokens > 0]
@@ -74,6 +76,7 @@ def test_each_token_gets_its_label(tmp_path: Path, capsys: pytest.CaptureFixture
     assert "image" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_dicts_need_a_label_only_for_an_evaluation(tmp_path: Path) -> None:
     run = TrainedRun(tmp_path, "both")
     assert run.table("uncaptioned") == run.table("captioned")

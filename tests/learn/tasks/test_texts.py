@@ -17,6 +17,7 @@ from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.tasks.texts import RestoringTask, SpansTask
 from p2pfl.learn.training.train import fit
 
+pytestmark = pytest.mark.slow
 MODEL = {
     "name": "encoder-decoder",
     "parameters": {"vocabulary": 9, "width": 16, "layers": 1, "heads": 2, "length": 170},
@@ -47,7 +48,6 @@ def course(task: str, data: Any) -> Setup:
     return prepare(from_mapping(tables | {"train": {"optimizer": "Adam", "lr": 0.01, "steps": 40}}), data=data)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("task", "source"), [("spans", questions), ("sequences", copies), ("classification", reviews)])
 def test_the_loss_is_that_of_each_text_alone_and_falls(task: str, source: Any) -> None:
     setup = course(task, source())
@@ -62,6 +62,7 @@ def test_the_loss_is_that_of_each_text_alone_and_falls(task: str, source: Any) -
     assert evaluate(fit(model.initial, model, shard, setup.config.train, 0).params, model, shard).accuracy > 0.9
 
 
+@pytest.mark.smoke
 def test_the_decoder_does_not_see_later_tokens() -> None:
     module, text = course("sequences", copies()).model.module, torch.tensor([[3, 7, 8]])
     first, second = (module(text, torch.tensor([[0, 3, last]])) for last in (7, 1))

@@ -19,6 +19,8 @@ from p2pfl.learn.training import backends
 from p2pfl.learn.training.backends import fit_all, fit_one, gains_together, tier_of
 from p2pfl.learn.training.train import Fit, fit_plainly
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def digits() -> Dataset:
@@ -29,7 +31,6 @@ def model_of(module: nn.Module, digits: Dataset) -> Model:
     return Model.of(nn.Sequential(nn.Flatten(), module), functional.cross_entropy, *digits.batch(torch.arange(2)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "spec", "tier"),
     [
@@ -206,7 +207,6 @@ def mixed(digits: Dataset) -> list[Fit]:
     ]
 
 
-@pytest.mark.slow
 def test_everybody_gets_the_same_alone(digits: Dataset) -> None:
     fits = mixed(digits)
     for work, found in zip(fits, fit_all(fits), strict=True):
@@ -241,6 +241,7 @@ def test_errors_reach_only_whose_they_are(digits: Dataset) -> None:
         assert torch.equal(found[at].params, fit_one(fits[at]).params)
 
 
+@pytest.mark.smoke
 def test_data_that_cannot_go_through_a_chain_is_trained_all_the_same() -> None:
     x, y = torch.randn(12, 4, 6), torch.randint(3, (12, 3))
     model = Model.of(nn.Linear(6, 3), functional.cross_entropy, x[:2], y[:2])

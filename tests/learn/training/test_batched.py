@@ -25,6 +25,7 @@ from p2pfl.learn.training.train import Fit, FitResult, fit, fit_plainly
 from tests.learn.pretend_device import DEVICE
 from tests.sweeps import full, scaled
 
+pytestmark = pytest.mark.slow
 ACTIVATIONS = [nn.ReLU, nn.Tanh, nn.Sigmoid, nn.GELU, nn.LeakyReLU, nn.ELU, nn.SiLU, nn.Identity]
 
 
@@ -115,7 +116,6 @@ specs = st.builds(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=scaled(120), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     spec=specs,
@@ -161,7 +161,6 @@ def test_nobodys_bits_depend_on_the_others(
             assert found.loss == pytest.approx(plain.loss, rel=1e-5, abs=1e-5 + abs(nudged.loss - plain.loss))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "given", [{}, {"momentum": 0.9}, {"weight_decay": 0.1}, {"proximal": 0.3, "follow": 0.4}, {"steps": 1}]
 )
@@ -181,7 +180,6 @@ def test_large_weights_are_multiplied_and_copied_in_pieces(given: dict[str, floa
         assert torch.equal(work.params, before)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("many", [2, 37, full(100)])
 @pytest.mark.parametrize("widths", [[64, 128, 10], [784, 62], [300, 7, 200, 3], [70, 513, 257, 3]])
 @pytest.mark.parametrize("batch_size", [5, 16])
@@ -197,7 +195,6 @@ def test_one_hundred_or_one(widths: list[int], batch_size: int, many: int) -> No
             assert found.loss == alone.loss
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["cohort", "functional"])
 @pytest.mark.parametrize("on_device", [False, True])
 def test_a_result_pins_little_memory(tier: str, on_device: bool) -> None:
@@ -271,6 +268,7 @@ def test_parameters_that_the_loss_does_not_reach() -> None:
             assert torch.allclose(found.params, fit_plainly(work).params, atol=1e-6)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("x", "y", "suited"),
     [

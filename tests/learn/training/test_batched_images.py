@@ -37,6 +37,8 @@ from tests.learn.training.test_batched import (
 )
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
+
 
 def images(shape: tuple[int, ...], outputs: int = 10, loss: str = "cross_entropy", rows: int = 40) -> Dataset:
     flat = examples(rows, torch.Size(shape).numel(), outputs, loss)
@@ -92,7 +94,6 @@ def assert_like_autograd(found: FitResult, work: Fit) -> None:
     assert (found.loss, found.steps) == (pytest.approx(plain.loss, rel=1e-4, abs=1e-6), plain.steps)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(25), *map(full, range(25, 300))])
 def test_any_chain_trains_as_by_autograd_and_with_the_same_bits_in_any_group(seed: int) -> None:
     draw = random.Random(seed)
@@ -117,7 +118,6 @@ def test_any_chain_trains_as_by_autograd_and_with_the_same_bits_in_any_group(see
             assert_same(found, alone[at])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [10, 64, *map(full, (2, 5, 16, 32, 50))])
 def test_lenet_has_the_same_bits_in_any_group(batch_size: int) -> None:
     dataset = images((1, 28, 28), rows=80)
@@ -154,7 +154,6 @@ class WithView(nn.Module):
         return self.last(self.conv(x).view(-1, self.size))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("on_device", [False, True])
 @pytest.mark.parametrize(("make", "shape"), [(ByFunctions, (72,)), (WithView, (2, 6, 6))])
 def test_modules_of_users(make: Callable[[], nn.Module], shape: tuple[int, ...], on_device: bool) -> None:
@@ -169,6 +168,7 @@ def test_modules_of_users(make: Callable[[], nn.Module], shape: tuple[int, ...],
         assert_like_autograd(result, work)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("names", [("0.weight", "0.bias"), ("3.weight",), ("6.1.weight", "6.1.bias")])
 def test_frozen_layers_stay(names: tuple[str, ...]) -> None:
     dataset = images((1, 28, 28))
@@ -212,6 +212,7 @@ def test_other_layers_are_no_chain(make: Callable[[], nn.Module], reason: str) -
     assert reason in chain_of(make(), (2, 6, 6))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("make", "shape", "given", "tier"),
     [
@@ -262,7 +263,6 @@ HABITS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("flat", "end", "loss"), HABITS)
 def test_habits_of_tutorials_train_in_a_cohort_but_only_with_images(
     flat: Callable[[Tensor], Tensor], end: Callable[[Tensor], Tensor], loss: Callable[..., Tensor]

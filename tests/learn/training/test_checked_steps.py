@@ -14,6 +14,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.compute.processes import Processes
 from p2pfl.learn.training.checked_steps import CheckedSteps
 
+pytestmark = pytest.mark.slow
 CODE = """
 import copy
 from concurrent.futures import ThreadPoolExecutor
@@ -68,6 +69,7 @@ def function(folder: Path, name: str, optimizer: str) -> str:
     return f"{file}:{name}"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("algorithm", "name", "optimizer", "field"),
     [
@@ -83,7 +85,6 @@ def test_another_optimizer_is_refused(tmp_path: Path, algorithm: str, name: str,
         simulate(course(algorithm, function=function(tmp_path, name, optimizer)))
 
 
-@pytest.mark.slow
 def test_a_worker_process_refuses_it_too(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"train\.function.*train\.momentum"):
         simulate(course("fednova", function=function(tmp_path, "in_place", HEAVY)), compute=Processes(1))
@@ -107,6 +108,7 @@ def test_a_fitting_optimizer_gives_the_model_of_the_built_in_training(
     torch.testing.assert_close(found.params, simulate(course(algorithm, **given, **built_in)).params)
 
 
+@pytest.mark.smoke
 def test_the_optimizer_of_another_node_in_the_process_is_left_alone() -> None:
     params, theirs = torch.zeros(3), torch.zeros(3, requires_grad=True)
     theirs.grad = torch.ones(3)

@@ -17,6 +17,7 @@ from p2pfl.learn.seeded import seeded
 from p2pfl.learn.training.private import PrivateSteps, clipped_sum
 from tests.learn.training.test_private import ODD, USUAL
 
+pytestmark = pytest.mark.slow
 WEIGHTS = torch.tensor([1.0, 3.0, 6.0])
 LABELS = torch.tensor([0, 1, 0, 2, 0, 0, 1, 0, 0])  # the weights balance them
 LOSSES: dict[str, Any] = {
@@ -49,7 +50,6 @@ def plain_gradient(model: Model, shard: Shard) -> Tensor:
     return torch.cat([each.flatten() for each in found])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", LOSSES)
 def test_without_clipping_the_mean_gradient_is_that_of_the_weighted_loss(name: str, way: str) -> None:
@@ -58,7 +58,6 @@ def test_without_clipping_the_mean_gradient_is_that_of_the_weighted_loss(name: s
     torch.testing.assert_close(found, plain_gradient(model, shard))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", LOSSES)
 def test_clipped_examples_keep_their_weights(name: str, way: str) -> None:
@@ -68,6 +67,7 @@ def test_clipped_examples_keep_their_weights(name: str, way: str) -> None:
     assert norms == pytest.approx([1e-3 / 3, 1e-3, 1e-3] if name == "pos_weight" else (WEIGHTS / 6e3).tolist(), 1e-4)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("weights", [None, torch.tensor([1.0, 3.0, 0.0])])
 def test_ignored_examples_count_as_zero(weights: Tensor | None, way: str) -> None:

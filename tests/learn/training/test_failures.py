@@ -111,6 +111,7 @@ def test_an_error_that_is_kept_holds_no_memory_of_the_device(monkeypatch):
     assert [each() for each in held] == [None]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("there", [False, True])
 def test_a_failed_method_of_dp_sgd_is_reported(there, monkeypatch, caplog):
     monkeypatch.setattr(private, "shares_of", broken)

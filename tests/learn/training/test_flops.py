@@ -29,6 +29,7 @@ def test_two_layers_by_hand() -> None:
     assert training_flops(model, DIGITS, 8) == 2 * (2 * 64 * 32 + 3 * 32 * 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mlp", "cnn"])
 @pytest.mark.parametrize("batch", [3, 16])
 def test_it_is_what_torch_counts(name: str, batch: int) -> None:
@@ -83,6 +84,7 @@ def test_no_course_loads_the_compiler_of_torch() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 def test_a_sketch_has_the_same_count_and_computes_no_large_product() -> None:
     model = build_model(ModelSpec("mlp", hidden=(2000, 2000)), DIGITS, 0)
     with FlopCounterMode(display=False) as computed:

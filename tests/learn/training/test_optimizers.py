@@ -232,6 +232,7 @@ def test_a_capturable_optimizer_also_trains_on_a_host_without_a_gpu():
     assert torch.equal(usual, capturable)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("name", "parameters"), [("AdamW", {"fused": True}), ("SGD", MOMENTUM)], ids=str)
 def test_a_checkpoint_keeps_awkward_state(name, parameters, tmp_path, monkeypatch):
     torch.manual_seed(0)

@@ -34,6 +34,7 @@ from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import NOT_PRIVATE, Fit, FitResult, fit_plainly
 from p2pfl.privacy import pld
 
+pytestmark = pytest.mark.slow
 ROWS = 12
 
 
@@ -145,7 +146,6 @@ def one_by_one(model: Model, shard: Shard, persons: list[int]) -> Tensor:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", USUAL)
 def test_clipped_sums_are_those_of_opacus(name: str) -> None:
     opacus = pytest.importorskip("opacus")
@@ -163,7 +163,6 @@ def test_clipped_sums_are_those_of_opacus(name: str) -> None:
         torch.testing.assert_close(found, module.get_parameter(entry.name).summed_grad, atol=1e-5, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("persons", [None, (7, 1, 7, 2, 2, 7, 3, 4, 4, 5, 9, 9)])
 @pytest.mark.parametrize("name", [*USUAL, *ODD])
 def test_each_unit_is_clipped_by_its_true_norm(name: str, persons: tuple[int, ...] | None) -> None:
@@ -187,7 +186,6 @@ def test_padded_targets_do_not_change_the_weight_of_other_examples() -> None:
     torch.testing.assert_close(clipped_sum(model.initial, model, shard, steps), without)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mlp", "images", "own forward", "tied", "hook"])
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_an_example_without_a_finite_gradient_counts_as_zero(value: float, name: str) -> None:
@@ -251,7 +249,6 @@ COUPLING: dict[str, tuple[Callable[[Any, Tensor], Tensor], Callable[[], Any]]] =
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("at_once", [40, 5])
 @pytest.mark.parametrize("name", COUPLING)
 def test_one_example_changes_the_sum_by_its_own_clipped_gradient(name: str, at_once: int) -> None:
@@ -267,6 +264,7 @@ def test_one_example_changes_the_sum_by_its_own_clipped_gradient(name: str, at_o
     torch.testing.assert_close(together, others + alone, atol=1e-5, rtol=0)
 
 
+@pytest.mark.smoke
 def test_an_augmentation_mixes_no_examples() -> None:
     model, shard = made(*USUAL["mlp"])
     steps, mixup = PrivateSteps(0.1, 1.0), model.task.augmented(lambda x, seed: (x + x.flip(0)) / 2)
@@ -341,7 +339,6 @@ def key(number: int) -> bytes:
     return number.to_bytes(32)
 
 
-@pytest.mark.slow
 def test_batches_are_poisson_and_the_divisor_is_the_expected_size() -> None:
     model, shard = marked(40, 40)
     work = Fit(model.initial, model, shard, TrainSpec(steps=1, batch_size=10, lr=10.0), 0)
@@ -368,6 +365,7 @@ def test_each_step_has_new_noise_even_without_examples() -> None:
     assert math.isnan(found.loss)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("multiplier", [0.0, 1.0])
 def test_batches_and_noise_do_not_follow_from_the_seed(multiplier: float) -> None:
     model, shard = marked(200, 200)
@@ -400,14 +398,12 @@ def found_epsilon(multiplier: float, delta: float, trials: int = 20_000) -> floa
     return max(bounds)
 
 
-@pytest.mark.slow
 def test_a_planted_example_is_found_no_more_often_than_epsilon_allows() -> None:
     delta = 0.01  # few trials cannot show the rare events that a smaller one is about
     multiplier = pld.noise_multiplier(1.0, delta, 0.5, 2)
     assert 0.3 < found_epsilon(multiplier, delta) <= 1.0 < found_epsilon(multiplier / 2, delta)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [Inline, CohortCompute, Threads, pytest.param(Processes, marks=pytest.mark.sockets)])
 async def test_every_compute_takes_the_private_steps(make: Callable[[], Compute]) -> None:
     model, shard = made(*USUAL["mlp"])

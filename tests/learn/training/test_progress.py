@@ -23,6 +23,7 @@ from p2pfl.learn.training.backends import fit_one, tier_of
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.learn.training.train import Fit, FitResult
 
+pytestmark = pytest.mark.slow
 OPTIMIZERS = (
     "ASGD", "Adadelta", "Adafactor", "Adagrad", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Rprop", "SGD",
 )  # fmt: skip
@@ -110,7 +111,6 @@ def check(model: Model, digits: Dataset, folder: Path, monkeypatch: pytest.Monke
     assert 0 < len(steps) <= expected.steps - 6  # the first five steps were not repeated
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_each_optimizer_continues(
     name: str, mlp: Model, digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -119,7 +119,6 @@ def test_each_optimizer_continues(
     check(mlp, digits, tmp_path, monkeypatch, optimizer=name, optimizer_parameters=parameters)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "train",
     [
@@ -156,7 +155,6 @@ def test_a_state_in_attributes_is_not_lost_silently(
     assert [*tmp_path.iterdir()] == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -175,6 +173,7 @@ def test_another_training_starts_at_its_beginning(
     assert_same(fit_one(other), fit_one(replace(other, checkpoints=None)))
 
 
+@pytest.mark.smoke
 def test_a_damaged_checkpoint_or_a_full_disk_costs_only_time(
     mlp: Model, digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -193,7 +192,6 @@ def test_a_damaged_checkpoint_or_a_full_disk_costs_only_time(
     assert "would begin again after a crash: no space left" in second
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "count", "older"), [("cuda", 12, False), ("cuda", 12, True), ("xpu", 2, False), ("mps", 1, False)]
 )

@@ -74,6 +74,7 @@ def by_hand(model: Model, shard: Shard, spec: TrainSpec, seed: int) -> torch.Ten
     return flatten(module)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(("rho", "adaptive"), [(0.1, False), (1.0, True)])
 def test_training_is_the_loop_that_the_papers_have(

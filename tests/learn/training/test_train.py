@@ -138,6 +138,7 @@ def test_clipping_bounds_the_step(digits: Dataset) -> None:
     assert torch.equal(loose.params, fit(model.initial, model, small(digits), TrainSpec(steps=1, lr=1.0), 0).params)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["plain", "functional"])
 def test_smoothed_labels_are_torchs(digits: Dataset, tier: str) -> None:
     model = build_model(ModelSpec(), digits, 1)
@@ -147,6 +148,7 @@ def test_smoothed_labels_are_torchs(digits: Dataset, tier: str) -> None:
     assert torch.allclose(found.params, expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_mixed_precision_is_torchs(digits: Dataset) -> None:
     model = build_model(ModelSpec(), digits, 1)
     spec = TrainSpec(epochs=2, batch_size=10, precision="bfloat16")
@@ -203,6 +205,7 @@ def test_gradients_that_are_one_tensor_are_scaled_once() -> None:
         assert torch.allclose(found.params, -expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_fit_is_a_pure_function(digits: Dataset) -> None:
     model = build_model(ModelSpec(), digits, 0)
     before = model.initial.clone()
@@ -250,6 +253,7 @@ def test_parameters_that_the_loss_does_not_reach_stay() -> None:
     assert not moved[6:].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "steps"),
     [

@@ -62,6 +62,7 @@ def test_the_bytes_are_those_of_the_format() -> None:
     assert seal(alice, b"\x02", b"head", memoryview(b"body")) == len(sealed).to_bytes(2, "big") + sealed
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.binary(max_size=40), min_size=1, max_size=4).filter(any), min_size=1, max_size=MAX_RECORDS))
 def test_messages_come_through(records: list[list[bytes]]) -> None:
     alice, bob = channels()
@@ -199,6 +200,7 @@ def test_a_claimed_length_allocates_nothing() -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_each_direction_takes_a_new_key_every_4096_records() -> None:
     encrypt = nacl.bindings.crypto_aead_chacha20poly1305_ietf_encrypt
     alice, bob = channels()

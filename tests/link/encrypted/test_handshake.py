@@ -118,6 +118,7 @@ def test_the_wire_is_that_of_the_specification() -> None:
     assert bob.channel.channel_id == state.handshake_hash
 
 
+@pytest.mark.slow
 @with_and_without_key
 def test_every_changed_byte_of_every_message_breaks_it(key: NetworkKey | None) -> None:
     for which, message in enumerate(run(honest(key))):
@@ -242,6 +243,7 @@ LIES: dict[str, Callable[[bytes, bytes, bytes], bytes]] = {
 }
 
 
+@pytest.mark.slow
 @with_and_without_key
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 def test_an_identity_is_proven_or_refused(lie: Callable[[bytes, bytes, bytes], bytes], key: NetworkKey | None) -> None:
@@ -446,6 +448,7 @@ def test_settings_that_cannot_work() -> None:
             settings(ALICE, caps=caps)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_any_bytes_are_refused_and_nothing_else_is_raised(data: st.DataObject) -> None:
     key = data.draw(st.sampled_from([None, KEY]))

@@ -130,6 +130,7 @@ SESSION = [
 RECORDS = 1 + 3 + 1 + 1 + 1  # with the FIN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", range(RECORDS + 1))
 async def test_truncation_at_every_record_boundary(kept: int) -> None:
     near, far, _, end = pair()
@@ -175,6 +176,7 @@ class EagerSocket(PipeEnd):
         self.in_turn = 0
 
 
+@pytest.mark.slow
 async def test_a_large_packet_gives_way_to_the_loop_though_the_socket_never_makes_it_wait() -> None:
     out, into = EagerSocket(), EagerSocket()
     out.other, into.other = into, out
@@ -388,6 +390,7 @@ async def test_a_transfer_that_stands_still_ends_the_link() -> None:
     assert "a transfer was too slow" in str(error)
 
 
+@pytest.mark.slow
 async def test_idle_links_and_fast_transfers_are_left_alone() -> None:
     near, far, _, _ = pair(LinkLimits(progress_seconds=0.002))
     inbox = Inbox()
@@ -710,6 +713,7 @@ async def test_goodbye_is_said_behind_a_packet_that_waits_for_its_answer() -> No
     assert same(inbox.packets[0], Packet(b"", MODEL))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", [0, 100, MAX_RECORD - 19 - 24 - 40, 3 * MAX_RECORD])
 async def test_cut_at_every_record_of_a_packet_that_goes_on_again_and_again(head: int) -> None:
     nodes = Relinked()

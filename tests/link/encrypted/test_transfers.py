@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -387,5 +388,5 @@ def test_a_packet_that_is_withdrawn_on_its_way_frees_its_memory() -> None:
     links.teardown()
 
 
-TestLinks = Links.TestCase
+TestLinks = pytest.mark.slow(Links.TestCase)
 TestLinks.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

@@ -48,11 +48,13 @@ def connector(**options: object):
     return connect
 
 
+@pytest.mark.slow
 @link_checks
 async def test_conformance(check: Check) -> None:
     await check(connector())
 
 
+@pytest.mark.slow
 @link_checks
 async def test_conformance_with_delays_that_shrink(check: Check) -> None:
     delays = itertools.cycle([0.003, 0.002, 0.001, 0.0])

@@ -61,6 +61,7 @@ async def star(network: MemoryNetwork, *leaves: str) -> AsyncIterator[list[Node]
 # -- conditions --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_transfer_takes_its_latency_and_its_bytes() -> None:
     async with star(MemoryNetwork(latency_ms=50, bandwidth_mbps=8), "a") as (hub, a):
         assert await seconds_to_store(a.peer(hub.id), 1) == pytest.approx(0.1, rel=0.01)
@@ -72,6 +73,7 @@ async def test_a_delay_function_adds_to_the_latency() -> None:
         assert await seconds_to_store(a.peer(hub.id), 1) == pytest.approx(0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [60_000, 1_000_000])
 async def test_the_links_of_a_node_share_its_bandwidth_and_none_ends_meanwhile(size: int) -> None:
     mbps = size * 8e-6 / 3  # three seconds for each
@@ -81,6 +83,7 @@ async def test_the_links_of_a_node_share_its_bandwidth_and_none_ends_meanwhile(s
     assert max(transfer.result() for transfer in transfers) == pytest.approx(30, rel=0.1)
 
 
+@pytest.mark.slow
 async def test_loss_makes_messages_late_and_loses_none() -> None:
     async with star(MemoryNetwork(seed=1, latency_ms=10, loss=0.1), "a") as (hub, a):
         seconds = [await seconds_to_store(a.peer(hub.id), 1) for _ in range(300)]
@@ -119,6 +122,7 @@ SLOW = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @SLOW
 async def test_slow_transfers_arrive_also_in_both_directions_at_once(options: dict[str, Any]) -> None:
     async with star(MemoryNetwork(**options), "a") as (hub, a):
@@ -141,6 +145,7 @@ async def test_a_cancelled_transfer_leaves_its_link_alive(options: dict[str, Any
         assert a.peer(hub.id).connection().link is link
 
 
+@pytest.mark.slow
 @SLOW
 @pytest.mark.parametrize("fault", ["kill", "power cut", "partition"])
 @pytest.mark.parametrize("victim", ["a", "hub"])
@@ -221,6 +226,7 @@ async def test_names_that_cannot_be_meant_are_refused() -> None:
 # -- runs that repeat --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_masked_mean_repeats_with_its_seed_and_only_then() -> None:
     first, again, other = Recording(1), Recording(1), Recording(2)
     results = first.run(one_mean)

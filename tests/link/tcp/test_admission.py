@@ -29,6 +29,7 @@ def knock(doors: Doorkeeper, host: str, established: int = 0) -> HTTPStatus | No
         return turned.status
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 5), max_size=60), st.integers(1, 5), st.floats(0.1, 3))
 def test_a_bucket_gives_burst_and_then_its_rate(pauses: list[float], burst: int, rate: float) -> None:
     bucket, now, given_out = TokenBucket(burst, rate, 0.0), 0.0, 0
@@ -113,6 +114,7 @@ def test_an_ipv6_network_is_one_host() -> None:
     assert [knock(doors, "192.0.2.1") for _ in range(10)][-1] is HTTPStatus.TOO_MANY_REQUESTS
 
 
+@pytest.mark.slow
 def test_many_hosts_cost_bounded_memory() -> None:
     clock = Clock()
     doors = Doorkeeper(LinkLimits(), clock)

@@ -160,6 +160,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 async def test_no_flood_of_connections_keeps_a_journal_from_its_files(tmp_path: Path) -> None:
     pipe = asyncio.subprocess.PIPE
     command = (sys.executable, "-c", FLOODED, str(tmp_path))

@@ -76,6 +76,7 @@ def message(number: int, size: int) -> bytes:
 sizes = st.one_of(st.integers(0, 200), st.integers(65_530, 65_540), st.sampled_from([131_074, _READ_BUFFER, 600_000]))
 
 
+@pytest.mark.slow
 @given(
     st.lists(sizes, max_size=8),
     st.lists(st.integers(1, 300_000), max_size=5).map(lambda pieces: [*pieces, 50_000]),
@@ -134,6 +135,7 @@ async def test_who_receives_nothing_is_sent_no_more_than_a_buffer(piece: int) ->
         assert await wire.shortcut.receive() == bytes(1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 1000, 131_074, 600_000])
 async def test_the_rest_of_a_read_arrives_after_a_pause(size: int) -> None:
     """Windows' loop hands over each read completely, by this function of asyncio."""

@@ -38,6 +38,7 @@ def asked(remote: str, headers: dict[str, str] = HERE, method: str = "GET", path
     return make_mocked_request(method, path, headers=headers, transport=transport)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("remote", "headers", "status"),
     [

@@ -140,6 +140,7 @@ async def test_both_ends_name_a_dropped_upgrade_header() -> None:
     assert trouble_of_dial(failed.value, None) is Problem.PROXY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alert", [bytes.fromhex("15030300020246"), b""], ids=["protocol_version", "no alert"])
 async def test_old_tls_in_front(alert: bytes) -> None:
     async with proxy(answer=alert) as (address, _):
@@ -147,6 +148,7 @@ async def test_old_tls_in_front(alert: bytes) -> None:
             await transport().dial(f"wss://{address}")
 
 
+@pytest.mark.slow
 async def test_sixty_nodes_behind_one_address_are_not_slowed_down() -> None:
     limits = LinkLimits(loopback_exempt=False, handshakes_per_second=1e-6)
     async with listening(transport(BOB, limits=limits)) as door:

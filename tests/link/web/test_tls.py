@@ -26,6 +26,7 @@ def test_both_ends_are_verified_with_a_ca(pem: TlsSettings) -> None:
     assert pem.client_context().check_hostname
 
 
+@pytest.mark.slow
 def test_without_a_ca_only_the_listener_is_verified(pem: TlsSettings) -> None:
     settings = TlsSettings(pem.cert, pem.key)
     assert settings.server_context().verify_mode is ssl.CERT_NONE

@@ -193,17 +193,20 @@ async def something_else(serve: Serve) -> AsyncIterator[str]:
 # ---- conformance
 
 
+@pytest.mark.slow
 @link_checks
 async def test_conformance(check: Check) -> None:
     await check(dialler_first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [check_all_sizes, check_close_sends_what_is_queued, check_cut_is_truncation])
 def test_conformance_under_uvloop(check: Check) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(check(dialler_first))
 
 
+@pytest.mark.slow
 async def test_control_overtakes_bulk_in_both_directions() -> None:
     async with linked(transport(ALICE), transport(BOB)) as (a, b):
         at_a, at_b = Inbox(), Inbox()
@@ -216,6 +219,7 @@ async def test_control_overtakes_bulk_in_both_directions() -> None:
             assert [packet.head for packet in await inbox.received(2)] == [b"control", b"bulk"]
 
 
+@pytest.mark.slow
 async def test_a_hundred_links_at_once() -> None:
     async with listening(transport(BOB, limits=LinkLimits(half_open=110))) as door:
         near = transport(ALICE)
@@ -350,6 +354,7 @@ async def test_tofu_needs_company_to_listen_beyond_this_machine(tmp_path: Path) 
         await (await far.listen("0.0.0.0:0", lambda link: None)).close()
 
 
+@pytest.mark.slow
 async def test_whoever_is_taken_off_the_allow_list_loses_its_link(tmp_path: Path) -> None:
     allowed = tmp_path / "allowed"
     allowed.write_text(f"{ALICE.peer_id}\n{MALLORY.peer_id}")
@@ -739,6 +744,7 @@ async def hostile_end(
 ALTERED = 1001  # the link has ended: who is on the way can do that to it, so nobody is blamed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "code"),
     [
@@ -841,6 +847,7 @@ class Proxy:
         to.transport.abort()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialler_sends", [True, False])
 async def test_a_transfer_goes_on_where_the_connection_was_cut(dialler_sends: bool) -> None:
     size = 20_000_001
@@ -870,6 +877,7 @@ async def test_a_transfer_goes_on_where_the_connection_was_cut(dialler_sends: bo
             await end(*ends)
 
 
+@pytest.mark.slow
 async def test_what_a_broken_link_has_left_makes_way_for_what_is_under_way() -> None:
     limits = LinkLimits(max_under_way_in_all=30_000_000)
     far = transport(BOB, limits=limits)
@@ -938,6 +946,7 @@ async def test_a_peer_that_does_not_read_cannot_keep_us(monkeypatch: pytest.Monk
 # ---- dialling back
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spoken", [False, True], ids=["ws", "wss"])
 async def test_who_dialled_us_is_dialled_back_where_it_came_from(spoken: bool, pem: TlsSettings) -> None:
     """By number, which is none of the names in its certificate."""
@@ -994,6 +1003,7 @@ async def test_tls_on_both_sides(pem: TlsSettings) -> None:
         assert a.remote == BOB.peer_id
 
 
+@pytest.mark.slow
 async def test_tls_checks_certificates(pem: TlsSettings) -> None:
     async with listening(transport(BOB, tls=pem)) as door:
         assert door.address.startswith("wss://")

@@ -177,6 +177,7 @@ async def test_an_invitation_admits_one_identity_at_any_node_without_its_inviter
         assert linked(second) == [1, 9]
 
 
+@pytest.mark.slow
 async def test_a_node_without_the_course_lets_the_guest_of_an_unknown_manager_try_again():
     async with guarded() as net:
         starting = await net.start(1, shows=voucher(101), presumes=True)
@@ -201,6 +202,7 @@ def is_out(number, *nodes):
     return [bool(node.guard.bars(who(number))) for node in nodes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["dropped", "removed"])
 @pytest.mark.parametrize("clock", [0, NOW + 500, (1 << 62) - 1])
 async def test_a_removal_outlasts_its_manager_until_the_author_takes_it_back(way, clock):

@@ -121,6 +121,7 @@ async def test_a_false_record_is_a_violation_of_the_node_that_told_it() -> None:
         assert ann.violations == eve.violations == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_loopback_addresses_are_for_nodes_on_this_machine() -> None:
     """Ann knows Bob through the hub only. All run here, so she may dial him at 127.0.0.1."""
@@ -139,6 +140,7 @@ async def test_loopback_addresses_are_for_nodes_on_this_machine() -> None:
         assert ann.relay.places(known) == list(bob.addresses)
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("elsewhere", ["nobody", "bob", "hub"])
 async def test_a_relayed_peer_stays_on_this_machine_if_a_relay_here_says_so(elsewhere: str) -> None:

@@ -25,6 +25,7 @@ async def is_admitted(host, **options):
     raise AssertionError("the host has stopped")
 
 
+@pytest.mark.slow
 async def test_only_nodes_with_the_key_link(tmp_path):
     key = new_key(tmp_path / "network.key")
     async with Node(listen="127.0.0.1:0", network_key=key) as host:
@@ -44,6 +45,7 @@ async def test_a_folder_keeps_the_identity_for_one_running_node(tmp_path):
         assert [path.name for path in (tmp_path / "state").iterdir()] == ["identity.key"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_key", [False, True])
 async def test_only_allowed_nodes_link(has_key, tmp_path):
     options = {"network_key": new_key(tmp_path / "network.key")} if has_key else {}

@@ -68,6 +68,7 @@ def test_what_a_peer_says_is_fit_for_a_screen(text: str, field: str) -> None:
         Description(software, said["name"], None, (), said["course"], None)
 
 
+@pytest.mark.slow
 @given(ahead=st.floats(-1e6, 1e6), there=st.floats(0.001, 0.2), back=st.floats(0.001, 0.2))
 def test_the_clock_offset_is_right_to_half_the_round_trip(ahead: float, there: float, back: float) -> None:
     async def main() -> None:
@@ -112,6 +113,7 @@ def line(rate: float, latency: float) -> Callable[[str, str], Callable[[int, flo
     return direction
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [30e3, 1e6, 50e6])
 async def test_bandwidth_is_that_of_the_line(rate: float) -> None:
     async with probed(MemoryNetwork(lines=line(rate, 0.02))) as (_, peer, _, _):
@@ -141,6 +143,7 @@ async def test_no_more_is_sent_than_was_allowed(most: int) -> None:
         assert allowed <= moved <= 1.01 * allowed + 20_000
 
 
+@pytest.mark.slow
 async def test_who_asks_for_ever_more_gets_a_bounded_number_of_parcels() -> None:
     async with probed() as (_, peer, _, _):
         given = [(await peer.ask(FetchParcel())).content is not None for _ in range(600)]

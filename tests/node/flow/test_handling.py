@@ -66,6 +66,7 @@ async def everybody_linked(*roles: object, ring: bool = False) -> AsyncIterator[
         yield nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("heavy", [False, True])
 @pytest.mark.parametrize(("count", "ring"), [(4, False), full(8, True)])
 async def test_everybody_hears_every_rumour(heavy: bool, count: int, ring: bool) -> None:
@@ -99,6 +100,7 @@ class Asker:
         return Pong(0)
 
 
+@pytest.mark.slow
 async def test_handlers_that_ask_each_other_come_through() -> None:
     async with linked((Asker(),), (Asker(),)) as (a, b), asyncio.timeout(1000):
         asks = [asyncio.create_task(node.peers[0].ask(Relayed(5))) for node in (a, b) for _ in range(100)]

@@ -261,6 +261,7 @@ async def test_a_node_that_stops_ends_its_streams_at_once() -> None:
         assert table.ended == 1
 
 
+@pytest.mark.slow
 async def test_many_streams_at_once_keep_no_request_waiting() -> None:
     table = Table()
     async with linked(far=(table, Echo())) as (a, _):
@@ -331,6 +332,7 @@ async def test_waiting_for_a_part_is_told() -> None:
         assert {event.what for event in log.of(Waiting)} == {"the next part of Rows from b"}
 
 
+@pytest.mark.slow
 @pytest.mark.sockets
 async def test_short_parts_do_not_overtake_large_ones() -> None:
     table = Table()

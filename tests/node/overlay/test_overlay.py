@@ -27,6 +27,7 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import SessionLimits
 from tests.node.tunnelling import HUB, X, Y, carrier, hub, place
 
+pytestmark = pytest.mark.slow
 QUIET = NodeSettings(SessionLimits(silence_seconds=math.inf), report_seconds=math.inf)
 DEGREE = 4
 
@@ -103,7 +104,6 @@ def assert_sound(graph):
     assert sum(degrees) / len(degrees) == pytest.approx(DEGREE, abs=1)
 
 
-@pytest.mark.slow
 def test_nodes_that_dial_one_contact_form_a_random_graph_and_know_few_others():
     async def test(crowd):
         await crowd.grow(50)
@@ -173,6 +173,7 @@ def test_the_course_begins_with_least_nodes_and_a_later_one_does_not_wait():
     with_crowd(test, least=4)
 
 
+@pytest.mark.smoke
 def test_a_held_link_stays_open_until_it_is_released():
     async def test(crowd):
         await crowd.grow(2)
@@ -215,7 +216,6 @@ def test_a_forged_record_in_a_sample_is_refused():
     with_crowd(test)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
     rng, count = Random(seed), 10
@@ -246,6 +246,7 @@ def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(
     with_crowd(test)
 
 
+@pytest.mark.smoke
 def test_only_a_record_without_a_seat_makes_a_message_a_violation():
     async def test(crowd):
         await crowd.grow(2)

@@ -142,6 +142,7 @@ def change_pieces(monkeypatch, member, change):
     monkeypatch.setattr(spreader, "tell_if_ready", changed)
 
 
+@pytest.mark.slow
 async def test_the_leader_sends_one_copy_and_it_costs_two_more_hops():
     async with hall() as there:
         assert await there.say(speech()) == pytest.approx(4 * HOP)
@@ -165,6 +166,7 @@ async def test_a_member_whose_policy_bars_the_request_passes_nothing_on():
         assert not there.at(3).copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("receivers", "size"), [(3, SIZE), (10, 100), (10, spreader.MAX_SPREAD_BYTES)])
 async def test_few_members_and_short_or_huge_requests_are_asked_directly(receivers, size):
     async with hall() as there:
@@ -172,6 +174,7 @@ async def test_few_members_and_short_or_huge_requests_are_asked_directly(receive
             assert not notices and not there.leader.sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_head", [True, False])
 @pytest.mark.parametrize(
     "change", [lambda _: None, lambda piece: bytes(len(piece)), lambda piece: piece[1:]], ids=["hung", "lies", "short"]
@@ -189,6 +192,7 @@ async def test_the_leader_makes_up_for_a_bad_member_and_nobody_is_blamed(monkeyp
         assert not any(each.node.violations for each in (there.leader, *there.listeners))
 
 
+@pytest.mark.slow
 async def test_a_hung_member_is_waited_for_once_and_is_trusted_again_when_it_sends(monkeypatch):
     async with hall() as there:
         with monkeypatch.context() as patch:
@@ -250,6 +254,7 @@ async def test_a_member_cannot_spoil_pieces_that_are_not_its_to_pass_on():
         assert not there.fetches
 
 
+@pytest.mark.slow
 async def test_a_request_does_not_overtake_an_earlier_one(monkeypatch):
     async with hall() as there:
         change_pieces(monkeypatch, there.at(3), lambda piece: None if b"aaa" in piece else piece)
@@ -297,6 +302,7 @@ async def test_a_node_that_is_no_member_gets_no_piece_and_has_none_passed_on():
             await there.outsider.node.at(1).ask(SpreadSpeech(next(iter(notices.values()))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "count", "kept"), [(1, 300, 256), (1 << 22, 6, 4)])
 async def test_pieces_without_a_notice_are_limited_and_expire(size, count, kept):
     async with hall() as there:

@@ -117,6 +117,7 @@ async def test_a_peer_without_credit_is_not_frozen_while_it_answers_pings():
         assert await seconds_until_hung_up(pace, peer) < 2.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "options", "seconds"),
     [

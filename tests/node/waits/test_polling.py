@@ -39,6 +39,7 @@ async def test_an_idle_link_sends_nothing_and_stays_open(latency_ms):
         assert not log.of(PeerLost)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idle_seconds", [5.3, HOUR, HOUR + 0.7])
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_fault_ends_a_link_within_five_seconds(fault, idle_seconds):

@@ -24,6 +24,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 WAYS = {"plain": ("plain", 1 << 30), "sliced": ("plain", 1), "masked": ("secagg", 1 << 30), "both": ("secagg", 1)}
 
 
@@ -205,6 +206,7 @@ def test_peers_get_the_slice_of_a_lost_owner_from_the_leader(monkeypatch, course
     assert not run.troubles and run.model(1) == honest.model(1)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", WAYS)
 def test_a_round_that_only_its_leader_has_endorsed_outlives_a_restart_of_all(monkeypatch, course, way):
     async def hang(self, certificate, peer):

@@ -26,6 +26,7 @@ from p2pfl.sums import vectors
 from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 MASKED = "secagg+consistency"
 
 
@@ -147,6 +148,7 @@ def test_a_peer_that_asks_for_a_freed_mean_fetches_the_state_instead(monkeypatch
     assert not run.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("is_fetched", [False, True])
 async def test_a_state_outlasts_the_next_commit_only_if_a_peer_has_begun_to_fetch_it(is_fetched):
     consensus = SimpleNamespace(committed=None, endorsed=None, asker=lambda peer: asyncio.sleep(0))

@@ -14,6 +14,8 @@ from p2pfl.rounds.server.collector import UpdateCollector
 from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
+
 
 def miscompute(monkeypatch, seat, change):
     """Let a seat change each model that it makes from a mean, whether it leads or follows."""
@@ -52,6 +54,7 @@ def test_a_leader_whose_state_does_not_follow_from_the_mean_is_refused_and_repla
     assert [(event.round, event.names) for event in run.told(StateDiffers, 2)] == [(1, "params")]
 
 
+@pytest.mark.smoke
 def test_a_masked_course_goes_on_under_the_next_leader(monkeypatch):
     miscompute(monkeypatch, 0, with_nan)
     run = peers(privacy="secagg", rounds=2).run()
@@ -88,6 +91,7 @@ def test_a_leader_that_rounds_in_another_way_goes_on(monkeypatch):
     assert len(models(run)) == 1 and not run.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["params", "central."])
 def test_a_state_that_decays_in_a_followers_memory_is_fetched_again_and_nobody_is_refused(monkeypatch, name):
     catch_up = TrainingPeer._catch_up
@@ -106,6 +110,7 @@ def test_a_state_that_decays_in_a_followers_memory_is_fetched_again_and_nobody_i
     assert len(run.told(StateRepaired, 2)) == len(run.troubles) == 1
 
 
+@pytest.mark.smoke
 def test_a_leader_that_sends_another_model_than_the_state_gives_is_replaced(monkeypatch):
     lead_term = TermLeader.lead_term
 

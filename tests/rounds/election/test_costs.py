@@ -9,10 +9,10 @@ from tests.benchmarks.among_peers import cost
 from tests.benchmarks.large_groups import load
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 SMALLER = 20  # than the benchmark's model, on links that are so many times slower
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicer, "_TURN_SECONDS", slicer._TURN_SECONDS * SMALLER)  # small messages are slower too
@@ -21,7 +21,6 @@ def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypa
     assert among.seconds <= 0.25 * star.seconds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [full("plain"), "secagg"])
 def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     among, star = (cost(each, privacy, 32, 1_000_000) for each in ("elect", "fixed"))
@@ -29,7 +28,6 @@ def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
     assert among.models <= 2.4 and star.models == pytest.approx(31, rel=0.01)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("peers", [32, full(128)])
 def test_no_peer_of_a_large_group_sends_three_times_the_median(peers: int) -> None:
     assert load(peers).skew <= 3

@@ -37,6 +37,7 @@ from tests.rounds.election.peers import Peers
 from tests.rounds.election.test_finishing import dies_while_revealing
 from tests.rounds.election.test_privacy import prepared
 
+pytestmark = pytest.mark.slow
 KINDS = ["secagg", "secagg+consistency", "threshold", "additive"]
 STRICT = SiteMinimums(forbids_fallback=True)
 
@@ -300,6 +301,7 @@ def test_a_peer_that_trains_from_other_weights_is_in_no_sum_with_the_rest(monkey
     assert run.told(AggregationLeft, 1) and run.told(AggregationLeft, 2) and not sums
 
 
+@pytest.mark.smoke
 def test_metrics_need_three_known_hosts_too(monkeypatch):
     summed = MaskedScores._summed
 

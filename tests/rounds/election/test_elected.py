@@ -33,7 +33,7 @@ def has_a_mean(name):
 WITH_A_MEAN = [name for name in ALGORITHMS if has_a_mean(name)]
 USUAL = ("fedopt", "scaffold", "fedavg, compressed", "ditto", "fedex")
 EACH = [pytest.param(name, marks=() if name in USUAL else pytest.mark.slow) for name in WITH_A_MEAN]
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 8.0, "deterministic_noise": True}}
 FEATURES = {
     **{privacy: {"privacy": privacy} for privacy in PRIVACY[1:]},
@@ -61,7 +61,6 @@ def dies_in_round(run, round):
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", EACH)
 def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     """Seat 0 has no examples here, so its death changes nothing but the leader."""
@@ -74,7 +73,6 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server_whoever_leads(name):
     assert not calm.told(StateDiffers) and not stricken.told(StateDiffers)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     fixed = peers("fedopt", 5, coordinator="fixed", **FEATURES[feature]).run()
@@ -85,7 +83,6 @@ def test_all_peers_end_with_the_bits_of_a_fixed_server_that_trains(feature):
     assert run.troubles == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_the_survivors_of_a_leader_that_trains_end_with_one_model(feature):
     run = dies_in_round(peers("fedopt", 5, **FEATURES[feature]), 2).run()
@@ -228,6 +225,7 @@ def test_a_follower_fetches_only_the_mean(monkeypatch):
     assert len(fetched) == 3 * 3, "three followers in three rounds, although the state has four tensors"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "more", "why"),
     [

@@ -9,6 +9,7 @@ from p2pfl.rounds.election.exchange import UpdateExchange
 from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 MODEL = {"name": "mlp", "hidden": [256]}
 FEWER = {
     "bfloat16": ({"model": MODEL | {"wire": "bfloat16"}}, 0.8),
@@ -44,6 +45,7 @@ def test_the_busiest_peer_sends_less_and_the_bits_are_those_of_a_server(monkeypa
     assert not run.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("fault", ["refuses", "lies"])
 def test_a_peer_that_does_not_give_its_update_again_costs_only_bytes(monkeypatch, fault):
     more, _ = FEWER["top-k"]

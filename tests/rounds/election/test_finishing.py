@@ -11,6 +11,7 @@ from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 MASKED = "secagg+consistency"
 
 
@@ -45,6 +46,7 @@ def test_the_model_is_the_same_as_if_the_leader_had_lived(monkeypatch, n, reache
     assert not run.told(ModelShifted) and not run.told(UpdateMissing)
 
 
+@pytest.mark.smoke
 def test_a_sum_that_no_other_member_has_begun_to_reveal_is_made_anew(monkeypatch):
     run = dies_while_revealing(monkeypatch, peers(n=4, privacy=MASKED, rounds=2), reached=0).run()
     assert [event.participants for event in run.told(RoundEnded)] == [4, 3]

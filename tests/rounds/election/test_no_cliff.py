@@ -8,6 +8,7 @@ from p2pfl.sums.sliced.slicing import is_worth_slicing
 from tests.rounds.election.peers import peers
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 WAYS = {
     "masked": ({"privacy": "secagg+consistency"}, {}),
     "plain": ({}, {}),
@@ -29,7 +30,6 @@ def first_sliced(n):
     return next(hidden for hidden in range(1, 4000) if is_worth_slicing(n, 4 * (75 * hidden + 10)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("n", "latency_ms"), [(4, 25), full(3, 1), full(8, 1), full(8, 100), full(16, 25)])
 def test_a_model_just_below_the_size_for_slices_is_hardly_slower(way, n, latency_ms):
@@ -37,7 +37,6 @@ def test_a_model_just_below_the_size_for_slices_is_hardly_slower(way, n, latency
     assert below < above + 0.15
 
 
-@pytest.mark.slow
 def test_updates_that_go_to_every_peer_are_no_slower_than_larger_ones_in_slices():
     exchanged, sliced = (
         seconds(4, 1000, 1, {}, {"compress": {"up": {"select": "top-k", "fraction": fraction}}})

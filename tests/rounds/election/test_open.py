@@ -18,6 +18,7 @@ from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.world import World
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 seats = st.frozensets(st.integers(0, 7), min_size=1)
 
 
@@ -52,7 +53,6 @@ def test_after_the_first_term_any_two_quorums_of_successive_rounds_overlap(befor
     assert before & present <= now <= before | present
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 def test_the_course_outlives_all_peers_with_which_it_began(privacy):
     run = open_peers(4, privacy=privacy)
@@ -89,6 +89,7 @@ def test_a_newcomer_that_links_as_the_course_ends_gets_the_result(monkeypatch):
     assert run.role(3, TrainingPeer).rounds == 3 and run.model(3) == run.model(0)
 
 
+@pytest.mark.smoke
 def test_a_newcomer_that_hears_only_goodbyes_stops_waiting(monkeypatch):
     with pytest.raises(PeersLost):
         joins_after_the_last_round(0.03, monkeypatch)
@@ -127,6 +128,7 @@ def test_a_minority_commits_nothing_names_whom_it_waits_for_and_is_voted_in_agai
     assert voters(run, 0) == (0, 1, 2, 3, 4) and len({run.model(seat) for seat in range(5)}) == 1
 
 
+@pytest.mark.smoke
 def test_a_newcomer_stops_if_the_certificates_give_its_seat_to_another(monkeypatch):
     """Two leaders can have given one wanted seat, if the first one died before a certificate named it."""
     run = open_peers(3)

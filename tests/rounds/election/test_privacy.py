@@ -34,8 +34,8 @@ from p2pfl.wire.message import Message, reveals_of
 from p2pfl.wire.reveals import Reveals
 from tests.package_classes import package_classes
 from tests.rounds.election.peers import Peers
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 SUMS = {"privacy": "secagg+consistency"}
 PROTECTIONS = {
     "plain": ({}, {}),
@@ -74,9 +74,8 @@ def committed(run):
     return candidate.consensus.committed, candidate.replica[candidate.consensus.committed.state].state
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_slices", [False, True])
-@pytest.mark.parametrize("protection", mostly_slow(PROTECTIONS, ("plain", "masks", "ddp")))
+@pytest.mark.parametrize("protection", PROTECTIONS)
 def test_peers_send_only_the_kinds_that_the_terms_list(protection, by_slices, monkeypatch):
     if by_slices:
         monkeypatch.setattr(slicing, "SLICED_FROM", 1)
@@ -100,7 +99,7 @@ def test_without_masks_a_peer_that_never_leads_gets_slices_of_all_updates(monkey
     assert len({heard.sender for heard in tap.heard}) == 3
 
 
-@pytest.mark.parametrize("protection", mostly_slow(PROTECTIONS, ("plain", "masks", "ldp")))
+@pytest.mark.parametrize("protection", PROTECTIONS)
 def test_the_state_and_the_certificate_count_single_sites_only_where_the_terms_say_so(protection):
     setup = prepared(protection)
     certificate, state = committed(peers(setup).run())
@@ -142,6 +141,7 @@ def test_a_leader_that_cheats_can_choose_a_sum_of_three_unless_a_policy_or_the_n
             run.run()
 
 
+@pytest.mark.smoke
 def test_a_leader_cannot_invent_a_member(monkeypatch):
     async def share(state):
         invented = Client(state.aggregator.session, SimulatedSigner("seat0000099"), SiteMinimums()).advert

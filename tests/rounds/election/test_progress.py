@@ -25,8 +25,8 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import Peers, peers
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 HOURS = 6 * 3600.0
 FIXED = {"coordinator": "fixed"}
 MASKED = {"privacy": "secagg"}
@@ -68,9 +68,9 @@ def leaders(run: Peers, seat: int = 4) -> list[int]:
 # -- a training that hangs or crawls -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seat", [0, slow(3)])
+@pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize(
-    ("settings", "limit"), [({}, 60), slow({"privacy": "secagg"}, 60), slow({"coordinator": "fixed"}, 300)]
+    ("settings", "limit"), [({}, 60), ({"privacy": "secagg"}, 60), ({"coordinator": "fixed"}, 300)]
 )
 def test_a_hung_training_is_waited_for_once_also_at_the_leader(course, seat, settings, limit):
     run = course(lambda at, round: HOURS if at == seat and round >= 2 else 1.0, rounds=12, **settings).run()
@@ -84,7 +84,8 @@ def test_a_hung_training_is_waited_for_once_also_at_the_leader(course, seat, set
     assert len(run.told(LeaderStalled)) == (seat == 0 and "coordinator" not in settings)
 
 
-@pytest.mark.parametrize("settings", [{}, slow({"privacy": "secagg"})])
+@pytest.mark.smoke
+@pytest.mark.parametrize("settings", [{}, {"privacy": "secagg"}])
 def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, settings):
     async def measure(leader, params, round):
         await asyncio.sleep(HOURS if leader._learner.seat == 0 and round >= 3 else 0)
@@ -97,7 +98,6 @@ def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, setting
     assert leaders(run) == [0, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("hung", "limit"), [(0, 3600), (1, 300)])
 @pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, settings):
@@ -106,8 +106,8 @@ def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, s
     assert limit < ends(run)[hung] < limit + 10
 
 
-@pytest.mark.parametrize("seat", [0, slow(3)])
-@pytest.mark.parametrize("settings", [{}, slow(FIXED)])
+@pytest.mark.parametrize("seat", [0, 3])
+@pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, settings):
     run = course(lambda at, round: 90.0 if at == seat else 1.0, rounds=3, **settings).run()
     assert updates(run) == [5] * 3
@@ -116,10 +116,10 @@ def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, setting
     assert not run.troubles
 
 
-@pytest.mark.parametrize("settings", [slow({}), FIXED])
+@pytest.mark.parametrize("settings", [{}, FIXED])
 @pytest.mark.parametrize(
     ("own", "others", "limit"),
-    [([1, 1], 40, 400), ([1, 50, 1], 1, 500), slow([1, 200] + [1] * 20, 1, 400)],
+    [([1, 1], 40, 400), ([1, 50, 1], 1, 500), ([1, 200] + [1] * 20, 1, 400)],
     ids=["the others' time", "its recent time", "its longest time"],
 )
 def test_a_site_has_the_longest_of_its_limits(course, own, others, limit, settings):
@@ -137,8 +137,8 @@ def test_a_site_has_the_longest_of_its_limits(course, own, others, limit, settin
     "settings",
     [
         {"tables": {"compress": {"up": {"select": "top-k", "memory": "ef21"}}}},
-        slow({"name": "fedbuff", "rounds": 12}),
-        slow({"name": "fedasync", "rounds": 24}),
+        {"name": "fedbuff", "rounds": 12},
+        {"name": "fedasync", "rounds": 24},
     ],
     ids=["ef21", "fedbuff", "fedasync"],
 )
@@ -160,7 +160,6 @@ def test_a_deadline_keeps_its_meaning(course):
     assert updates(run) == [5] * 3
 
 
-@pytest.mark.slow
 def test_a_hung_adder_of_a_slice_is_passed_over(course, monkeypatch):
     add = Slicer.add
 
@@ -199,9 +198,9 @@ async def restart(run: Peers, seats, after_rounds: int, down_seconds: float = 1.
 @pytest.mark.parametrize(
     ("settings", "seat", "factor", "missed"),
     [
-        ({}, 3, 14, 4), slow({}, 3, 30, 19), slow(MASKED, 3, 14, 3), slow({}, 0, 14, 13),
-        slow(FIXED, 3, 14, 4), slow(FIXED, 3, 30, 20), slow(FIXED, 0, 14, 4), slow(FIXED | MASKED, 3, 14, 4),
-        slow(FIXED | MASKED, 0, 14, 4),
+        ({}, 3, 14, 4), ({}, 3, 30, 19), (MASKED, 3, 14, 3), ({}, 0, 14, 13),
+        (FIXED, 3, 14, 4), (FIXED, 3, 30, 20), (FIXED, 0, 14, 4), (FIXED | MASKED, 3, 14, 4),
+        (FIXED | MASKED, 0, 14, 4),
     ],
 )  # fmt: skip
 def test_a_site_that_slows_down_is_back_for_good_after_its_late_answer(course, settings, seat, factor, missed):
@@ -214,7 +213,6 @@ def test_a_site_that_slows_down_is_back_for_good_after_its_late_answer(course, s
     assert len(run.told(RoundMissed, seat)) == len(run.told(RoundMissed)) == (not is_server)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [MASKED, FIXED | MASKED])
 def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
     run = course(lambda seat, round: 500.0 if seat == 2 and round >= 2 else 1.0, 3, rounds=4, **settings)
@@ -222,7 +220,6 @@ def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
     assert max(gaps(run)) < 540
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "seconds"), [({}, 62), (FIXED, 302), (MASKED, 62)])
 def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch, settings, seconds):
     score = Outbox.score
@@ -237,7 +234,6 @@ def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch
     assert updates(run) == [5] * 5 + [4] + [5] * 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatch, settings):
     score = Outbox.score
@@ -252,7 +248,6 @@ def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatc
     assert not run.troubles
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
     def seconds(seat, round):
@@ -266,9 +261,9 @@ def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
 
 
 @pytest.mark.parametrize(
-    ("settings", "seats", "limit"), [({}, range(5), 60), slow(MASKED, range(5), 60), slow(FIXED, [0], 300)]
+    ("settings", "seats", "limit"), [({}, range(5), 60), (MASKED, range(5), 60), (FIXED, [0], 300)]
 )
-@pytest.mark.parametrize("hangs_from", [4, slow(2)])
+@pytest.mark.parametrize("hangs_from", [4, 2])
 def test_a_restart_gives_a_hung_site_no_new_time(course, settings, seats, limit, hangs_from):
     run = course(lambda seat, round: HOURS if seat == 3 and round >= hangs_from else 1.0, **settings)
     with_journals(run).run(restart(run, seats, after_rounds=4))
@@ -276,7 +271,6 @@ def test_a_restart_gives_a_hung_site_no_new_time(course, settings, seats, limit,
     assert limit < sum(gaps(run)) < limit + 40
 
 
-@pytest.mark.slow
 def test_the_next_leader_knows_of_a_late_answer(course):
     run = course(lambda seat, round: 70.0 if seat == 3 and round in (2, 9) else 4.0, rounds=10)
     with_journals(run).run(restart(run, [0], after_rounds=7, down_seconds=20))
@@ -285,7 +279,7 @@ def test_the_next_leader_knows_of_a_late_answer(course):
     assert gaps(run)[-1] > 70
 
 
-@pytest.mark.parametrize(("settings", "writers"), [slow({}, 3), (FIXED, 1)])
+@pytest.mark.parametrize(("settings", "writers"), [({}, 3), (FIXED, 1)])
 def test_steady_paces_are_written_twice_at_most(course, monkeypatch, settings, writers):
     keep, names = Journal.keep, []
 
@@ -298,14 +292,13 @@ def test_steady_paces_are_written_twice_at_most(course, monkeypatch, settings, w
     assert writers <= names.count("paces") <= 2 * writers
 
 
-@pytest.mark.parametrize("settings", [slow({}), FIXED])
+@pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_site_that_misses_a_deadline_is_told(course, settings):
     run = course(lambda *at: 9.0 if at == (2, 1) else 1.0, 3, rounds=3, deadline_seconds=5, **settings).run()
     assert updates(run) == [3, 2, 3]
     assert [event.round for event in run.told(RoundMissed, 2)] == [2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "grace"), [({}, 5), (FIXED, 30)])
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_dead_or_frozen_site_costs_its_grace_period(course, monkeypatch, settings, grace, is_frozen):
@@ -322,7 +315,7 @@ def test_a_dead_or_frozen_site_costs_its_grace_period(course, monkeypatch, setti
     assert (updates(run)[4], updates(run)[-1]) == (4, 5)
 
 
-@pytest.mark.parametrize("settings", [slow({}), slow(FIXED)])
+@pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_frozen_site_has_until_the_deadline(course, monkeypatch, settings):
     async def freeze():
         while len(ends(run)) < 4:  # noqa: ASYNC110 - virtual time
@@ -341,7 +334,7 @@ def test_a_frozen_site_has_until_the_deadline(course, monkeypatch, settings):
 
 
 @pytest.mark.parametrize(
-    ("owner", "name"), [(TermLeader, "_measure"), slow(TermLeader, "_ask"), slow(TrainingPeer, "_keep_vote")]
+    ("owner", "name"), [(TermLeader, "_measure"), (TermLeader, "_ask"), (TrainingPeer, "_keep_vote")]
 )
 def test_a_leader_whose_own_work_hangs_is_replaced(course, monkeypatch, owner, name):
     work = getattr(owner, name)
@@ -358,7 +351,6 @@ def test_a_leader_whose_own_work_hangs_is_replaced(course, monkeypatch, owner, n
     assert len(run.told(LeaderStalled, 0)) == 1
 
 
-@pytest.mark.slow
 def test_work_that_is_long_at_every_leader_gets_done(course, monkeypatch):
     async def measure(leader, params, round):
         await asyncio.sleep(100 if round in (3, 5) else 0)
@@ -370,7 +362,6 @@ def test_work_that_is_long_at_every_leader_gets_done(course, monkeypatch):
     assert not run.troubles
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seconds", "settings"),
     [(lambda seat, round: 400.0 if round == 3 else 1.0, {}), (lambda *_: 1.0, {"round_seconds": 320})],
@@ -411,7 +402,6 @@ def rounds_within(run: Peers, seconds: float, seat: int, how: str) -> float:
     return (max(event.round for event in run.told(RoundEnded)) - 10) * usual / seconds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize("how", ["killed", "silent", "frozen"])
 def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_rounds(course, monkeypatch, seat, how):
@@ -420,7 +410,6 @@ def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_round
     assert share >= 0.8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["killed", "frozen"])
 def test_a_fixed_server_soon_stops_waiting_for_a_client_that_comes_and_goes(course, monkeypatch, how):
     monkeypatch.setattr(Node, "pauses", how == "frozen")
@@ -428,7 +417,6 @@ def test_a_fixed_server_soon_stops_waiting_for_a_client_that_comes_and_goes(cour
     assert share >= 0.8
 
 
-@pytest.mark.slow
 def test_another_rejoin_time_than_the_default_is_always_waited_out(course):
     run = course(rounds=1000, rejoin_seconds=40)
     assert rounds_within(run, 72, 3, "killed") < 0.3

@@ -13,6 +13,7 @@ from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_sliced import spy
 
+pytestmark = pytest.mark.slow
 MASKED = {"privacy": "secagg+consistency", "evaluate": "none"}
 
 
@@ -70,6 +71,7 @@ def test_a_member_that_dies_before_its_slices_leave_costs_no_second_session(monk
     assert tags["Enlist"] == 5
 
 
+@pytest.mark.smoke
 def test_members_that_have_confirmed_a_sum_which_the_leader_lacks_accuse_nobody(monkeypatch, by_slices, tags):
     run = peers(n=6, rounds=1, **MASKED)
     once_made = Slicer._once_made

@@ -18,6 +18,7 @@ from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_elected import EACH
 
+pytestmark = pytest.mark.slow
 DDP = {"privacy": {"mode": "ddp", "epsilon": 8.0, "deterministic_noise": True}}
 both = pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
 
@@ -57,7 +58,6 @@ def test_each_algorithm_gives_the_bits_of_a_fixed_server(name):
     assert not run.told(StateDiffers)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(
     "course", [{}, {"privacy": "secagg"}, {"privacy": "secagg", "weights": "equal", "more": DDP}], ids=str
@@ -127,6 +127,7 @@ def break_adders(monkeypatch, *seats):
     monkeypatch.setattr(Slicer, "_sum", faulty)
 
 
+@pytest.mark.smoke
 @both
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 def test_all_name_a_broken_adder_and_others_add_its_slice_in_the_same_sum(monkeypatch, privacy, seat):
@@ -139,6 +140,7 @@ def test_all_name_a_broken_adder_and_others_add_its_slice_in_the_same_sum(monkey
     assert {run.model(at) for at in range(4)} == {honest.model(0)}
 
 
+@pytest.mark.smoke
 def test_a_sum_that_every_peer_adds_wrongly_is_given_up(monkeypatch):
     async def total(*arguments):
         totals.append(await real(*arguments))
@@ -176,6 +178,7 @@ def test_an_adder_cannot_make_the_checksums_fit_its_sum(monkeypatch, trick):
     assert [event.participants for event in run.told(RoundEnded)] == [4]
 
 
+@pytest.mark.smoke
 @both
 def test_no_adder_is_named_for_a_sender_that_gives_each_other_checksums(monkeypatch, privacy):
     async def two_faced(node, update, wanted, cuts):

@@ -23,6 +23,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.wire.codec import decode, encode
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 N = 7
 MASKED = "secagg+consistency"
 STAGES = (SpreadShare, SpreadMask, ShortConfirm, SpreadReveal, SpreadEndorse, SpreadFollow)
@@ -144,6 +145,7 @@ def test_a_member_that_vanishes_costs_at_most_its_own_update(monkeypatch, stage)
     assert len({run.model(seat) for seat in range(N) if seat != 3}) == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seconds", [0.005, 0.015], ids=["nobody has all pieces", "the heads have them"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_the_others_go_on_if_the_leader_dies(monkeypatch, stage, seconds):

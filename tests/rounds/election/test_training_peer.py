@@ -14,6 +14,8 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
+
 
 def elected(clients=4, **more):
     own = {name: more.pop(name) for name in list(more) if name in Played.__dataclass_fields__}
@@ -113,6 +115,7 @@ def test_the_minority_commits_nothing_and_catches_up():
     assert all(torch.equal(params, played.params[2]) for params in played.params)
 
 
+@pytest.mark.smoke
 def test_the_kind_of_coordinator_must_be_known():
     with pytest.raises(ConfigError, match=r"course.coordinator is 'king'; it must be one of fixed, peers, elect"):
         FedAvgSettings(coordinator="king")

@@ -19,6 +19,7 @@ from tests.matrix.table import prepared
 from tests.rounds.finish.kit import Finishing, setup_of
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 RING = {"family": "ring", "n": 6}
 ROBUST = {"rule": "median", "byzantine": 1}
 GOSSIP = [name for name, entry in CATALOGUE.items() if entry.kind == "gossip"]
@@ -35,7 +36,6 @@ def root_of(run):
     return roots[0] if len(trees) == run.world.n and len(roots) == 1 else None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", GOSSIP)
 def test_every_algorithm_ends_with_one_model(name):
     run = Finishing(prepared(name, rounds=3, finish="agree")).play()
@@ -44,7 +44,6 @@ def test_every_algorithm_ends_with_one_model(name):
     torch.testing.assert_close(run.finals[0], run.mean())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "topology",
     [
@@ -67,7 +66,6 @@ def test_nodes_have_the_same_bytes_if_models_are_sent_rounded():
     torch.testing.assert_close(run.finals[0], run.mean(), rtol=0.02, atol=0.002)
 
 
-@pytest.mark.slow
 def test_each_node_sends_one_model_up_and_gets_one_down(monkeypatch):
     answers, answer = Counter(), Agreeing._answer
 
@@ -91,7 +89,6 @@ def test_private_tensors_stay_and_are_never_sent():
     assert run.distinct() == 6 and len({event.digest for event in run.told(ModelAgreed).values()}) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("returns", [True, False])
 def test_the_root_may_be_killed(returns):
     async def weather(run):
@@ -122,7 +119,6 @@ def test_a_restarted_node_keeps_the_result_that_it_has_stored():
     assert len(run.finals) == 6 and run.distinct() == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(100), range(3)))
 def test_kills_and_lost_links_at_any_time_leave_one_model(seed):
     draw = Random(seed)
@@ -157,7 +153,6 @@ def test_each_side_of_a_partition_agrees_by_itself():
         torch.testing.assert_close(run.finals[side[0]], run.mean(side))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", sweep(range(36), range(1)))
 def test_an_open_course_ends_with_one_model_while_nodes_come_and_go(seed):
     draw, n = Random(seed), 12
@@ -187,7 +182,6 @@ def liar(change):
     return lambda seat, roles: None if seat else change(roles[-2])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["_negotiate", "_gather"])
 def test_a_linked_node_that_falls_silent_holds_nobody_for_ever(method):
     async def silent(*arguments):
@@ -213,7 +207,6 @@ def announcing(vector):
     return liar(change)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lie", [lambda own: -10 * own, lambda own: own * math.nan])
 def test_robust_nodes_refuse_a_far_result_and_agree_without_its_sender(lie):
     run = Finishing(agreeing({"family": "full", "n": 6}, robust=ROBUST), recast=announcing(lie)).play()
@@ -222,6 +215,7 @@ def test_robust_nodes_refuse_a_far_result_and_agree_without_its_sender(lie):
     torch.testing.assert_close(run.finals[1], run.mean(honest))
 
 
+@pytest.mark.smoke
 async def test_a_near_model_is_refused_if_it_is_bad_on_the_own_examples():
     async def loss(model):
         return 1 + float(model[0]) ** 2
@@ -233,6 +227,7 @@ async def test_a_near_model_is_refused_if_it_is_bad_on_the_own_examples():
     assert [bool(reason) for reason in found] == [False, True, True]
 
 
+@pytest.mark.smoke
 def test_robust_nodes_refuse_a_result_that_is_only_bad(monkeypatch):
     monkeypatch.setattr("p2pfl.rounds.finish.plausibility._LEAST_REACH", math.inf)
     run = Finishing(
@@ -246,7 +241,6 @@ def test_without_a_robust_rule_one_peer_decides():
     assert run.distinct() == 1 and run.told(ModelAgreed)[3].members == 1000
 
 
-@pytest.mark.slow
 def test_robust_nodes_leave_out_a_far_part_of_the_mean():
     def change(role):
         async def gather(node, depth=0):
@@ -259,7 +253,6 @@ def test_robust_nodes_leave_out_a_far_part_of_the_mean():
     torch.testing.assert_close(run.finals[1], run.mean(range(1, 6)))
 
 
-@pytest.mark.slow
 def test_robust_nodes_take_an_honest_mean():
     topology = {"family": "regular", "n": 10, "parameters": {"degree": 4}}
     run = Finishing(agreeing(topology, {"partition": {"scheme": "dirichlet", "min_examples": 2}}, robust=ROBUST)).play()

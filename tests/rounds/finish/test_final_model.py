@@ -19,6 +19,7 @@ from p2pfl.rounds.finish.events import FinalModelMeasured, ModelAgreed
 from p2pfl.sim.loop import run_virtual
 from tests.rounds.finish.kit import Finishing, setup_of
 
+pytestmark = pytest.mark.slow
 FULL = {"family": "full", "n": 4}
 RING = {"family": "ring", "n": 5}
 
@@ -71,7 +72,6 @@ def test_a_restarted_node_has_its_personal_model():
     assert torch.equal(run.finals[2], calm.finals[2]) and run.distinct() == 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "finish"), [("dpsgd", "agree"), ("dpsgd", "own"), ("epidemic", "agree")])
 def test_nodes_fine_tune_the_model_that_they_end_with(name, finish):
     setup = whole_batches(RING, name=name, finish=finish, finetune_epochs=3, finetune_lr=0.1)
@@ -84,6 +84,7 @@ def test_nodes_fine_tune_the_model_that_they_end_with(name, finish):
         assert loss == pytest.approx(measured(setup, seat, tuned, own=True)["loss"], rel=1e-4)
 
 
+@pytest.mark.smoke
 def test_a_simulation_reports_the_agreed_model():
     setup, agreed = setup_of(RING, finish="agree"), []
     outcome = simulate(setup, told=lambda seconds, seat, event: agreed.append(event))

@@ -19,6 +19,7 @@ def view(own, done=()) -> ActivityView:
     return found
 
 
+@pytest.mark.slow
 @given(deeds, deeds)
 def test_views_merge_in_any_order_and_however_often(a, b):
     one, other, told = view(3), view(3), [(view(0, a).seen, 0), (view(1, b).seen, 1)]
@@ -91,6 +92,7 @@ def test_what_is_no_view_of_these_seats_is_refused(seen):
         ActivityView(3, own=0).merge(seen, 1, MOST)
 
 
+@pytest.mark.slow
 def test_everybody_is_sampled_about_as_often():
     """Binomial: of 1000 rounds with a tenth of all, each is in 100, with a deviation of 9.5."""
     load = Counter(seat for round in range(1000) for seat in sampled(range(100), round)[:10])

@@ -11,6 +11,7 @@ from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
 COMPRESSED = {
     "four bits": UpSpec(values="uniform", bits=4),
     "two bits": UpSpec(values="uniform", bits=2),
@@ -35,27 +36,25 @@ def left(kind, spec, gamma, rounds=150):
     return float((x - x.mean(0)).norm() / (first - first.mean(0)).norm())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_nodes_that_send_differences_agree(name):
     spec = COMPRESSED[name]
     assert left(Replicated, spec, step_of_differences(spec)) < 0.5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPRESSED)
 def test_nodes_that_send_whole_models_do_not_drift_apart(name):
     spec = COMPRESSED[name]
     assert left(Squeezing, spec, step_of_models(spec)) < 1
 
 
-@pytest.mark.slow
 def test_they_do_if_they_go_further():
     tenth = COMPRESSED["a tenth"]
     assert left(Replicated, tenth, 1.0, rounds=60) > 1
     assert left(Squeezing, tenth, 1.0, rounds=60) > 1
 
 
+@pytest.mark.smoke
 def test_all_the_way_is_right_where_little_is_withheld():
     assert carried(UpSpec()) == step_of_differences(UpSpec()) == step_of_models(UpSpec()) == 1
     assert step_of_differences(COMPRESSED["three tenths"]) == 1

@@ -16,7 +16,8 @@ from p2pfl.app.simulation.report import report_entries
 from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import CourseEnded
-from tests.sweeps import slow
+
+pytestmark = pytest.mark.slow
 
 
 def setup_of(course: dict[str, Any], **tables: dict[str, Any]) -> Setup:
@@ -24,16 +25,17 @@ def setup_of(course: dict[str, Any], **tables: dict[str, Any]) -> Setup:
     return prepare(from_mapping({**usual, "course": {"name": "dpsgd", "rounds": 30} | course, **tables}))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "topology"),
     [
         ({}, {"n": 6, "family": "ring"}),
         ({"finish": "agree"}, {"n": 6, "family": "ring"}),
         ({"finish": "agree"}, {"n": 6, "open": True}),
-        slow({}, {"n": 6, "open": True}),
-        slow({"privacy": "secagg-hood"}, {"n": 9, "family": "torus"}),
-        slow({"name": "gradtrack"}, {"n": 6, "family": "ring"}),
-        slow({}, {"n": 8, "family": "one-peer-exponential"}),
+        ({}, {"n": 6, "open": True}),
+        ({"privacy": "secagg-hood"}, {"n": 9, "family": "torus"}),
+        ({"name": "gradtrack"}, {"n": 6, "family": "ring"}),
+        ({}, {"n": 8, "family": "one-peer-exponential"}),
     ],
 )
 def test_peers_stop_at_the_target(course: dict[str, Any], topology: dict[str, Any]) -> None:
@@ -57,6 +59,7 @@ def test_a_node_ends_with_its_best_model_also_over_checkpoints() -> None:
         assert outcome.params.equal(first.params)
 
 
+@pytest.mark.smoke
 def test_nodes_that_stream_cannot_stop_early() -> None:
     with pytest.raises(ConfigError, match=r"course\.patience"):
         setup_of({"name": "gossip-diloco", "fragments": 2, "patience": 2})

@@ -148,6 +148,7 @@ lies = st.builds(stated, st.integers(0, SEATS - 1), few_rounds, st.integers(0, 2
 lives = st.lists(st.one_of(lies, few_rounds), max_size=30)
 
 
+@pytest.mark.slow
 @given(lives, lives)
 def test_who_has_told_two_honest_nodes_different_things_is_convicted_by_both_once_they_compare(one, other):
     one, other = lived(one), lived(other)
@@ -161,6 +162,7 @@ def test_who_has_told_two_honest_nodes_different_things_is_convicted_by_both_onc
     assert all(proof.holds(VERIFY) for proof in one.proofs.values())
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(anything, rounds), max_size=80))
 def test_a_witness_keeps_a_window_of_rounds(steps):
     witness = Witness("run", sits, VERIFY)

@@ -9,6 +9,7 @@ from p2pfl.sim.faults.nemesis import Partition
 from tests.rounds.test_clock import Run
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 SLOW, ROUNDS, CUT, HEALED = 4.0, 30, 25.0, 70.0
 RING, FULL, OPEN = {"family": "ring", "n": 5}, {"family": "full", "n": 5}, {"open": True, "n": 5, "least": 5}
 IN_STEP = {
@@ -49,7 +50,6 @@ def end_of(run, seat):
     return at
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     sweep([f"{name}, {side}" for name in IN_STEP for side in SIDES], ["dpsgd, one", "pushsum, two", "open, two"]),
@@ -67,7 +67,6 @@ def test_fast_nodes_that_were_cut_off_mix_until_the_end(monkeypatch, case):
         assert len([at for at, _ in run.told(RoundEnded, 4) if CUT < at < healed]) >= 5, "both sides went on"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", sweep([f"{name}, {side}" for name in OWN_PACE for side in SIDES], ["swift, two", "open adpsgd, two"])
 )
@@ -78,7 +77,6 @@ def test_fast_nodes_that_have_run_their_rounds_wait_for_those_that_have_not(monk
     assert any(seat == 4 and at > HEALED + 20 for at, seat, _ in run.starts), "it trains with them again"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     sweep([f"{name}, {side}" for name in ("plexus", "teleportation") for side in SIDES], ["plexus, two"]),
@@ -90,7 +88,6 @@ def test_a_fast_minority_does_not_run_the_rounds_of_all_samples(monkeypatch, cas
     assert any(at > HEALED + 20 for at, _ in run.told(RoundStarted, 4))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("side", sweep(SIDES, ["one"]))
 def test_streaming_nodes_that_were_cut_off_drag_nobody_to_the_end(monkeypatch, side):
     course = {"name": "gossip-diloco", "fragments": 1, "history": 8, "rounds": 80}
@@ -100,13 +97,11 @@ def test_streaming_nodes_that_were_cut_off_drag_nobody_to_the_end(monkeypatch, s
     assert any(at > HEALED + 20 for at, _ in run.told(RoundStarted, 4))
 
 
-@pytest.mark.slow
 def test_a_node_that_is_cut_off_in_its_first_round_waits_before_it_guesses_the_pace(monkeypatch):
     run = split(monkeypatch, {"name": "dpsgd", "rounds": 8, "rejoin_seconds": 30}, RING, (4,), cut=1.0, healed=20.0)
     assert len([at for at, _ in run.told(RoundEnded, 4) if at < 20]) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(["dpsgd", "swift", "pushsum", "plexus", "gossip-diloco"], ["dpsgd", "swift"]))
 def test_a_node_that_stays_cut_off_ends_about_when_the_others_do(monkeypatch, name):
     course = {"name": name, "rounds": 12, **({"fragments": 1} if name == "gossip-diloco" else {})}
@@ -114,7 +109,6 @@ def test_a_node_that_stays_cut_off_ends_about_when_the_others_do(monkeypatch, na
     assert end_of(run, 4) < (240 if name == "plexus" else 100)
 
 
-@pytest.mark.slow
 def test_a_majority_keeps_the_pace_of_a_lost_straggler_only_for_ten_rounds(monkeypatch):
     async def weather(run):
         await asyncio.sleep(CUT)

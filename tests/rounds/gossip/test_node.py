@@ -28,6 +28,7 @@ from tests.node.tunnelling import HUB, apart, carrier, hub
 from tests.rounds.kit import Played
 from tests.sweeps import full, sweep
 
+pytestmark = pytest.mark.slow
 RING = build("ring", 6)
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
 ALGORITHMS = {
@@ -79,7 +80,6 @@ def ended(played):
 # -- metrics -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every", "evaluators", "rounds_of"),
     [(1, -1, [[1, 2, 3]] * 4), (2, -1, [[2, 3]] * 4), (1, 2, [[1, 2, 3], [1, 2, 3], [], []]), (5, 0, [[]] * 4)],
@@ -144,7 +144,6 @@ BY_SILENCE = [
 ]  # without a deadline these two need pings
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -187,7 +186,6 @@ def spread(played):
 # -- nodes that go, and come back --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @mainly("dpsgd, deadline", "pushsum, free", "swift")
 def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     played = gossip(name, 15)
@@ -202,7 +200,6 @@ def test_a_node_that_is_gone_for_good_stalls_nobody(name):
     assert all(len(rounds_of(played, seat)) == 15 for seat in (0, 2, 3, 4, 5))
 
 
-@pytest.mark.slow
 @mainly("dpsgd", "adpsgd")
 def test_a_node_that_was_killed_and_comes_back_without_a_state_takes_part_within_five_seconds(name):
     played = gossip(name, 40)
@@ -224,7 +221,6 @@ def test_a_node_that_was_killed_and_comes_back_without_a_state_takes_part_within
     assert ended(played) == set(range(6))
 
 
-@pytest.mark.slow
 @mainly("pushsum")
 def test_a_node_that_comes_back_while_another_is_gone_for_good_does_not_wait_for_that_one(name):
     played = gossip(name, 30)
@@ -243,7 +239,6 @@ def test_a_node_that_comes_back_while_another_is_gone_for_good_does_not_wait_for
     assert ended(played) == {0, 1, 3, 4, 5}
 
 
-@pytest.mark.slow
 @mainly("dpsgd", "gossip-learning")
 def test_a_node_that_goes_on_from_its_state_is_heard_again(name):
     played = gossip(name, 30)
@@ -297,7 +292,6 @@ def deserted(name, killed, kept):
     return played
 
 
-@pytest.mark.slow
 @mainly("dpsgd", "swift")
 def test_a_node_that_comes_back_to_nobody_goes_on_alone(name):
     kept = []
@@ -309,7 +303,6 @@ def test_a_node_that_comes_back_to_nobody_goes_on_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@pytest.mark.slow
 @mainly("dpsgd", "adpsgd")
 def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     played = deserted(name, 4.0, None)
@@ -318,7 +311,6 @@ def test_a_node_that_comes_when_all_have_left_plays_alone(name):
     assert ended(played) == {1, 3, 4, 5}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     sweep([name for name in ALGORITHMS if name not in ("adpsgd", "swift", "pushsum, free")], ["pushsum, deadline"]),
@@ -356,7 +348,6 @@ class Brisk:
         return await Inline().run(job)
 
 
-@pytest.mark.slow
 @each_course
 async def test_who_is_linked_through_another_waits_for_nobody_that_is_through(name):
     """Seat 0 carries the link of the two others, and is through before them: it stays until that has ended in order."""
@@ -378,7 +369,6 @@ async def test_who_is_linked_through_another_waits_for_nobody_that_is_through(na
     assert max(ends.values()) - min(ends.values()) < 12, "that is less than the patience with who is cut off"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("run", ["this", "other"])
 @each_course
 async def test_who_comes_back_is_waited_for_although_it_has_not_said_yet_where_it_sits(name, run):
@@ -441,6 +431,7 @@ def test_a_node_that_has_played_its_rounds_is_not_waited_for_when_it_is_cut_off(
 # -- what it is made of ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_who_is_behind_all_that_it_hears_goes_on_where_they_are():
     pace = NeighbourRounds()
     pace.note(1, 9)

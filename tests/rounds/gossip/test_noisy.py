@@ -161,6 +161,7 @@ def prepared(privacy: dict[str, Any], family: str = "ring", **course: Any) -> Se
     return prepare(from_mapping({"course": {"name": "dpsgd", "rounds": 2, **course}, "privacy": privacy, **tables}))
 
 
+@pytest.mark.slow
 def test_the_mean_of_all_nodes_is_as_without_noise() -> None:
     """Over links, with keys that nodes agree on by themselves; without one, noise of 1 would be in the mean."""
     shared = {"clip": 1.0, "noise_multiplier": 1e-7}
@@ -170,6 +171,7 @@ def test_the_mean_of_all_nodes_is_as_without_noise() -> None:
     assert not torch.equal(found, exact)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["ldp", "decor"])
 def test_every_node_is_charged_for_every_round(mode: str) -> None:
     setup = prepared({"mode": mode, **NOISY})
@@ -192,6 +194,7 @@ def test_who_has_spent_its_budget_gives_no_model() -> None:
     assert len(paying.ledger.charges) == 2
 
 
+@pytest.mark.smoke
 def test_all_modes_of_signing_go_with_noise() -> None:
     assert simulate(prepared({"mode": "decor", **NOISY}, signed=True)).params.isfinite().all()
 

@@ -30,6 +30,7 @@ from p2pfl.topology.graph import Topology
 from p2pfl.wire.codec import encode
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
 RING = build("ring", 4)
 ROUNDS = 4
 IN_ORDER = ("swift", "adpsgd", "pushsum")  # with the others, a slow node skips rounds to be where its neighbours are
@@ -181,7 +182,6 @@ def repeats(played):
     return [seat.roles[0].repeats for seat in played.world.seats.values()]
 
 
-@pytest.mark.slow
 @each_course
 def test_all_end_together_where_one_is_ten_times_as_slow(name):
     played = play(name, slow=[2]).play()
@@ -195,7 +195,6 @@ def test_all_end_together_where_one_is_ten_times_as_slow(name):
         assert repeats(played)[2] == 0 and min(repeats(played)[:2]) > 2 * ROUNDS
 
 
-@pytest.mark.slow
 def test_a_fast_node_repeats_as_quickly_as_it_has_played():
     """Rounds take it a hundredth of a second; if it waited between repetitions, slower ones would hear old models."""
     played = play("swift", slow=[2], devices=DeviceSpec(examples_per_second=2400), evaluate="none").play()
@@ -211,7 +210,6 @@ def test_nodes_that_are_equally_fast_repeat_nothing(name):
     assert max(ends(played).values()) < 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["adpsgd", "pushsum"])
 def test_a_node_that_is_gone_is_awaited_about_as_long_as_its_rounds_would_have_taken(name):
     played = play(name, slow=[2], rejoin_seconds=5.0, evaluate="none")
@@ -226,7 +224,6 @@ def test_a_node_that_is_gone_is_awaited_about_as_long_as_its_rounds_would_have_t
     assert all(30 < seconds < 90 for seconds in ends(played).values()), ends(played)
 
 
-@pytest.mark.slow
 def test_each_side_of_a_partition_ends_by_itself():
     """0 is alone; 1 and 3 wait for 2, which is slow."""
     played = play("adpsgd", slow=[2], rejoin_seconds=5.0, evaluate="none")
@@ -241,7 +238,6 @@ def test_each_side_of_a_partition_ends_by_itself():
     assert ends(played)[0] < 25 and min(ends(played)[seat] for seat in (1, 2, 3)) > 50
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["swift", "pushsum"])
 def test_a_restarted_node_goes_on_from_its_last_repetition(name):
     disk, resumed = SimulatedDisk(Random(0)), []
@@ -273,6 +269,7 @@ def test_a_restarted_node_goes_on_from_its_last_repetition(name):
     assert Journal(disk, "run").last().rounds == ROUNDS
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", IN_ORDER)
 def test_a_state_of_the_first_release_is_gone_on_from(name):
     def first(seat, roles):
@@ -285,7 +282,6 @@ def test_a_state_of_the_first_release_is_gone_on_from(name):
     assert [event.round for event in played.told(RoundEnded, 0)] == [2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 2])
 @pytest.mark.parametrize("name", IN_ORDER)
 def test_a_run_with_nodes_of_the_first_release_ends(name, slow):
@@ -318,6 +314,7 @@ def refusing(role):
     return give
 
 
+@pytest.mark.smoke
 def test_a_node_that_leaves_need_not_have_finished():
     played = play("pushsum", slow=[2], evaluate="none")
 

@@ -34,6 +34,7 @@ from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.by_hand import mask_of
 from tests.rounds.kit import At, Played, check_course, dataset, first_models, last_models, local_training
 
+pytestmark = pytest.mark.slow
 RING = build("ring", 5)
 LAYERS = ModelSpec("mlp", hidden=(6,))  # "1" is the first layer, "3" the last
 ROUNDS = 4
@@ -70,7 +71,6 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("course", "settings", "step"), CASES.values(), ids=CASES)
 def test_what_is_private_is_trained_and_never_mixed(course, settings, step):
     played = gossip(course, settings).play()
@@ -83,7 +83,6 @@ def test_what_is_private_is_trained_and_never_mixed(course, settings, step):
     assert played.world.seats[0].roles[0].parts.numel in ((64 * 6 + 6), 2 * (64 * 6 + 6)), "and only the rest travels"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [
@@ -97,7 +96,6 @@ def test_it_is_a_course_like_any_other(course, settings):
     check_course(course, replace(settings, rounds=3, private=("1.bias",)), RING)
 
 
-@pytest.mark.slow
 def test_models_are_measured_on_their_own_examples_and_better_there():
     data, found = load_dataset(DataSpec(), 1), {}
     for private in ((), ("3.*",)):
@@ -144,7 +142,6 @@ def test_what_is_private_is_not_given_to_who_comes_late_either():
     assert torch.equal(given, own * played.model.initial + (1 - own) * 7)
 
 
-@pytest.mark.slow
 def test_who_was_away_keeps_what_is_its_own():
     played = gossip(DPSGD, DpsgdSettings(), own={"rounds": 30}, devices=DeviceSpec(examples_per_second=24))
     played.world.mortal = True
@@ -181,6 +178,7 @@ def test_who_was_away_keeps_what_is_its_own():
 # -- what it is made of ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_its_memory_is_that_of_the_algorithm_within():
     model = build_model(LAYERS, dataset(), 0)
 

@@ -92,6 +92,7 @@ def lossy(reabsorb, seed):
     return whole(nodes)[0], float(np.abs(estimates(nodes) - x.mean()).max())
 
 
+@pytest.mark.slow
 def test_taking_lost_shares_back_keeps_the_mass_that_leaks_away_otherwise():
     """Half of a mass is cut off in each round, so 0.9 ** 60 of it remains of 32 at a loss of 20 %, on average: 0.06."""
     kept, leaked = [lossy(True, seed) for seed in range(3)], [lossy(False, seed) for seed in range(3)]

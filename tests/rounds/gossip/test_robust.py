@@ -11,6 +11,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 
+pytestmark = pytest.mark.slow
 RULES = [rule for rule in GOSSIP_RULES if rule != "mean"]
 GRAPH = {"family": "regular", "n": 12, "parameters": {"degree": 6}}
 
@@ -34,12 +35,10 @@ def unhindered():
     return played("mean", "").rounds[-1].metrics["accuracy"]
 
 
-@pytest.mark.slow
 def test_the_mean_learns_nothing():
     assert played("mean").rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_robust_rule_hardly_notices(rule):
     assert played(rule).rounds[-1].metrics["accuracy"] > unhindered() - 0.08
@@ -53,7 +52,6 @@ def test_models_that_are_no_numbers_are_reported_and_left_out():
     assert {event.peer for event in reported} == {"seat 11"} and len(reported) == 6 * 5
 
 
-@pytest.mark.slow
 def test_who_hears_too_few_keeps_its_own_model(tmp_path):
     """Bulyan needs all seven models of a neighbourhood for f = 1, and seat 8 is on its own."""
     trace, events = tmp_path / "trace.csv", []
@@ -68,6 +66,7 @@ def test_who_hears_too_few_keeps_its_own_model(tmp_path):
     }
 
 
+@pytest.mark.smoke
 def test_graphs_that_change_have_to_have_enough_neighbours_in_each_round():
     with pytest.raises(ConfigError, match=r"median against 1 needs 3 updates, and seat \d+ with its neighbours has 2"):
         played("median", topology={"family": "one-peer-exponential", "n": 16})

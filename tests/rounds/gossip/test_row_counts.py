@@ -21,6 +21,7 @@ from p2pfl.rounds.gossip.row_counts import RowCount, RowCounts
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
 SIZES = (300, 20, 10, 100, 10, 20)
 SLOPES = (1.0, -1.0, -1.0, 0.5, -1.0, -1.0)
 POOLED = sum(size * slope for size, slope in zip(SIZES, SLOPES, strict=True)) / sum(SIZES)  # 0.63; unweighted -0.42
@@ -53,6 +54,7 @@ def slopes(outcome):
     return [outcome.module(seat=seat).weight.item() for seat in range(6)]
 
 
+@pytest.mark.smoke
 def test_on_a_full_graph_every_node_has_the_model_of_a_server():
     served = trained("fedavg", {"course.server_trains": True}, rounds=3).params.item()
     assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)

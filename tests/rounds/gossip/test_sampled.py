@@ -16,6 +16,8 @@ from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played
 from tests.sweeps import full, sweep
 
+pytestmark = pytest.mark.slow
+
 
 def course_of(course, n=6, recast=lambda seat, roles: roles, **more):
     own = {name: more.pop(name) for name in list(more) if name in Played.__dataclass_fields__}
@@ -45,7 +47,6 @@ def killed(played, seats, since):
     return weather()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("since", [full(0.5), 2.0, full(3.5)])
 @pytest.mark.parametrize("which", sweep(range(6), [0, 2, 4]))
 @pytest.mark.parametrize("course", [PLEXUS, TELEPORTATION], ids=lambda course: course.name)
@@ -67,6 +68,7 @@ class Away(Participant):
             self._hold(1, params + 1)  # it has trained, and its model reached nobody
 
 
+@pytest.mark.smoke
 def test_where_nobody_has_anything_to_do_those_who_are_due_go_on_with_the_furthest_model():
     def recast(seat, roles):
         (role,) = roles

@@ -73,6 +73,7 @@ def test_a_fraction_of_a_message_is_rounded_at_random_and_right_on_average():
     assert account.reaction(draw, useful=False) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("capacity", "reactivity"), [(10, 5), (20, 10), (4, 2)])
 def test_a_randomized_account_holds_as_much_as_theory_says(capacity, reactivity):
     """A C / (C + 1): where a message causes as many as a period does not, R(a) = 1 - P(a)."""

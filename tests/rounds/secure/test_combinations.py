@@ -44,6 +44,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, places
 from tests.end_to_end.test_endless import entries_of
 
+pytestmark = pytest.mark.slow
 ELECTED = {"coordinator": "elect"}
 FEWER_ROWS = {"data": {"source": "digits", "subsample": 0.25}}
 
@@ -95,7 +96,6 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
     return secure
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fednova", "qfedavg"])
 def test_further_parts_and_differences_are_masked(name: str, course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,6 @@ def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
         tapped(name, privacy="secagg")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
 def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     found = compared("ditto", rounds=12, **course)
@@ -144,7 +143,6 @@ def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     assert all(min(abs(int(each.counts["examples"][0])), abs(each.reals["loss"][0])) > 1e9 for each in alone)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize(
     "name", ["apfl", "fedbabu", "fedem", "fedper", "fedproto", "fedrep", "perfedavg", "pfedme", "local"]
@@ -160,6 +158,7 @@ def test_unseen_clients_have_a_sum_of_their_own() -> None:
         tapped("fedavg", privacy="secagg", evaluate="both", unseen=0.25)
 
 
+@pytest.mark.smoke
 def test_a_client_adds_its_metrics_only_to_a_sum_that_its_policy_allows() -> None:
     def hidden(seat: int, model: str = "model") -> HiddenRating:
         rating = Rating({"loss": float(seat), **({"auc": 0.5} if seat > 1 else {})}, seat)
@@ -178,6 +177,7 @@ def test_a_client_adds_its_metrics_only_to_a_sum_that_its_policy_allows() -> Non
             clients[0].masked(listed, floors)
 
 
+@pytest.mark.smoke
 def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now, path = [1e9], tmp_path / "data.sums"
     monkeypatch.setattr(sum_record, "_LINES", 10)
@@ -196,7 +196,6 @@ def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch
         sum_record.SumRecord(path, "third").begin(35)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 3)
@@ -240,6 +239,7 @@ def test_edges_compare_groups_and_the_root_compares_edges() -> None:
     assert last < first and not found.troubles
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("topology", [{"n": 8}, {"n": 5, "family": "star"}])
 def test_each_client_needs_an_edge_with_three(topology: Any) -> None:
     with pytest.raises(ConfigError, match="topology"):
@@ -251,7 +251,6 @@ def test_the_terms_of_a_hierarchy_are_those_of_its_smallest_edge() -> None:
     assert terms.cohort == 3 and {Reveals.UPDATE, Reveals.METRICS} <= barred(Policy(), terms)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(
     ("course", "topology", "nodes"),

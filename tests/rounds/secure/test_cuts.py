@@ -20,6 +20,7 @@ from p2pfl.rounds.secure_settings import FIXED_BOUNDS, PRIVACY, HoodSpec
 from tests.app.host.test_former_defaults import begun_with, course
 from tests.rounds.secure.test_neighbourhood import summed
 
+pytestmark = pytest.mark.slow
 Told = list[tuple[int, SumDistorted]]
 
 
@@ -95,6 +96,7 @@ def test_older_hosts_get_automatic_bounds_only_where_they_matter() -> None:
     assert sent(privacy="secagg")["bits"] == 0  # which they refuse, instead of rounding in another way
 
 
+@pytest.mark.smoke
 def test_gossip_keeps_its_hash_and_the_bounds_of_a_run_that_has_begun(tmp_path: Path) -> None:
     now = course("dpsgd", privacy="secagg-hood")
     then = course("dpsgd", privacy="secagg-hood", secagg={"bits": 16, "clip": 4.0})

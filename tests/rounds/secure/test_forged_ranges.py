@@ -18,6 +18,7 @@ from tests.rounds.secure import test_totals
 from tests.rounds.secure.test_masked_client import Table
 from tests.rounds.secure.test_short_words import PEERS, slices, trained
 
+pytestmark = pytest.mark.slow
 __all__ = ["slices"]
 
 STRICT = Policy(require="secure-sum").floors
@@ -60,6 +61,7 @@ async def test_attempts_with_one_update_have_one_blur():
     assert (await table.begin("first")).roster.ranges == (await table.begin("second")).roster.ranges
 
 
+@pytest.mark.smoke
 def test_forged_totals_do_not_tell_near_weights_apart():
     def answer(weight, total):
         try:

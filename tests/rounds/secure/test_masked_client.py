@@ -136,6 +136,7 @@ async def test_updates_and_scores_in_the_clear_are_refused_and_told() -> None:
         await table.trainers[1].train(Train(0, params), stranger)
 
 
+@pytest.mark.slow
 async def test_every_answer_is_the_same_however_often_it_is_asked_for() -> None:
     """An answer that was lost on its way is asked for again; another one would tell something."""
     table = Table()
@@ -173,6 +174,7 @@ async def test_an_update_is_named_by_the_hash_of_its_difference() -> None:
     assert pledge.digest == f"0/{model_hash(table.params)}/{model_hash(pledge.vector.given.update - table.params)}"
 
 
+@pytest.mark.slow
 async def test_an_update_enters_another_session_only_from_its_model_and_until_it_is_revealed() -> None:
     table = Table()
     aggregator = await table.begin("first")
@@ -186,6 +188,7 @@ async def test_an_update_enters_another_session_only_from_its_model_and_until_it
     assert not (await table.ask(1, table.enlist("fourth"))).keys
 
 
+@pytest.mark.slow
 async def test_a_second_update_of_a_round_trains_on_other_batches() -> None:
     async def second_update(has_given_one: bool) -> Any:
         table = Table()
@@ -273,6 +276,7 @@ async def test_what_is_revealed_is_on_the_disk_before_it_leaves() -> None:
     assert len(aggregator.unmask()) == table.secrecy.size
 
 
+@pytest.mark.slow
 async def test_what_cannot_be_written_down_does_not_leave() -> None:
     table = Table()
     aggregator = await table.begin("first")
@@ -312,6 +316,7 @@ async def test_a_second_reveal_for_another_set_is_an_alarm() -> None:
         await table.ask(1, reveal(1))
 
 
+@pytest.mark.slow
 async def test_what_a_client_asks_of_sessions_counts() -> None:
     table = Table(SiteMinimums(sessions_per_hour=2))
     for attempt in range(5):  # without a list of members, these show nothing

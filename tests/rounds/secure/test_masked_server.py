@@ -23,6 +23,7 @@ from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 from tests.rounds.staged import Staged
 
+pytestmark = pytest.mark.slow
 SPEC = SecAggSpec(bits=20, most_examples=100)
 LOST = 3  # a seat
 
@@ -71,7 +72,6 @@ def plain(*absent: int, **settings: object) -> torch.Tensor:
     return replace(fedavg(privacy="plain", **settings), recast=recast, events=[]).play().params[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 @pytest.mark.parametrize("settings", [{}, {"weights": "equal"}, {"fraction": 0.7, "over_selection": 0.3}])
 def test_it_is_federated_averaging_but_for_rounding(privacy: str, settings: dict[str, object]) -> None:
@@ -105,6 +105,7 @@ def test_a_simulation_gives_up_a_round_of_too_few_at_last_and_the_course_goes_on
     assert played.told(CourseEnded) and not torch.equal(played.params[0], played.model.initial)
 
 
+@pytest.mark.smoke
 def test_a_course_in_which_nobody_can_ever_train_ends_with_an_error() -> None:
     played = replace(fedavg(rounds=1), **failing("enlist", *range(1, 7)))
     with pytest.raises(CourseError, match="none of 1 rounds brought an update"):
@@ -166,7 +167,6 @@ def test_nothing_that_leaves_a_client_tells_of_it() -> None:
     assert sizes[0] == sizes[1]
 
 
-@pytest.mark.slow
 def test_two_hundred_clients() -> None:
     """With neighbours by the rule: 30 for each."""
     spec = SecAggSpec(most_examples=4, bits=20, dropouts=0.05)

@@ -9,6 +9,7 @@ from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.sums.trees.updates import UpdateEncoding
 from tests.rounds.secure.test_short_words import PEERS, slices, trained
 
+pytestmark = pytest.mark.slow
 __all__ = ["slices"]
 
 
@@ -88,6 +89,7 @@ def test_an_open_course_has_narrow_words():
     assert 0.02 < (trained(8, topology)[0] - exact).norm() / exact.norm() < 0.1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "tables"),
     [

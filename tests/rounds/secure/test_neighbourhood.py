@@ -35,8 +35,8 @@ from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.neighbourhood import LeftOutSeats
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, Roles
-from tests.sweeps import slow
 
+pytestmark = pytest.mark.slow
 TORUS = build("torus", 9)
 FINE = HoodSpec(bits=24, clip=1.0)
 EACH = HoodSpec(bits=24, clip=1.0, window=1)  # each round by itself: sums of some neighbours are allowed
@@ -64,7 +64,7 @@ def recast(played: Played, kind: type[SummingMixer], *seats: int) -> Played:
     ("topology", "settings"),
     [
         (TORUS, {}),
-        slow(build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
+        (build("watts-strogatz", 9, degree=6, seed=1), {"order": "combine"}),  # where weights differ
         (build("full", 5), {"private": ("1.bias",)}),
     ],
 )
@@ -145,6 +145,7 @@ def test_sums_that_are_put_together_are_those_that_were_looked_at(spec: HoodSpec
     assert not played.told(AggregationLeft)  # nobody was even asked
 
 
+@pytest.mark.smoke
 def test_three_others_are_the_least() -> None:
     played = recast(summed(build("full", 4)), Absent, LOST - 1).play()
     assert missed(played) == {0, 1, 2}
@@ -179,7 +180,7 @@ def test_the_others_go_on_after_a_window_without_sums_and_so_does_a_node_that_re
 
 @pytest.mark.parametrize(
     ("topology", "spec"),
-    [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), slow(TORUS, FINE)],
+    [(build("full", 4), HoodSpec(window=2)), (build("full", 5), HoodSpec(colluders=3, window=1)), (TORUS, FINE)],
 )
 def test_nodes_that_can_never_sum_safely_stop_with_the_cure(topology: object, spec: HoodSpec) -> None:
     played = recast(summed(topology, spec, rounds=16, rejoin_seconds=0.0), Away, 3)
@@ -282,13 +283,13 @@ async def test_who_has_no_say_has_no_part() -> None:
             await mixer.join(ask, At(seat))
 
 
+@pytest.mark.smoke
 def test_who_comes_late_is_told_the_round_and_no_model() -> None:
     mixer = role()
     mixer.resume({"params": torch.ones_like(mixer.params), "round": 2})
     assert torch.equal(mixer._public(), mixer._learner.model.initial)
 
 
-@pytest.mark.slow
 def test_who_was_cut_off_goes_on_where_its_neighbours_are_and_links_that_break_stall_nobody() -> None:
     slow = {"devices": DeviceSpec(examples_per_second=24), "network": NetworkSpec(loss_every_seconds=60.0)}
     played = replace(summed(rounds=40), **slow)

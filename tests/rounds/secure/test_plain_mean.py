@@ -26,6 +26,7 @@ from p2pfl.sums.trees.updates import TensorSpan
 from tests.rounds.secure.test_combinations import tapped
 from tests.rounds.secure.test_masked_server import failing, fedavg, plain
 
+pytestmark = pytest.mark.slow
 PEERS = {"coordinator": "elect", "server_trains": True}
 SIZES = (12, 40, 300, 90, 20)
 DEAD = slice(0, 4)
@@ -65,7 +66,6 @@ def assert_sound(state):
         assert state[name][DEAD].numpy().tobytes() == first[name][DEAD].numpy().tobytes()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "course",
     [
@@ -103,6 +103,7 @@ def test_the_shifted_model_after_a_lost_sum_makes_no_variance_negative(monkeypat
     assert_sound(fine_tuned({"train": {"lr": 1e-4, "steps": 60}}, privacy="secagg"))
 
 
+@pytest.mark.smoke
 def test_sites_that_change_nothing_lose_no_round():
     """Their updates repeat, which a site refuses for any update but zero."""
     module = nn.Linear(6, 2)
@@ -115,6 +116,7 @@ def test_sites_that_change_nothing_lose_no_round():
     assert torch.equal(outcome.module().weight, module.weight)
 
 
+@pytest.mark.smoke
 def test_the_tensors_of_a_part_of_the_model_keep_their_own_ranges():
     model = p2pfl.prepare(
         p2pfl.from_mapping({"course": {"name": "fedavg"}, "model": {"name": "mlp", "hidden": [5]}})

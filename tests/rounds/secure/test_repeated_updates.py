@@ -9,6 +9,8 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.attempts import RoundHeldUp
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def constant_at_seat_1(monkeypatch):
@@ -24,7 +26,6 @@ def constant_at_seat_1(monkeypatch):
     monkeypatch.setattr(Learner, "fit", fit)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", ["elect", "fixed"])
 def test_a_course_ends_soon_if_it_needs_an_update_that_is_always_the_same(constant_at_seat_1, coordinator):
     run = peers(n=3, rounds=20, privacy="secagg+consistency", evaluate="none", coordinator=coordinator).run()
@@ -37,7 +38,6 @@ def test_a_course_ends_soon_if_it_needs_an_update_that_is_always_the_same(consta
     assert len({run.model(seat) for seat in range(3)}) == 1
 
 
-@pytest.mark.slow
 def test_enough_other_clients_go_on_without_it(constant_at_seat_1):
     run = peers(n=5, rounds=8, privacy="secagg+consistency", evaluate="none").run()
     counts = [event.participants for event in run.told(RoundEnded)]

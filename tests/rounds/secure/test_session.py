@@ -73,6 +73,7 @@ def test_cohorts_that_cannot_be(n: int, settings: dict[str, object], sentence: s
         FEDAVG.play(place(n=n, **settings))
 
 
+@pytest.mark.slow
 def test_terms_are_those_of_the_course() -> None:
     one = secrecy(n=6)
     assert one.terms == secrecy(n=6).terms and one.terms.resilience.active
@@ -101,6 +102,7 @@ def noisy(seat: int, session_of: str = "nonce") -> tuple[SecAggContext, Aggregat
     return found, AggregationSession("run", 0, session_of, "model", found.terms)
 
 
+@pytest.mark.slow
 async def test_clients_and_coordinator_turn_by_what_the_session_tells_all() -> None:
     """Five sums of one update, in the clear, decoded by the server of this session, and of another."""
     (secrecy, session), update = noisy(1), torch.linspace(-0.01, 0.01, noisy(1)[0].strategy.up.numel)
@@ -135,6 +137,7 @@ def test_a_weight_is_the_number_of_examples_up_to_the_courses_bound() -> None:
     assert secrecy(weights="equal").weight(3) == 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clients", "bits", "word"),
     [(4, 0, 32), (4, 8, 16), (4, 16, 16), (4, 17, 32), (64, 16, 16), (65, 16, 32), (128, 9, 16), (129, 9, 32)],

@@ -16,6 +16,8 @@ from p2pfl.sums.masked.pledges import Pledges
 from tests.rounds.kit import Roles
 from tests.rounds.secure.test_shares_server import fedavg
 
+pytestmark = pytest.mark.slow
+
 
 class Curious(Server):
     """Asks its clients in the clear, or for a session that there is not, before the course begins."""
@@ -32,6 +34,7 @@ class Curious(Server):
         await super().run(node)
 
 
+@pytest.mark.smoke
 def test_who_asks_in_the_clear_or_out_of_turn_gets_nothing() -> None:
     def recast(seat: int, roles: Roles) -> Roles:
         if seat:

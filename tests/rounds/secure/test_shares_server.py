@@ -22,6 +22,7 @@ from p2pfl.sums.protocols.threshold_shares import Sharer
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 
+pytestmark = pytest.mark.slow
 LOST = 3  # a seat
 
 
@@ -105,6 +106,7 @@ def test_more_than_sixteen_are_refused() -> None:
         fedavg(18).play()
 
 
+@pytest.mark.smoke
 def test_shares_come_in_just_the_ways_that_are_agreed() -> None:
     assert packed([memoryview(bytes(sealed_bytes(5)))] * 4).schema in agreed(5, RING)
     assert packed([memoryview(bytes(sealed_bytes(6)))] * 4).schema not in agreed(5, RING)

@@ -13,6 +13,7 @@ from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.secagg import AdvertisedKeys
 from p2pfl.sums.sliced import slicing
 
+pytestmark = pytest.mark.slow
 PEERS = {"coordinator": "elect"}
 
 
@@ -79,6 +80,7 @@ def test_followers_unmask_with_the_cipher_of_the_session(monkeypatch):
     assert torch.equal(*changes)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("has_aes", [False, True])
 def test_a_server_without_aes_instructions_gets_masks_that_it_can_draw_quickly(monkeypatch, has_aes):
     streams = []

@@ -22,6 +22,7 @@ from p2pfl.sums.trees.updates import UpdateEncoding
 from tests.sums.trees.test_update_covers import ROWS, fine_tuned, share_read
 from tests.sums.trees.updates import weighted_total
 
+pytestmark = pytest.mark.slow
 SIZE = 8000
 FEDAVG = {"name": "fedavg", "server_trains": True, "privacy": "secagg"}
 GOSSIP = {"name": "dpsgd", "privacy": "secagg-hood", "secagg": {"window": 1}}
@@ -82,6 +83,7 @@ def test_a_hub_that_trains_does_not_read_the_models_of_the_others(members, bits,
     assert abs(total / units - ROWS[:members] @ moves).max() <= members * 2 * sum(ROWS[:members])  # a unit each
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "more", "start", "factor"),
     [
@@ -102,6 +104,7 @@ def test_changes_that_are_sent_scaled_or_in_part_are_covered_too(course, more, s
     assert np.mean(distances < 1) < 0.05 and np.std(total) == pytest.approx(np.std(possible), rel=0.2)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("private", [(), ("unused",)])
 def test_neighbours_with_unequal_weights_cover_their_models(private, totals, monkeypatch):
     """The weights are 1 / (degree + 1). So without noise, 2520 times a total is a whole number of last places."""
@@ -202,6 +205,7 @@ def test_other_metrics_have_noise_in_the_last_place_of_a_float32(members):
     assert np.ptp(errors) > 2.0**-27 and np.abs(errors).max() < 2.0**-25
 
 
+@pytest.mark.smoke
 def test_the_noise_of_a_number_spans_its_last_place():
     lowest, highest = (_covered(0.7, 3, bytes([byte] * 16)) / 3 - Fraction(0.7) for byte in (0, 255))
     assert (float(lowest), float(highest)) == (-(2.0**-25), 2.0**-25)

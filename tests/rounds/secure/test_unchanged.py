@@ -6,11 +6,13 @@ import pytest
 from tests.rounds.secure.test_short_words import PEERS, slices
 from tests.rounds.secure.test_totals import FEDAVG, ROWS, play
 
+pytestmark = pytest.mark.slow
 __all__ = ["slices"]
 
 SIZE = 20_000
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("place", ["server", "peers", "slices", "additive", "threshold"])
 def test_the_updates_lack_a_tensor_that_nobody_has_changed(place, request, monkeypatch):
     if place == "slices":

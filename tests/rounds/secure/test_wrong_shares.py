@@ -14,6 +14,8 @@ from tests.rounds.election.test_finishing import dies_while_revealing
 from tests.sums.session import signer
 from tests.sums.wrong_shares import deal_wrongly, reveal_wrongly
 
+pytestmark = pytest.mark.slow
+
 
 def course(coordinator, privacy="secagg", n=4, rounds=2):
     return peers(n=n, privacy=privacy, rounds=rounds, coordinator=coordinator)
@@ -37,6 +39,7 @@ def test_the_model_is_that_of_an_honest_run(monkeypatch, coordinator, liar):
     assert [event.peer for event in run.told(UpdateMissing)] == [name(run, liar)] * 2
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("fault", "privacy", "liar"), [(reveal_wrongly, "secagg+consistency", 0), (deal_wrongly, "secagg", 2)]
 )

@@ -13,6 +13,8 @@ from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
+
 
 def played(away: dict[int, float | None], name: str = "fedavg", n: int = 5, **settings) -> Played:
     """A course whose clients are killed in round 2. `away`: seconds until each is back, by seat; None: never."""
@@ -35,7 +37,6 @@ def updates(found: Played) -> list[int]:
     return [event.participants for event in found.told(RoundEnded, 0)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [(50, 55, 60, 70), (5, 35, 40, 45), (5, 6, 7, 40), (40, 42, 44)])
 def test_an_outage_changes_no_bit_of_the_model(seconds):
     found = played(dict(enumerate(seconds, 1)))
@@ -57,13 +58,11 @@ def test_one_lost_client_is_no_outage():
     assert not found.told(RoundRepeated)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"rejoin_seconds": 2.0}, {"deadline_seconds": 20.0}, {"coordinator": "elect"}])
 def test_min_clients_holds_in_every_round(more):
     assert updates(played({1: 500, 2: None}, min_clients=3, **more))[1:] == [3] * 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("more", [{}, {"deadline_seconds": 20.0}, {"evaluate": "both"}])
 def test_min_clients_waits_only_for_clients_that_can_return(more):
     found = played({1: 500, 2: None, 3: None}, min_clients=4, **more)
@@ -71,7 +70,6 @@ def test_min_clients_waits_only_for_clients_that_can_return(more):
     assert found.told(MinimumLowered) == [MinimumLowered(4, 2)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("away", [{1: 500}, {2: None}], ids=["one that trains", "the unseen one"])
 @pytest.mark.parametrize("least", [3, 4])
 def test_clients_that_never_train_do_not_count_for_min_clients(away, least):
@@ -92,6 +90,7 @@ def test_a_secure_sum_of_too_few_clients_is_not_used():
     assert not found.told(ModelShifted)  # so nothing was revealed
 
 
+@pytest.mark.smoke
 def test_a_client_that_returns_too_late_for_its_round_is_asked_again():
     assert updates(played({1: 0.5}, min_clients=4, rejoin_seconds=0.0)) == [4] * 6
 

@@ -36,6 +36,7 @@ async def client(setup: Setup, seat: int = 1, server: int = 0) -> AsyncIterator[
         yield asking.at(seat)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, LDP, {**LDP, "mode": "cdp"}])
 @pytest.mark.parametrize("evaluate", ["server", "none"])
 async def test_metrics_are_refused_unless_clients_evaluate(privacy: dict[str, Any], evaluate: str) -> None:

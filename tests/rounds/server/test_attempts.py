@@ -19,6 +19,7 @@ from p2pfl.sums.masked.member import AggregationLeft, MaskingMember
 from p2pfl.sums.masked.pledges import Pledges
 from tests.rounds.election.peers import peers
 
+pytestmark = pytest.mark.slow
 MASKED = "secagg+consistency"
 FIXED = {"coordinator": "fixed"}
 
@@ -66,6 +67,7 @@ def test_a_fixed_server_waits_while_no_client_can_train(monkeypatch, name):
     assert run.told(RoundHeldUp) and len(sizes(run)) == 4 and all(sizes(run))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("course", [{"privacy": MASKED}, {}, FIXED])
 def test_nobody_waits_for_a_model_that_has_diverged(monkeypatch, course):
     sick(monkeypatch, {0, 1, 2}, math.inf, nan=True)

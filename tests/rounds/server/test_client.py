@@ -1,3 +1,4 @@
+import pytest
 import torch
 
 from p2pfl.algorithms.server.fedavg import FEDAVG
@@ -10,6 +11,7 @@ from p2pfl.topology.families import build
 from tests.rounds.kit import Played
 
 
+@pytest.mark.slow
 def test_a_trainer_obeys_its_server_only():
     class Usurper(Trainer):
         """A client that gives orders to another one."""

@@ -48,6 +48,7 @@ def test_the_docstrings_are_true():
     assert doctest.testmod(p2pfl.rounds.server.client_sampling).failed == 0
 
 
+@pytest.mark.slow
 @given(st.sampled_from(SAMPLERS), st.sets(st.sampled_from(SEATS)), st.sets(st.sampled_from(SEATS)), st.randoms())
 def test_a_draw_is_of_so_many_who_are_admitted_and_none_twice(name, there, known, random):
     sampler = taught(SamplerSpec(name).sampler(), sorted(known))
@@ -83,6 +84,7 @@ def test_a_weighted_draw_takes_the_first_by_weight():
     assert [counts[seat] / 4000 for seat in (1, 2, 3, 4)] == pytest.approx([1 / 8, 2 / 8, 5 / 8, 0], abs=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slow", "shares"), [(False, [3 / 4, 1 / 4]), (True, [1 / 4, 3 / 4])])
 def test_responsiveness_goes_by_the_root_of_the_time_in_both_directions(slow, shares):
     sampler = taught(Responsiveness(slow=slow), (1, 2), lambda seat: {1: 1.0, 2: 9.0}[seat])
@@ -105,6 +107,7 @@ def test_power_of_choice_takes_the_highest_losses_of_the_candidates():
     assert few.draw(SEATS, everybody, 1, Random(0)) == [12], "candidates are drawn by their examples"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weights", "share"), [("equal", 0.75), ("examples", 0.5)])
 def test_with_power_of_choice_the_examples_of_a_client_count_once(weights, share):
     """They make it likelier to be drawn, unless its update weighs more for them."""

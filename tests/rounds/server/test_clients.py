@@ -27,7 +27,8 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played
-from tests.sweeps import slow
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_docstrings_are_true():
@@ -77,20 +78,17 @@ def unhindered():
 FAR = {"knowledge": "all", "strength": 10.0}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 def test_the_mean_learns_nothing_where_two_attack(attack, how):
     assert played("mean", attack, how=how).rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 @pytest.mark.parametrize("rule", COORDINATED)
 def test_a_robust_rule_hardly_notices(rule, attack, how):
     assert played(rule, attack, how=how).rounds[-1].metrics["accuracy"] > unhindered() - 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "more"),
     [
@@ -108,7 +106,6 @@ def test_other_coordinators_withstand_attackers_as_well(course, more):
 IN_GROUPS = {"privacy": "secagg", "secagg": {"most_examples": 200, "clip": 1.0}}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["mean", "median"])
 def test_groups_that_add_up_in_secret_withstand_attackers(rule):
     """Nobody sees an update, and yet the two who attack can spoil but two of six sums."""
@@ -129,7 +126,7 @@ def test_groups_must_be_large_enough_to_hide_in():
         played("median", settings=settings)
 
 
-@pytest.mark.parametrize(("rule", "clients"), [("median", 3), slow("krum", 5), slow("bulyan", 7)])
+@pytest.mark.parametrize(("rule", "clients"), [("median", 3), ("krum", 5), ("bulyan", 7)])
 def test_who_sends_nonsense_is_one_less_to_withstand(rule, clients):
     """With just as many clients as the rule needs, of which one gives none that can be used."""
     how = {"how": {"seats": [clients]}, "topology": {"n": clients + 1}}
@@ -168,6 +165,7 @@ def test_what_clients_claim_does_not_decide_how_good_a_model_is():
     assert ended[0].metrics["client_accuracy"] < 0.95
 
 
+@pytest.mark.smoke
 def test_groups_that_all_fail_are_a_round_without_an_update():
     settings = IN_GROUPS | {"robust": {"rule": "median", "byzantine": 1, "groups": 3}, "deadline_seconds": 1e-6}
     with pytest.raises(CourseError, match="none of 8 rounds brought an update"):

@@ -20,6 +20,7 @@ from p2pfl.rounds.server.exclusion import ClientExcluded
 from tests.app.host.kit import Sites, played
 from tests.benchmarks.deadline import phones
 
+pytestmark = pytest.mark.slow
 ADAPTIVE = {"name": "fedavg", "rounds": 12, "deadline": "adaptive", "deadline_seconds": 0.1, "min_clients": 3}
 
 
@@ -48,7 +49,6 @@ def test_the_rule() -> None:
         assert found.seconds == then
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"server_trains": True, "min_clients": 4}, {"name": "scaffold"}])
 def test_a_short_start_is_doubled_and_costs_no_update(settings) -> None:
     events = []
@@ -76,7 +76,6 @@ def test_a_resumed_run_goes_on_with_its_deadline() -> None:
     assert len(set(deadlines(whole))) == 3
 
 
-@pytest.mark.slow
 async def test_hosts_commit_it_with_the_round(tmp_path) -> None:
     course = config(deadline_seconds=1000.0, rounds=6)
     sites = Sites(tmp_path, course)
@@ -86,6 +85,7 @@ async def test_hosts_commit_it_with_the_round(tmp_path) -> None:
     assert (last.state["clients.deadline"], last.state["clients.good_rounds"]) == (0.1, 1)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "settings",
     [
@@ -116,7 +116,6 @@ def good_deadline() -> float:
     return max(waits)
 
 
-@pytest.mark.slow
 def test_phones_end_within_a_factor_of_two_of_a_good_deadline() -> None:
     good = good_deadline()
     for factor in (0.01, 100):

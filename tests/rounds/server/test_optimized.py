@@ -18,6 +18,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.settings import FedAvgSettings
 
+pytestmark = pytest.mark.slow
 ADAM = {"server_optimizer": "adam", "server_lr": 0.05}
 
 
@@ -46,7 +47,6 @@ def by_hand(setup, name):
     return models
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "more"),
     [
@@ -67,7 +67,6 @@ def test_fedswa_averages_the_optimized_models():
     torch.testing.assert_close(simulate(setup).params, torch.stack(kept).mean(0), atol=1e-5, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedem", "pfedme", "fednova", "fedasync"])
 def test_plain_sgd_scales_the_step_once(name):
     half = setup_of(name, rounds=1, server_optimizer="sgd", server_lr=0.5, server_momentum=0.0)
@@ -75,12 +74,12 @@ def test_plain_sgd_scales_the_step_once(name):
     torch.testing.assert_close(simulate(half).params, (half.model.initial + whole) / 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["scaffold", "fedbuff", "feddyn"])
 def test_adam_alone_learns(name):
     assert p2pfl.simulate({"course": {"name": name, "server_optimizer": "adam"}}).rounds[-1].metrics["accuracy"] > 0.85
 
 
+@pytest.mark.smoke
 def test_its_moments_are_stored_beside_the_state_of_the_algorithm():
     setup = setup_of("scaffold", **ADAM)
     first, second = (setup.algorithm.play(setup.context(0, Inline()))[0]._central for _ in range(2))

@@ -25,6 +25,7 @@ from p2pfl.rounds.server.profiles import ClientProfile, FetchProfile
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, played
 
+pytestmark = pytest.mark.slow
 ASKS = {"ask": ["examples", "speed"], "sampler": f"{__name__}:largest", "fraction": 0.3, "rounds": 2}
 UNEQUAL = {"partition": {"scheme": "lognormal"}, "devices": {"examples_per_second": 10.0}, "train": {"epochs": 2}}
 TOLD: list[dict[int, ClientRecord]] = []
@@ -47,6 +48,7 @@ def test_the_first_draw_knows_what_the_course_asks_and_no_more(name, ask) -> Non
         assert TOLD[0][seat].seconds == pytest.approx(2 * len(shard) / 10 * ("speed" in ask))
 
 
+@pytest.mark.smoke
 def test_a_deadline_that_begins_too_short_loses_no_answer() -> None:
     TOLD.clear()
     settings = ASKS | {"deadline": "adaptive", "deadline_seconds": 0.001, "min_clients": 1}
@@ -64,7 +66,6 @@ def test_a_client_that_claims_too_many_examples_counts_as_unknown() -> None:
     }
 
 
-@pytest.mark.slow
 async def test_hosts_draw_as_a_simulation_does(tmp_path) -> None:
     config = course(course=ASKS, **UNEQUAL)
     models = await played(Sites(tmp_path, config), dict.fromkeys((1, 2, 3), ""), code=(ASKS["sampler"],))
@@ -138,7 +139,6 @@ def test_an_impossible_profile_is_no_message(values) -> None:
         ClientProfile(*values)
 
 
-@pytest.mark.slow
 def test_the_flow_of_messages_has_the_question_only_if_the_course_asks() -> None:
     asking, usual = (check_course(ALGORITHMS["fedavg"], each.course) for each in (course(course=ASKS), course()))
     assert not asking.problems

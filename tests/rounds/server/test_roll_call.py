@@ -18,8 +18,8 @@ from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.sums.minimums import SiteMinimums
 from tests.app.host.kit import Sites, course, patients
 from tests.node.kit import until
-from tests.sweeps import mostly_slow
 
+pytestmark = pytest.mark.slow
 CLOSED = (
     "hierarchical",
     "atc",
@@ -103,7 +103,6 @@ class Open:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"name": "fedbuff", "rounds": 16}])
 async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     run = Open(tmp_path, config(least=3, n=3, **settings))
@@ -121,7 +120,6 @@ async def test_clients_join_beyond_n_and_leave(tmp_path, settings):
     assert [run.nodes[name].seat for name in "bcd"] == [2, 3, 4]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
 async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privacy):
     run = Open(tmp_path, config(least=4, privacy=privacy, rounds=8))
@@ -139,7 +137,6 @@ async def test_secure_sums_follow_the_cohort_and_wait_for_three(tmp_path, privac
     assert len(run.told(AggregationFailed)) <= 1
 
 
-@pytest.mark.slow
 async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     run = Open(tmp_path, config(least=4, privacy="secagg", rounds=6, exclude_after=0))
     await run.start("hub", "a", "b")
@@ -150,7 +147,6 @@ async def test_a_site_sits_out_until_the_sum_meets_its_floor(tmp_path):
     assert (run.updates[:2], run.updates[-2:]) == ([0, 0], [4, 4])
 
 
-@pytest.mark.slow
 async def test_a_restarted_server_keeps_the_seats_and_waits_for_its_clients(tmp_path):
     run = Open(tmp_path, config(n=2))
     await run.start("hub", "a", "b", "c")
@@ -163,7 +159,6 @@ async def test_a_restarted_server_keeps_the_seats_and_waits_for_its_clients(tmp_
     assert (run.updates[4:6], run.updates[-1], run.nodes["d"].seat) == ([3, 3], 4, 4)
 
 
-@pytest.mark.slow
 async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     run = Open(tmp_path, config(least=4))
     await run.start("hub", "a", "b", "c")
@@ -179,7 +174,7 @@ async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     assert (run.updates[-8:], len(run.told(UpdateMissing))) == ([2] * 8, 1)
 
 
-@pytest.mark.parametrize("name", mostly_slow(WITH_SERVER, ["fedavg", "ditto"]))
+@pytest.mark.parametrize("name", WITH_SERVER)
 def test_without_changes_the_model_is_that_of_the_closed_course(name):
     tables = {"course": {"name": name, "rounds": 2}, "data": {"subsample": 0.1}}
     if name == "fedmd":
@@ -216,7 +211,6 @@ def test_what_needs_a_fixed_number_is_refused(tables, field):
         prepare(from_mapping({**tables, "topology": {"open": True}}))
 
 
-@pytest.mark.slow
 async def test_the_first_sites_prepare_the_data_and_later_ones_get_the_result(tmp_path):
     sizes = {"hub": 60, "a": 80, "late": 200}  # without equal rows, exactly a fifth is held out
     files = [patients(tmp_path / f"{name}.csv", n, pressure=[*map(str, range(n))]) for name, n in sizes.items()]
@@ -236,12 +230,14 @@ def test_only_a_server_has_an_open_star():
         from_mapping({"course": {"name": "dpsgd"}, "topology": {"open": True, "family": "star"}})
 
 
+@pytest.mark.smoke
 def test_init_and_host_offer_it(tmp_path):
     init_command([str(tmp_path), "--open"])
     assert load_config(tmp_path / "course.toml").topology.open
     assert host_command(["--course", "digits", "--listen", ":0", "--open"])[1].topology.open
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("trains", [False, True])
 def test_a_secure_sum_names_the_least_that_works(trains):
     course = {"name": "fedavg", "privacy": "secagg", "server_trains": trains}

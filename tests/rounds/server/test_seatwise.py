@@ -57,6 +57,7 @@ def test_by_default_it_has_the_bits_of_federated_averaging():
     assert small(whole(Seatwise), settings).play().bytes == small(FEDAVG, settings).play().bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("private", [(), ("3.weight", "3.bias")])
 def test_each_seat_trains_evaluates_and_ends_with_its_own_answer(private):
     algorithm = declared(lambda learner: shared(learner.model, private, central=Halfway)) if private else HALFWAY

@@ -32,6 +32,8 @@ from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles, fit
 
+pytestmark = pytest.mark.slow
+
 
 def prepared(tables: dict[str, Any] | None = None, **course: Any) -> Setup:
     usual = {
@@ -63,6 +65,7 @@ def test_the_server_measures_on_its_own_rows_too() -> None:
     assert metrics["client_loss"] == pytest.approx(metrics["loss"], rel=1e-5)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["scaffold", "feddyn"])
 def test_a_checkpoint_keeps_the_state_of_the_servers_client(name: str) -> None:
     setup = prepared(name=name, rounds=3)
@@ -75,7 +78,6 @@ def test_a_compressed_update_of_the_server_counts() -> None:
     torch.testing.assert_close(coded.params, simulate(prepared()).params, atol=1e-3, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sampler", ["uniform", "power-of-choice", "oort", "responsiveness", "grouped"])
 def test_the_server_is_drawn_like_a_client(sampler: str) -> None:
     outcome = simulate(prepared({"topology": {"n": 4}}, sampler=sampler, fraction=0.5, groups=2, rounds=4))
@@ -99,7 +101,6 @@ def test_courses_that_cannot_have_it_refuse_it(course: dict[str, Any]) -> None:
         prepared(**course)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_a_secure_sum_of_three_sites_gives_the_plain_model(privacy: str) -> None:
     setup = prepared(privacy=privacy, rounds=2, secagg={"bits": 24, "most_examples": 144})
@@ -164,6 +165,7 @@ class Slow(Inline):
         return await super().run(job)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 def test_a_server_that_is_late_loses_only_its_own_update(privacy: str) -> None:
     settings = FedAvgSettings(rounds=2, privacy=privacy, server_trains=True, deadline_seconds=50)

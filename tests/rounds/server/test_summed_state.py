@@ -9,6 +9,7 @@ from p2pfl.sums.sliced import slicing
 from tests.rounds.planes import ELECTED, Planes
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 COURSE = {"course.rounds": 45, "course.server_trains": True, "course.weights": "examples", "course.rejoin_seconds": 0}
 EF21 = {"compress.up.select": "top-k", "compress.up.fraction": 0.5, "compress.up.memory": "ef21"}
 SCAFFOLD = {"course.name": "scaffold"}
@@ -29,7 +30,6 @@ def assert_ends_at(planes, outcome, seats, **weights):
     assert not planes.told(StateDiffers)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", sweep(CASES, [*USUAL, ("scaffold with feedback", "fixed, masked")]), ids=", ".join)
 def test_the_dead_are_forgotten(tmp_path, case):
     planes = Planes(tmp_path)
@@ -38,7 +38,6 @@ def test_the_dead_are_forgotten(tmp_path, case):
     assert [each.seats for each in planes.told(ClientsForgotten)] == [(3,)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", sweep(CASES, [("scaffold", "fixed"), ("ef21", "fixed")]), ids=", ".join)
 def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     planes = Planes(tmp_path)
@@ -47,7 +46,6 @@ def test_a_forgotten_client_is_taken_in_again(tmp_path, case):
     assert_ends_at(planes, outcome, range(5))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", sweep(["elected", "elected, masked"], ["elected"]))
 def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1)
@@ -55,7 +53,6 @@ def test_a_dead_leader_is_forgotten_in_sums_by_slices(tmp_path, place, monkeypat
     assert_ends_at(planes, planes.run(COURSE | SCAFFOLD | PLACES[place], {0: [6.5]}), [1, 2, 3, 4])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("weights", ["examples", "equal"])
 def test_cohorts_forget_the_dead(tmp_path, weights):
     planes = Planes(tmp_path)
@@ -63,7 +60,6 @@ def test_cohorts_forget_the_dead(tmp_path, weights):
     assert_ends_at(planes, planes.run(course, {3: [9.5]}), [0, 1, 2, 4], equal=weights == "equal")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "scaffold with feedback"], ["scaffold"]))
 def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
     planes = Planes(tmp_path, rows=[30] * 5)  # so that chance decides who is late
@@ -74,7 +70,6 @@ def test_an_update_that_is_too_late_is_taken_back(tmp_path, name):
     assert_ends_at(planes, outcome, range(5))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sweep(["scaffold", "feddyn", "ef21"], ["feddyn"]))
 def test_an_open_course_takes_in_a_newcomer_and_forgets_who_leaves(tmp_path, name):
     planes = Planes(tmp_path)
@@ -83,7 +78,6 @@ def test_an_open_course_takes_in_a_newcomer_and_forgets_who_leaves(tmp_path, nam
     assert_ends_at(planes, outcome, [0, 1, 3, 4])
 
 
-@pytest.mark.slow
 def test_the_step_of_ef21_is_the_mean_over_the_survivors(tmp_path):
     """With all entries sent in each round, its estimates are exact, and it takes the steps of plain averaging."""
     plain = COURSE | {"course.name": "fedavg", "train.lr": 0.001}
@@ -103,6 +97,7 @@ def test_a_short_absence_changes_nothing(tmp_path):
     assert not planes.told(ClientsForgotten)
 
 
+@pytest.mark.smoke
 def test_a_client_that_keeps_returning_lets_the_sum_begin_again_less_and_less_often():
     contributors, restarts = Contributors(), []
     for round in range(1000):

@@ -34,6 +34,7 @@ def test_changes_count_by_their_work_and_unusable_ones_not_at_all(start):
     assert set(found.refused) == {(1, 2), (1, 3)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_neither_the_order_of_arrival_nor_a_restart_changes_a_bit(start, seed):
     rng, noise = Random(seed), torch.Generator().manual_seed(seed)

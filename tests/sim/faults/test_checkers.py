@@ -49,6 +49,8 @@ from p2pfl.topology.families import build
 from p2pfl.wire.packet import Packet
 from tests.sim.faults.kit import LeanTrial, give_up_soon
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", autouse=True)
 def settled() -> Iterator[None]:
@@ -81,7 +83,6 @@ def sentences(violations: Sequence[Violation]) -> str:
     return "\n".join(map(str, violations))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD, ADPSGD], ids=lambda course: course.name)
 @pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
 def test_where_no_bug_is_planted_all_are_silent(course: Algorithm, faults: tuple[Fault, ...]) -> None:
@@ -104,7 +105,6 @@ def test_i1_and_i2_see_an_update_that_counts_twice(monkeypatch: pytest.MonkeyPat
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k", fraction=0.1), down=DownSpec(values="uniform"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "compress"), [(FEDAVG, COMPRESSED), (SCAFFOLD, CompressSpec()), (FEDOPT, CompressSpec())]
 )
@@ -131,6 +131,7 @@ def tampered(change: Callable[[Certificate], Certificate], *invariants: str) -> 
     return check(Evidence(history, history.models[0] * 0, (0,)), invariants)
 
 
+@pytest.mark.smoke
 def test_i1_sees_a_certificate_that_names_a_peer_twice() -> None:
     def twice(sound: Certificate) -> Certificate:
         return replace(sound, contributions=(*sound.contributions, sound.contributions[-1]))
@@ -176,7 +177,6 @@ def secret(*invariants: str, recast: Callable[[object], object] = lambda role: r
     return LeanTrial(changed, settings, build("star", 7), invariants or checked(FEDAVG, settings))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("faults", [(), (Cut(0.5, 0.5, 0, 1),), (Crash(0.5, 0.9, 1),)], ids=["well", "cut", "crash"])
 def test_where_updates_are_hidden_all_are_silent(faults: tuple[Fault, ...]) -> None:
     assert not found(secret(), *faults)
@@ -211,7 +211,6 @@ class Curious(Server):
         return await super().lead(node)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bits", [16, 20])
 def test_i4_sees_what_is_not_masked(bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not found(secret("I4", bits=bits))
@@ -220,6 +219,7 @@ def test_i4_sees_what_is_not_masked(bits: int, monkeypatch: pytest.MonkeyPatch) 
     assert "seat 1 has sent an update as masked that is not masked" in sentences(violations)
 
 
+@pytest.mark.smoke
 def test_i4_sees_unmasked_words_of_16_bits_that_fill_their_ring() -> None:
     words = np.random.default_rng(0).integers(0, 1 << 16, 1001, "<u2")
     assert _share_in_clear(words.data) < 0.05
@@ -227,7 +227,6 @@ def test_i4_sees_unmasked_words_of_16_bits_that_fill_their_ring() -> None:
     assert _share_in_clear(words.data) == 1
 
 
-@pytest.mark.slow
 def test_i4_sees_an_update_in_the_clear() -> None:
     def recast(role: object) -> object:
         return as_a(Talkative, SecretTrainer)(as_a(Curious, Server)(role))
@@ -252,7 +251,6 @@ def private(mode: str, *invariants: str, course: Algorithm = FEDAVG, **spec: Any
 CRASH = Crash(0.5, 0.9, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["cdp", "ldp", "ddp"])
 def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert "I5" in private(mode).invariants and "I12" not in private(mode).invariants
@@ -260,7 +258,6 @@ def test_where_noise_is_paid_for_all_are_silent(mode: str) -> None:
     assert not found(private("ldp", course=DPSGD), CRASH)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "course", "seats"),
     [("ldp", FEDAVG, range(1, 7)), ("ddp", FEDAVG, range(1, 7)), ("cdp", FEDAVG, range(7)), ("ldp", DPSGD, range(7))],
@@ -274,7 +271,6 @@ def test_i5_sees_what_is_not_paid_for(
         assert f"seat {seat} has made 1 releases, but its ledger was charged for 0" in sentences(violations)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("course", [FEDAVG, DPSGD])
 def test_i5_counts_the_trainings_of_dp_sgd(course: Algorithm, monkeypatch: pytest.MonkeyPatch) -> None:
     assert not found(private("ldp", course=course, unit="example"), CRASH)
@@ -282,6 +278,7 @@ def test_i5_counts_the_trainings_of_dp_sgd(course: Algorithm, monkeypatch: pytes
     assert "seat 1 has trained without" in sentences(found(private("ldp", "I5", course=course, unit="example")))
 
 
+@pytest.mark.smoke
 def test_i5_sees_who_pays_too_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the second round is paid for, twice: then as much is spent as was released."""
     charge = Account.charge
@@ -309,6 +306,7 @@ def test_i5_sees_a_limit_that_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> No
     assert "seat 1 has spent epsilon" in violations and "its limit is 4" in violations
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("course", "unit"), [(FEDAVG, "example"), (DPSGD, "example"), (DPSGD, "node")])
 def test_i5_sees_a_restart_that_exceeds_the_epsilon_of_the_course(
     course: Algorithm, unit: str, monkeypatch: pytest.MonkeyPatch
@@ -350,7 +348,6 @@ def replace_one(seeds: Seeds, owner: str) -> Seeds:
     return Seeds(seeds.session, own, {owner: seeds.own[owner]}, seeds.signature)
 
 
-@pytest.mark.slow
 def test_i6_sees_a_second_reveal() -> None:
     violations = found(secret("I6", recast=as_a(RevealsForAnybody, SecretTrainer)))
     assert "seat 1 has revealed shares for two sets of clients in session" in sentences(violations)
@@ -475,6 +472,7 @@ class MovesTooFar(AdpsgdNode):
         return answer
 
 
+@pytest.mark.smoke
 def test_i12_sees_an_exchange_that_does_not_keep_the_sum() -> None:
     violations = found(trial(ADPSGD, "I12 in sum", recast=as_a(MovesTooFar, AdpsgdNode)))
     assert "although no exchange failed" in sentences(violations)
@@ -495,7 +493,6 @@ def leaky(role: object) -> object:
     return role
 
 
-@pytest.mark.slow
 def test_i12_sees_weight_that_nobody_accounts_for() -> None:
     violations = found(trial(PUSHSUM, "I12 of weights", recast=leaky))
     assert "the total push-sum weight is " in sentences(violations)

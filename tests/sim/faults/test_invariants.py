@@ -25,6 +25,7 @@ from p2pfl.sim.faults.nemesis import Crash, Lag, Rot
 from p2pfl.topology.families import build
 from tests.matrix.table import tables_of
 
+pytestmark = pytest.mark.slow
 COMPRESSED = CompressSpec(up=UpSpec(select="top-k"))
 # a trial has rows of a table, and no graph
 OF_ROWS = [name for name, entry in CATALOGUE.items() if entry.kind not in ("vertical", "tables") and name != "fedsage"]
@@ -49,7 +50,6 @@ def beyond_the_common(algorithm: Algorithm, *settings: Any) -> set[str]:
     return found - {"I3", "I7", "I8", "I11", "I16", "I17", "I18", "I19", "I20"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, pytest.param(20, marks=pytest.mark.full)])
 @pytest.mark.parametrize("name", OF_ROWS)
 def test_an_algorithm_keeps_its_invariants(name: str, seeds: int) -> None:
@@ -101,6 +101,7 @@ def test_i10_sees_a_restarted_client_that_changes_its_own_model(monkeypatch: pyt
     assert {each.invariant for each in subject.violations(0, crash)[0]} == {"I10"}
 
 
+@pytest.mark.smoke
 def test_own_models_may_differ_after_a_damaged_file() -> None:
     """The server falls back to an earlier round, so its clients train that round twice."""
     subject = trial("local")
@@ -114,6 +115,7 @@ def test_i12_allows_for_nodes_that_repeat_the_last_round_while_they_wait() -> No
     assert history.repeats and not found
 
 
+@pytest.mark.smoke
 def test_a_message_that_arrives_after_the_restart_of_its_sender_is_no_violation() -> None:
     violations, _ = trial("plexus").violations(14, [Lag(0.019, 0.129, 2, 3, 0.657), Crash(0.537, 0.615, 2, False)])
     assert not violations

@@ -45,6 +45,7 @@ from p2pfl.sim.process import Process
 from p2pfl.sim.world import World
 from p2pfl.wire.message import Message, Request
 
+pytestmark = pytest.mark.slow
 RING = Ground(4, tuple((seat, (seat + step) % 4) for seat in range(4) for step in (1, 3)), 20.0)
 
 
@@ -154,7 +155,6 @@ def test_a_cut() -> None:
     assert len(beats(world).failed) <= 1 and len(beats(world).answered) > 400
 
 
-@pytest.mark.slow
 def test_a_partition_and_a_clog_hold_up_and_let_go() -> None:
     for fault in (Partition(10.0, 12.0, (0,)), Clog(10.0, 12.0, (0,))):
         world, events, _ = beaten(fault)
@@ -193,6 +193,7 @@ def test_a_packet_that_comes_twice_ends_a_link() -> None:
     assert seat == 0 and "bytes were repeated" in reason
 
 
+@pytest.mark.smoke
 async def test_disks_become_slow_and_full_and_are_well_again() -> None:
     disk = SimulatedDisk(Random(0))
     world = World(2, lambda seat, compute: [], Inline(), disks={0: disk})
@@ -239,7 +240,6 @@ STAMPS = {
 }
 
 
-@pytest.mark.slow
 def test_no_deadline_depends_on_a_wall_clock() -> None:
     """Static: what waits goes by the clock of its loop."""
     root = Path(__file__).parents[3] / "p2pfl"
@@ -267,6 +267,7 @@ def test_a_schedule_depends_on_its_seed_only_and_ends_in_time(seed: int, kinds: 
         assert fault.what in str(fault)
 
 
+@pytest.mark.smoke
 def test_every_kind_is_drawn_and_no_other() -> None:
     for kind in FAULTS:
         drawn = {type(fault) for seed in range(30) for fault in schedule(seed, RING, [kind])}
@@ -299,6 +300,7 @@ def test_shrinking_leaves_just_the_faults_that_it_takes(needed: set[int]) -> Non
     assert {fault.seat for fault in shrink(faults, fails) if isinstance(fault, ClockJump)} == needed
 
 
+@pytest.mark.smoke
 def test_shrinking_looks_again_at_what_was_needed_before() -> None:
     """Either of two will do: only one of them is left."""
     faults = [ClockJump(float(number), float(number), number, 1.0) for number in range(4)]

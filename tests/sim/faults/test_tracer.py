@@ -29,6 +29,7 @@ def job(round: int, params: torch.Tensor | None = None) -> FitJob:
     return FitJob(model().initial if params is None else params, model(), dataset().train, TrainSpec(), 0, round)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, N - 1), st.integers(0, 9)), max_size=8))
 def test_a_model_holds_how_often_each_seat_has_trained_in_each_round(trained: list[tuple[int, int]]) -> None:

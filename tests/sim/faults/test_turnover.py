@@ -20,6 +20,7 @@ from p2pfl.topology.graph import OPEN, Topology
 from tests.sim.faults.kit import LeanTrial, give_up_soon
 from tests.sweeps import full
 
+pytestmark = pytest.mark.slow
 OPENING = ["dpsgd", "gossip-diloco", "epidemic", "adpsgd", "pushsum", "gossip-learning", "fedavg"]
 
 
@@ -34,7 +35,6 @@ def seats_with(history, kind):
     return {entry.seat for entry, _ in history.of(kind)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 def test_newcomers_finish_and_those_that_went_do_not(name):
     faults = [Arrival(1.5, 1.5, 6), Expulsion(2.0, 2.0, 3), Departure(2.5, 2.5, 1), Departure(3.0, 3.0, 2, killed=True)]
@@ -45,6 +45,7 @@ def test_newcomers_finish_and_those_that_went_do_not(name):
     assert seats_with(history, SiteRemoved) >= {0, 4, 5, 6}
 
 
+@pytest.mark.smoke
 def test_i13_sees_a_node_that_ignores_a_removal(monkeypatch):
     monkeypatch.setattr(AccessGuard, "bars", lambda self, peer_id: "")
     monkeypatch.setattr(AccessGuard, "_why_refused", lambda self, link, now: "")
@@ -53,7 +54,6 @@ def test_i13_sees_a_node_that_ignores_a_removal(monkeypatch):
     assert {each.invariant for each in violations} == {"I13"}
 
 
-@pytest.mark.slow
 def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
     give_up_soon(monkeypatch)
     monkeypatch.setattr(Overlay, "seat_of", lambda self, peer: require_seat(peer, *range(6)))
@@ -61,7 +61,6 @@ def test_i16_sees_a_node_that_accuses_a_newcomer(monkeypatch):
     assert any(each.invariant == "I16" and "accuses seat 6" in str(each) for each in violations)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "seeds"),
     [*((name, range(8, 10)) for name in OPENING), *(full(name, range(60)) for name in OPENING)],
@@ -74,7 +73,6 @@ def test_invariants_hold_while_nodes_come_and_go(name, seeds):
             assert failure is None, "\n".join(failure.lines())
 
 
-@pytest.mark.slow
 def test_fuzz_takes_turnover_only_for_an_open_course(tmp_path, capsys):
     (tmp_path / "open.toml").write_text('course.name = "dpsgd"\ntopology = { open = true, n = 5 }\n')
     assert fuzz_command([str(tmp_path / "open.toml"), "--seeds", "1", "--faults", "join,leave,remove"]) == 0

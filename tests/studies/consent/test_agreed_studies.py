@@ -20,6 +20,7 @@ from p2pfl.studies.sites.proposing import scope_of
 from tests.studies.kit import SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.service.test_guidance import BOTH, RARE
 
+pytestmark = pytest.mark.slow
 TABLE_ONE = {"course": {"name": "statistics"}, "data": {"use": ["age", "sex"]}}  # a site holds it, outside a study
 ROW = pl.int_range(200)
 NUMBERED = {name: frame if frame is None else frame.with_columns(n=ROW) for name, frame in usual_frames().items()}
@@ -59,7 +60,6 @@ async def restart(sites: MemorySites) -> None:
     await asyncio.sleep(30)
 
 
-@pytest.mark.slow
 async def test_one_approval_at_each_site_releases_the_questions_of_a_study(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         study = await proposed(sites)
@@ -121,7 +121,6 @@ async def test_a_question_outside_the_study_needs_its_own_approval(tmp_path: Pat
         assert await waiting(sites) == [job.id] and "outside" in job.waits_for["north"]
 
 
-@pytest.mark.slow
 async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"ben": None}) as sites:
         study = await agreed(sites, until=sites.now() + 200)
@@ -139,7 +138,6 @@ async def test_a_study_covers_no_other_submitter_partner_or_time(tmp_path: Path)
         assert await proposed(sites) != study
 
 
-@pytest.mark.slow
 async def test_small_differences_and_corrections_go_into_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -187,6 +185,7 @@ async def test_the_end_of_a_study_ends_its_open_jobs(tmp_path: Path, how: str) -
         assert (await asked(sites, model(), study)).state == "done"  # the rules for single jobs allow it
 
 
+@pytest.mark.smoke
 async def test_a_study_lifts_no_binding_rule(tmp_path: Path) -> None:
     async with in_memory(tmp_path, NUMBERED) as sites:
         study = await agreed(sites)
@@ -200,6 +199,7 @@ async def test_a_study_lifts_no_binding_rule(tmp_path: Path) -> None:
         assert (await asked(sites, model(), study)).state == "refused"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("rules", "policy"), [("", "example_epsilon_max = 1.0"), ("", 'require = "noise"'), ('submitters = ["east"]', "")]
 )
@@ -220,7 +220,6 @@ async def test_a_study_spares_the_second_asking_for_rare_values(tmp_path: Path) 
         assert (await asked(sites, BOTH, await agreed(sites))).state == "done"
 
 
-@pytest.mark.slow
 async def test_a_study_is_the_consent_to_answers_without_a_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"west": patients(5)}) as sites:
         study = await proposed(sites, "")
@@ -250,7 +249,6 @@ async def test_only_a_site_itself_approves_a_study(tmp_path: Path) -> None:
             east.store.add(east.store.studies[study].stored.signed, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.compatibility
 async def test_an_upgrade_answers_nothing_that_was_held(tmp_path: Path) -> None:
     """Release 0.4.0 has stored a glm that failed over rare values, then a Table 1 and a training that south holds."""
@@ -266,6 +264,7 @@ async def test_an_upgrade_answers_nothing_that_was_held(tmp_path: Path) -> None:
         assert (await sites["anna"].job(training.id)).state == "waiting"
 
 
+@pytest.mark.smoke
 async def test_a_mistake_in_a_proposal_is_named(tmp_path: Path) -> None:
     mistakes: list[dict[str, Any]] = [{"purpose": 3}, {"purpose": "x" * 301}, {"columns": []}, {"methods": [1]}]
     for given in (*mistakes, {"until": "soon"}, {"until": 30}):
@@ -278,7 +277,6 @@ async def test_a_mistake_in_a_proposal_is_named(tmp_path: Path) -> None:
                 await proposed(sites, **given)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_waits_once(

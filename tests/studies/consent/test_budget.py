@@ -14,6 +14,7 @@ from tests.studies.consent.test_agreed_studies import agreed, asked
 from tests.studies.kit import GLM, SITES, MemorySites, in_memory, signer_of
 from tests.studies.service.test_service import NOISY, charges, objections
 
+pytestmark = pytest.mark.slow
 BUDGET = "min_rows = 10\nexample_epsilon_max = 8.0"
 NOISY_GLM: dict[str, Any] = NOISY | {
     "course": {"name": "glm", "formula": "ill ~ age"},
@@ -104,6 +105,7 @@ async def test_the_odd_course_of_a_peer_stops_no_question(tmp_path: Path) -> Non
         assert (await sites.ask(GLM)).state == "done"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("setting", [{"unit": "node"}, {"deterministic_noise": True}, {"mode": "cdp"}])
 async def test_noise_that_the_budget_does_not_count_gets_no_answer(tmp_path: Path, setting: dict[str, Any]) -> None:
     async with in_memory(tmp_path) as sites:

@@ -15,6 +15,7 @@ from p2pfl.tables.sums.added import AddedBlock
 from p2pfl.tables.sums.leverage import BlockFit
 from tests.studies.kit import SITES, in_memory, patients
 
+pytestmark = pytest.mark.slow
 KINKS = {f"k{at}": f"sqrt((day - {at})^2)" for at in (298, 300, 302)}  # together they are 0 but on day 300
 TERMS = " + ".join(KINKS)
 
@@ -220,6 +221,7 @@ async def test_too_much_work_is_refused_with_a_cure(tmp_path, monkeypatch):
         assert "use fewer rounds" in (await sites.ask(course(formula="ill ~ age"))).reason
 
 
+@pytest.mark.smoke
 def test_the_support_shows_no_row_that_it_leaves_out():
     rng = np.random.default_rng(0)
     values = np.column_stack([np.ones(100), np.arange(100) == 7, rng.normal(size=100)])

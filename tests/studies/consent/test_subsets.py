@@ -22,6 +22,7 @@ from p2pfl.studies.jobs.jobs import JobView, SignedText
 from tests.studies.kit import GLM, SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.service.test_service import NOISY, assert_pooled_fit, sent
 
+pytestmark = pytest.mark.slow
 FORMULA: dict[str, Any] = {"course": {"name": "glm", "formula": "ill ~ age + kg + sex"}}
 MEANS: dict[str, Any] = {"course": {"name": "statistics"}, "data": {"use": ["age", "kg"]}}
 ROW = pl.int_range(pl.len())
@@ -175,6 +176,7 @@ async def test_a_chain_needs_the_site_that_is_never_left_out(tmp_path: Path) -> 
         assert (await approved(sites, view)).state == "done"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("sites", "answered", "exposed"),
     [
@@ -267,7 +269,6 @@ async def test_a_job_of_an_earlier_release_waits_as_before(tmp_path: Path) -> No
         assert await held_at(sites, await sites["anna"].wait(record.id, 20)) == set(SITES)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*SERVICE)
 def test_an_analyst_chooses_sites(tmp_path: Path, monkeypatch: Any, capsys: Any, caplog: Any) -> None:

@@ -25,6 +25,7 @@ def glm(formula: str = "y ~ a", **data: Any) -> str:
     return key("glm", formula, **data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "one", "other"),
     [
@@ -50,6 +51,7 @@ def test_spellings_of_the_data() -> None:
     assert key("statistics", use=["a", "b"], ranges=ranges) == key("statistics", use=["b", "a"], ranges=turned)
 
 
+@pytest.mark.smoke
 def test_different_questions_differ() -> None:
     formulas = (
         "y ~ a", "y ~ a - 1", "y ~ .", "y ~ a + b", "y ~ b + a", "y ~ a + b - b", "y ~ (a + b):c", "y ~ a + b:c",

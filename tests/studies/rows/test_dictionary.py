@@ -18,6 +18,7 @@ from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.site_file import add_data, read_site_file
 from tests.studies.kit import GLM, in_memory, patients, usual_frames
 
+pytestmark = pytest.mark.slow
 ROWS = patients(1).with_columns(
     lab=pl.when(pl.int_range(200) < 150).then(pl.int_range(200) / 8),
     seen=pl.date(2024, 1, 1) + pl.duration(days=pl.int_range(200)),
@@ -80,6 +81,7 @@ def test_an_unreadable_cell_is_told_and_stops_only_questions_that_read_it(tmp_pa
     assert not site.waits("ill ~ age"), "it does not read the corrected column"
 
 
+@pytest.mark.smoke
 def test_a_row_of_totals_is_not_published(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="line 201 looks like a total"):
         Site(tmp_path).publish(with_cell(ROWS, 199, "age", "Total"))
@@ -109,6 +111,7 @@ def test_a_site_corrects_its_dictionary(tmp_path: Path) -> None:
         site.restart()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "entry", ['{ type = "numbr" }', '{ type = "number", units = "kg" }', '{ type = "date", levels = ["a"] }', "3"]
 )
@@ -159,6 +162,7 @@ def test_a_job_cannot_change_the_reading(tmp_path: Path, data: dict[str, Any], s
     assert site.data.differing_setting(*site.courses("ill ~ age + kg + sex + seen", **data)) == setting
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("uses", [None, {}], ids=["exact", "noise"])
 def test_a_training_reads_by_the_dictionary(tmp_path: Path, uses: Any) -> None:
     rows = ROWS.select("kg", "ill", arm=pl.int_range(200) % 2, ward=pl.int_range(200) // 100)
@@ -204,6 +208,7 @@ def test_corrected_cells_hold_the_questions_that_read_them(tmp_path: Path, count
     assert not site.waits("ill ~ kg")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("renamed", [["kg"], ROWS.columns])
 def test_a_new_name_hides_no_correction(tmp_path: Path, renamed: list[str]) -> None:
     site = Site(tmp_path)
@@ -221,6 +226,7 @@ def test_a_change_of_the_dictionary_is_a_change_of_the_data(tmp_path: Path) -> N
     assert site.waits("ill ~ kg")
 
 
+@pytest.mark.smoke
 def test_a_stored_site_gets_its_dictionary_and_keeps_its_record(tmp_path: Path) -> None:
     shutil.unpack_archive(Path(__file__).parents[1] / "format-1.zip", tmp_path)
     site = Site(tmp_path / "north", patients(1))

@@ -34,6 +34,7 @@ def sets(formula="ill ~ age", persons=None, course=None, **data):
     return row_sets(config, SiteTable(COLUMNS, persons=persons), 10)
 
 
+@pytest.mark.slow
 def test_ordinary_questions_need_nobody(tmp_path):
     record = RowRecord(tmp_path, 10)
     for where in ("", "age >= 40", "sex == 'f'"):
@@ -43,6 +44,7 @@ def test_ordinary_questions_need_nobody(tmp_path):
             record.add(job)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("terms", "where"),
     [

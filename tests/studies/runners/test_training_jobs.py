@@ -18,6 +18,7 @@ from tests.studies import forking_service
 from tests.studies.kit import GLM, SERVICE, SITES, Frames, Processes, in_memory
 from tests.studies.training.test_process_group import is_gone
 
+pytestmark = pytest.mark.slow
 HEART = pl.read_csv(Path(__file__).parents[2] / "published/heart.csv")
 FRAMES = {
     name: HEART.filter(hospital=number).select("ill", "age", "male", "rate", "angina", "depression")
@@ -114,7 +115,6 @@ def assert_one_model(sites: Processes, job: str) -> Path:
     return runs["anna"]
 
 
-@pytest.mark.slow
 @real
 @preloaded
 @pytest.mark.parametrize("killed", ["north", pytest.param("east", marks=pytest.mark.full)])
@@ -147,7 +147,6 @@ def test_peers_train_with_secure_sums_beside_a_question_and_through_a_kill(tmp_p
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
     with Sites(tmp_path, FRAMES) as sites:
         long = approved(sites, course(rounds=10_000, round_seconds=1))
@@ -164,7 +163,6 @@ def test_a_cancel_frees_the_slots_for_gossip(tmp_path: Path) -> None:
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_values(tmp_path: Path) -> None:
     ward = pl.when(pl.col("age") > 50).then(pl.lit("old")).otherwise(pl.lit("young"))
     frames = {name: HEART[n::3].select("ill", "age", "rate", ward=ward) for n, name in enumerate(SITES)}
@@ -188,7 +186,6 @@ def test_a_large_model_is_published_without_the_leaders_names_paths_and_rare_val
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_path: Path) -> None:
     with Sites(tmp_path, FRAMES) as sites:
         for name in SITES:
@@ -206,7 +203,6 @@ def test_allowed_code_trains_on_the_ledger_of_the_data_and_own_models_stay(tmp_p
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
     with Sites(tmp_path, FRAMES) as sites:
         configure(sites, "north", "[training]\nmemory_gb = 0.005")  # a fork shares most of its pages
@@ -217,7 +213,6 @@ def test_a_limit_at_one_site_ends_the_job_at_all(tmp_path: Path) -> None:
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
     with Sites(tmp_path, FRAMES) as sites:
         job = approved(sites, course(name="dpsgd", rounds=8, round_seconds=0.5))
@@ -231,7 +226,6 @@ def test_gossip_pauses_while_a_site_is_away(tmp_path: Path) -> None:
 
 @real
 @preloaded
-@pytest.mark.slow
 def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) -> None:
     frames = {name: FRAMES[name].with_columns(ward=pl.format("ward-{}", "male")) for name in SITES}
     with Sites(tmp_path, {**frames, "anna": None}) as sites:
@@ -240,6 +234,7 @@ def test_a_rule_that_only_the_child_can_check_refuses_the_job(tmp_path: Path) ->
         assert view.state == "refused" and "values" in view.reason and "ward-" not in view.reason
 
 
+@pytest.mark.smoke
 async def test_no_approval_allows_code(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         view = await sites.ask(course() | {"model": {"name": "torch.nn:Identity"}})
@@ -250,7 +245,6 @@ async def test_no_approval_allows_code(tmp_path: Path) -> None:
         assert any(["model.name" in "".join((await sites[name].job(view.id)).objections) for name in SITES])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "field"),
     [

@@ -17,6 +17,7 @@ from tests.studies.consent.test_subsets import FORMULA, ask, frames, held_at, wi
 from tests.studies.kit import GLM, SITES, in_memory, patients, signer_of, usual_frames
 from tests.studies.sites.test_succession import remove
 
+pytestmark = pytest.mark.slow
 BY_SEX = {"course": {"name": "statistics", "by": "sex"}, "data": {"use": ["age"]}}
 
 
@@ -60,6 +61,7 @@ def test_a_successor_that_has_not_heard_the_votes_is_told_so(tmp_path, monkeypat
         Signatory(NodeCard(signer_of("north").peer_id, "p2pfl", "", founder, (founder,))).remove("east")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("word", ["cancel", "refuse"])
 async def test_a_site_is_told_what_runs_without_the_study(tmp_path, monkeypatch, capsys, word):
     async with in_memory(tmp_path) as sites:
@@ -89,6 +91,7 @@ async def test_the_log_has_one_short_line_for_each_question(tmp_path):
     assert jobs[1].id[:8] in log[1].line and len(log[1].line) < 140
 
 
+@pytest.mark.smoke
 def test_a_description_is_shown_by_its_columns():
     describe = {"course": {"name": "statistics"}, "data": {"label": "label", "use": ["age", "sex"]}}
     assert [*question_of(describe)] == ["columns: age, sex"]
@@ -102,6 +105,7 @@ async def test_a_list_of_sites_that_cannot_answer_says_whether_it_is_whole(tmp_p
         assert "further sites" in (await ask(sites, FORMULA)).reason
 
 
+@pytest.mark.smoke
 async def test_a_level_that_only_the_whole_tables_name_needs_consent_if_few_sites_have_it(tmp_path):
     row = pl.int_range(200)
     own = {name: patients(seed).with_columns(n=row, ward=row % 2 + 2 * (row >= 100)) for seed, name in enumerate(SITES)}

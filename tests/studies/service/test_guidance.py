@@ -13,6 +13,7 @@ from p2pfl.studies.training.published import common_report
 from tests.studies.kit import GLM, SITES, in_memory, patients
 from tests.studies.service.test_service import NOISY, states
 
+pytestmark = pytest.mark.slow
 FRAMES = [patients(seed) for seed in range(3)]
 ROW = pl.int_range(200)
 RARE = {  # a and b meet in one row of each site
@@ -22,7 +23,6 @@ RARE = {  # a and b meet in one row of each site
 BOTH = {"course": {"name": "glm", "formula": "ill ~ a + b"}}
 
 
-@pytest.mark.slow
 async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         assert ASK_AGAIN in (await sites.ask(BOTH)).reason
@@ -36,7 +36,6 @@ async def test_rare_values_need_a_person_at_each_site_for_each_job(tmp_path):
         assert ASK_AGAIN in (await sites.ask(BOTH | {"seed": 1})).reason
 
 
-@pytest.mark.slow
 async def test_a_restart_lifts_no_rule(tmp_path):
     async with in_memory(tmp_path, RARE) as sites:
         await sites.configure("north", policy="single_rows = true")
@@ -46,7 +45,6 @@ async def test_a_restart_lifts_no_rule(tmp_path):
         assert await states(sites, view.id) == {"refused"}
 
 
-@pytest.mark.slow
 async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatch, capsys):
     async with in_memory(tmp_path, RARE) as sites:
         for _ in range(2):
@@ -65,7 +63,6 @@ async def test_jobs_are_shown_with_what_a_person_decides_by(tmp_path, monkeypatc
     assert training.terms and "--data" not in "".join(training.terms)
 
 
-@pytest.mark.slow
 async def test_a_submitter_can_tell_its_mistakes_apart(tmp_path):
     async with in_memory(tmp_path) as sites:
         data = {"ranges": {"age": [20, 90]}, "labels": ["0", "1"]}
@@ -86,6 +83,7 @@ def test_table_one_counts_a_coded_column():
     assert found.tests["ill"].p == pytest.approx(chi2_contingency(counts.to_numpy()).pvalue) and "Yates" in str(found)
 
 
+@pytest.mark.smoke
 def test_a_fit_prints_the_estimate_of_each_site():
     fit = p2pfl.study(data=FRAMES).glm("kg ~ age", by_site=True)
     assert [f"{each:.4g}" in str(fit) for each in fit.frame("sites").estimate] == [True] * 3
@@ -100,6 +98,7 @@ def test_no_invitation_guesses_the_address_of_a_starting_service(tmp_path, monke
     assert not printed.out and "--address" in printed.err
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("sites", [3, 2, 0])
 @pytest.mark.parametrize("mode", ["plain", "ddp"])
 def test_a_submitter_gets_only_the_metrics_of_all_sites(tmp_path, sites, mode):

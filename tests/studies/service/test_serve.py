@@ -20,9 +20,10 @@ from tests.end_to_end.process import free_port
 from tests.studies.kit import GLM, SERVICE, SITES, Processes, patients, usual_frames
 from tests.studies.service.test_service import TABLE_ONE, assert_pooled_fit
 
-pytestmark = pytest.mark.sockets(patient=True)
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
+@pytest.mark.smoke
 def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None:
     (home := tmp_path / ("longer than the address of a socket " * 3)).mkdir()
     with Processes(home) as sites:
@@ -50,7 +51,6 @@ def test_three_sites_answer_an_analyst_and_survive_kills(tmp_path: Path) -> None
     assert not [name for name in sites if "Traceback" in (home / name / "log.txt").read_text()]
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded(*SERVICE)
 def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
     with Processes(tmp_path, dict.fromkeys(list(usual_frames())[:3])) as sites:
@@ -75,7 +75,6 @@ def test_a_new_founder_admits_a_member(tmp_path: Path) -> None:
         sites.until(lambda: {v.name for v in sites["ben"].sites() if v.is_online} == {"ben", "north", "south"})
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded(*SERVICE)
 def test_a_new_federation_outlives_its_founder(tmp_path: Path) -> None:
     def online(name: str) -> set[str]:
@@ -105,13 +104,11 @@ def test_a_new_federation_outlives_its_founder(tmp_path: Path) -> None:
     assert not [name for name in sites if "Traceback" in (tmp_path / name / "log.txt").read_text()]
 
 
-@pytest.mark.slow
 def test_without_a_service_the_client_names_the_command(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="p2pfl serve"):
         SiteClient(tmp_path).jobs()
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded(*SERVICE)
 def test_sites_without_any_port_meet_at_a_relay(tmp_path: Path) -> None:
     sites, address = Processes(tmp_path), f"127.0.0.1:{free_port()}"

@@ -23,6 +23,7 @@ from p2pfl.sums.exact.messages import FetchSumKey, bulk
 from p2pfl.wire.reveals import Reveals
 from tests.studies.kit import GLM, SITES, MemorySites, in_memory, patients, signer_of, usual_frames
 
+pytestmark = pytest.mark.slow
 TABLE_ONE = {"course": {"name": "statistics"}}
 NOISY = {
     "course": {"name": "statistics"},
@@ -77,7 +78,6 @@ async def altered(sites: MemorySites, by: str, tables: dict[str, Any], /, **chan
     return await sites[by].wait(record.id, 20)
 
 
-@pytest.mark.slow
 async def test_two_submitters_get_the_pooled_fit_and_no_sums(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         jobs = {name: await sites[name].submit(GLM, "heart") for name in ("anna", "east")}
@@ -93,7 +93,6 @@ async def test_two_submitters_get_the_pooled_fit_and_no_sums(tmp_path: Path) -> 
             await sites["anna"].node.peer(sites["north"].node.id).ask(FetchSumKey("", job_id))
 
 
-@pytest.mark.slow
 async def test_finished_jobs_never_start_again(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         view = await sites.ask(GLM)
@@ -108,7 +107,6 @@ async def test_finished_jobs_never_start_again(tmp_path: Path) -> None:
         assert [sent(sites, name, view.id) for name in SITES] == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [["east"], ["north"], [*SITES, "anna"]])
 async def test_a_restart_loses_no_job(tmp_path: Path, lost: list[str]) -> None:
     async with in_memory(tmp_path) as sites:
@@ -125,7 +123,6 @@ def charges(sites: MemorySites) -> list[int]:
     return [len((sites.home / n / "ledgers/examples-default.ledger").read_bytes().splitlines()) for n in SITES]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["east", "north"])
 async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path: Path, lost: str) -> None:
     async def left() -> float:
@@ -148,7 +145,6 @@ async def test_each_question_is_charged_once_until_the_budget_is_spent(tmp_path:
         assert charges(sites) == [2, 2, 2]
 
 
-@pytest.mark.slow
 async def test_a_kill_just_after_the_charge_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     charge, killed = Account.charge, asyncio.Event()
 
@@ -170,7 +166,6 @@ async def test_a_kill_just_after_the_charge_loses_nothing(tmp_path: Path, monkey
         assert await states(sites, job_id) == {"done"} and charges(sites) == [1, 1, 1]
 
 
-@pytest.mark.slow
 async def test_an_upgrade_refuses_another_revision_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with in_memory(tmp_path) as sites:
         job_id = await under_way(sites, GLM)
@@ -186,7 +181,6 @@ async def test_an_upgrade_refuses_another_revision_by_name(tmp_path: Path, monke
             await sites.start("north")
 
 
-@pytest.mark.slow
 async def test_a_job_for_an_absent_site_names_it_and_expires(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.stop("south")
@@ -202,7 +196,6 @@ async def test_a_job_for_an_absent_site_names_it_and_expires(tmp_path: Path) -> 
         assert not any(sent(sites, name, view.id) for name in SITES)
 
 
-@pytest.mark.slow
 async def test_the_submitter_may_leave_until_after_the_expiry(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.stop("south")
@@ -213,7 +206,6 @@ async def test_the_submitter_may_leave_until_after_the_expiry(tmp_path: Path) ->
         assert (await (await sites.start("anna")).wait(view.id, 60)).state == "done"
 
 
-@pytest.mark.slow
 async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         for step in range(8):
@@ -224,7 +216,6 @@ async def test_a_cancel_at_any_moment_stays(tmp_path: Path) -> None:
             assert not any(each.tables.contributors for each in sites.values())
 
 
-@pytest.mark.slow
 async def test_single_rows_wait_for_a_person_unless_they_are_allowed(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.configure("south", policy="single_rows = true")
@@ -247,7 +238,6 @@ async def test_single_rows_wait_for_a_person_unless_they_are_allowed(tmp_path: P
         assert [events.count(each) for each in ("submitted", "refused", "approved", "done")] == [2, 1, 1, 1]
 
 
-@pytest.mark.slow
 async def test_plain_sums_and_a_submitter_that_adds_need_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         view = await sites.ask(GLM | {"course": {"name": "glm", "privacy": "plain"}})
@@ -256,7 +246,6 @@ async def test_plain_sums_and_a_submitter_that_adds_need_a_person(tmp_path: Path
         assert await objections(sites, "north", view) == ["submitter_may_lead"]
 
 
-@pytest.mark.slow
 async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         await sites.ask(GLM)
@@ -270,7 +259,6 @@ async def test_another_set_of_sites_needs_one_approval(tmp_path: Path) -> None:
         assert_pooled_fit(await sites["anna"].result(view.id), [patients(seed) for seed in range(4)])
 
 
-@pytest.mark.slow
 async def test_invented_sites_do_not_count(tmp_path: Path) -> None:
     async with in_memory(tmp_path, {"east": patients(0), "north": patients(1), "anna": None}) as sites:
         await sites.start("south", patients(2), personal=False)
@@ -282,7 +270,6 @@ async def test_invented_sites_do_not_count(tmp_path: Path) -> None:
         assert view.state == "refused" and "partners" in view.reason and not sent(sites, "north", view.id)
 
 
-@pytest.mark.slow
 async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.studies.consent.review._DAY_SECONDS", 100)
     async with in_memory(tmp_path) as sites:
@@ -295,7 +282,6 @@ async def test_submitters_and_jobs_per_day(tmp_path: Path, monkeypatch: pytest.M
         assert (await sites.ask(GLM | {"seed": 1})).state == "done"
 
 
-@pytest.mark.slow
 async def test_jobs_read_the_frozen_copy_until_it_is_published(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         file, rows = tmp_path / "north" / "heart.csv", pl.concat([patients(1), patients(7, 60)])
@@ -318,7 +304,6 @@ def with_a_heavy_patient() -> pl.DataFrame:
     return pl.concat([patients(1), patients(8, 1).with_columns(kg=150.0)])
 
 
-@pytest.mark.slow
 async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         both = [await sites[by].submit(up_to(kg), "heart") for by, kg in (("anna", 140), ("south", 160))]
@@ -330,7 +315,6 @@ async def test_subsets_that_differ_by_one_patient_need_a_person(tmp_path: Path) 
         assert (await sites["north"].wait(held.id, 20)).state == "done"
 
 
-@pytest.mark.slow
 async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         for name in ("east", "south"):
@@ -343,7 +327,6 @@ async def test_noise_without_a_budget_does_not_pass_the_record_of_rows(tmp_path:
         assert await states(sites, view.id) == {"done"}
 
 
-@pytest.mark.slow
 async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: Path) -> None:
     async with in_memory(tmp_path, usual_frames() | {"north": with_a_heavy_patient()}) as sites:
         first, second = [await sites.ask(up_to(kg, TABLE_ONE)) for kg in (140, 160)]
@@ -353,7 +336,6 @@ async def test_an_approval_covers_only_the_objections_that_were_shown(tmp_path: 
         assert not (await sites["north"].approve(second.id)).needs_approval
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_added", [True, False])
 async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path, is_added: bool) -> None:
     old, new = (patients(1), with_a_heavy_patient())[:: 1 if is_added else -1]
@@ -366,7 +348,6 @@ async def test_a_subset_that_a_new_version_changes_by_one_patient(tmp_path: Path
         assert await objections(sites, "north", await sites.ask(up_to(160))) == ["min_rows"]
 
 
-@pytest.mark.slow
 @pytest.mark.compatibility
 async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
     """The sample has a finished glm, and a Table 1 that north has approved and south has not."""
@@ -382,7 +363,6 @@ async def test_folders_of_the_first_format_go_on(tmp_path: Path) -> None:
         assert await states(sites, again.id) == {"done"}
 
 
-@pytest.mark.slow
 async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> None:
     frames = {name: patients(seed).with_row_index(f"{name}_id") for seed, name in enumerate(SITES)}
     frames["north"] = frames["north"].rename({"age": "years"}).with_columns(secret=pl.col("kg") ** 2)
@@ -399,7 +379,6 @@ async def test_each_site_has_its_own_names_and_person_column(tmp_path: Path) -> 
         assert without_one.state == "refused"
 
 
-@pytest.mark.slow
 async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> None:
     rows = patients(1, 137).cast({"kg": pl.String})
     rows[5, "kg"] = "Mrs Smith"
@@ -415,7 +394,6 @@ async def test_errors_quote_no_cells_and_no_counts_to_peers(tmp_path: Path) -> N
             await sites.ask({**GLM, "data": {"label": "sick"}})
 
 
-@pytest.mark.slow
 async def test_a_job_decides_nothing_local(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         patients(9).write_csv(other := tmp_path / "other.csv")
@@ -446,7 +424,6 @@ async def test_nobody_decides_for_another(tmp_path: Path) -> None:
         assert (await sites["north"].job(record.id)).needs_approval
 
 
-@pytest.mark.slow
 async def test_a_majority_of_the_managers_replaces_the_founder(tmp_path: Path) -> None:
     def founders() -> set[str]:
         return {each.federation.name_of(each.federation.kept.founder) for each in sites.values()}
@@ -463,6 +440,7 @@ async def test_a_majority_of_the_managers_replaces_the_founder(tmp_path: Path) -
         assert (await sites.ask(GLM)).state == "done" and founders() == {"north"}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "line", ["partner = []", "min_rows = 5", "jobs_per_day = 'many'", "methods = ['gml']", "policy = 3", "names = 1"]
 )
@@ -483,7 +461,6 @@ def test_new_data_get_the_rules_of_policy_toml(tmp_path: Path) -> None:
             add_data(tmp_path, [pair])
 
 
-@pytest.mark.slow
 async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         cox = {"name": "cox", "formula": "Surv(kg, ill == 1) ~ log(age) + sex"}
@@ -496,7 +473,6 @@ async def test_survival_and_estimates_by_site(tmp_path: Path) -> None:
         assert b"north" in await sites["anna"].result(view.id)
 
 
-@pytest.mark.slow
 async def test_a_course_that_is_too_deep_is_never_stored(tmp_path: Path) -> None:
     async with in_memory(tmp_path) as sites:
         job = sites["anna"].store.records[(await sites.ask(GLM)).id].job

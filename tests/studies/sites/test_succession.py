@@ -10,6 +10,7 @@ from p2pfl.node.access.guard import AccessGuard
 from p2pfl.studies.jobs.jobs import DataOffer, SignedText
 from tests.studies.kit import GLM, SITES, MemorySites, in_memory, patients, signer_of, usual_frames
 
+pytestmark = pytest.mark.slow
 FRAMES = {"hub": patients(3), **usual_frames()}
 
 

@@ -14,6 +14,7 @@ import pytest
 from p2pfl.errors import CourseError
 from p2pfl.studies.training.process_group import TrainingLimits, run_limited
 
+pytestmark = pytest.mark.slow
 SLEEPERS = ["/bin/sh", "-c", "trap '' TERM; sleep 300 & echo $$ $!; wait"]
 
 
@@ -36,7 +37,6 @@ def assert_all_end(log: Path) -> None:
     until(lambda: is_gone(child) and is_gone(grandchild))
 
 
-@pytest.mark.slow
 def test_the_limit_on_time_ends_the_whole_group(tmp_path: Path) -> None:
     with pytest.raises(CourseError, match=r"training\.hours"):
         asyncio.run(run_limited(SLEEPERS, tmp_path / "log", TrainingLimits(hours=1 / 3600)))
@@ -51,7 +51,6 @@ def test_the_memory_of_a_grandchild_counts(tmp_path: Path) -> None:
     assert_all_end(tmp_path / "log")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages are shared")
 def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     forks = "import os, time; held = b'x' * 10**8; os.fork(); os.fork(); time.sleep(1)"
@@ -59,12 +58,14 @@ def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     assert asyncio.run(run_limited([sys.executable, "-c", forks], tmp_path / "log", limits)) == 0
 
 
+@pytest.mark.smoke
 def test_the_limit_holds_where_shared_pages_are_not_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(psutil.Process, "memory_full_info", Mock(side_effect=psutil.AccessDenied))
     with pytest.raises(CourseError, match=r"training\.memory_gb"):
         asyncio.run(run_limited(["sleep", "10"], tmp_path / "log", TrainingLimits(memory_gb=1e-6)))
 
 
+@pytest.mark.smoke
 def test_a_child_that_exits_leaves_nothing(tmp_path: Path) -> None:
     command = ["/bin/sh", "-c", "sleep 300 & echo $$ $!; exit 7"]
     assert asyncio.run(run_limited(command, tmp_path / "log", TrainingLimits())) == 7

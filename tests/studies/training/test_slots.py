@@ -12,6 +12,8 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.studies.training.slots import LEASE_SECONDS, SlotLeases
 
+pytestmark = pytest.mark.slow
+
 
 class Sites:
     """Three sites with one slot each. A job ends when all its sites have worked together for a long time."""
@@ -51,7 +53,6 @@ async def three() -> AsyncIterator[tuple[Sites, asyncio.TaskGroup]]:
             yield sites, group
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_jobs_that_arrive_in_any_order_run_in_turn(seed: int) -> None:
     rng = random.Random(seed)
@@ -62,6 +63,7 @@ async def test_jobs_that_arrive_in_any_order_run_in_turn(seed: int) -> None:
     assert sites.starts == dict.fromkeys("xyz", 3)
 
 
+@pytest.mark.smoke
 async def test_a_job_with_an_absent_site_gives_up_its_slots() -> None:
     async with three() as (sites, group):
         stuck = [group.create_task(sites.take_part(site, "x")) for site in "abc"]
@@ -75,7 +77,6 @@ async def test_a_job_with_an_absent_site_gives_up_its_slots() -> None:
             task.cancel()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("away", [0.1, 3, 7, 11])
 async def test_a_restart_that_breaks_the_order_blocks_no_job(away: float) -> None:
     async with three() as (sites, group):

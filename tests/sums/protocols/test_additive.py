@@ -66,6 +66,7 @@ class Table:
         return {peer: rng.integers(0, 2**64, self.size, dtype=np.uint64) for peer in self.clients}
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(n=st.integers(3, MAX_CLIENTS), data=st.data())
 def test_the_sum_is_that_in_the_clear_to_the_last_bit(n: int, data: st.DataObject) -> None:

@@ -21,6 +21,7 @@ def refusals(weights):
     return [most_share_beside(cover, weight) >= NEARLY_ALL for weight in weights]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [4, 5, 8])
 def test_nine_tenths_without_the_heaviest_other_are_refused_and_four_fifths_are_not(members):
     for weights in 10 ** np.random.default_rng(0).uniform(-2, 4, (100, members)):
@@ -29,6 +30,7 @@ def test_nine_tenths_without_the_heaviest_other_are_refused_and_four_fifths_are_
             assert share > 0.8 if refuses else share < 0.9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(10, 1, 1, 1), (10, 10, 1, 1)])
 def test_sites_that_differ_tenfold_are_accepted(sizes):
     assert not any(any(refusals(rows * np.array(sizes))) for rows in range(100, 200))

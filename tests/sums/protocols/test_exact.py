@@ -88,6 +88,7 @@ def test_a_site_refuses_a_bad_list():
             masks[0].join(listed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", range(32, 65, 4))
 @pytest.mark.parametrize("length", [0, 1, 6, 7])
 def test_narrow_counts_take_their_bits_and_add_up_under_masks(bits, length):

@@ -36,6 +36,7 @@ def rank(rows: list[list[int]]) -> int:
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_a_node_is_exposed_iff_its_unit_vector_adds_nothing_to_the_rows(data: st.DataObject) -> None:
@@ -69,6 +70,7 @@ def test_a_ring_is_exposed_to_two_and_refused_for_one() -> None:
         refuse_exposure([ring], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 5, 8])
 def test_a_complete_graph_hides_all_until_one_alone_is_honest(n: int) -> None:
     full = weights("full", n)

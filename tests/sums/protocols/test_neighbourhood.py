@@ -73,6 +73,7 @@ def hood(n: int, **settings: object) -> Hood:
     return Hood(dict.fromkeys(range(n), 1 / (n + 1)), **settings)
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(n=st.integers(3, 8), bits=st.sampled_from([16, 24]), seed=st.integers(0, 2**32 - 1))
 def test_the_sum_is_that_in_the_clear_to_the_last_bit(n: int, bits: int, seed: int) -> None:

@@ -30,6 +30,7 @@ def test_the_ranges_are_between_the_totals_and_twice_as_much(members):
     assert (ranges >= totals).all() and ranges[0] < 1.01 * totals[0] and ranges[1] == 0 and ranges[2] < 2.02 * totals[2]
 
 
+@pytest.mark.slow
 def test_neighbours_in_a_sparse_graph_are_enough():
     session, clients = shared(120, dropouts=0.05)
     assert session.server.roster.plan.degree < 119

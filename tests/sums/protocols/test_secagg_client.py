@@ -36,6 +36,7 @@ def without(survivors: list[int], seat: int) -> list[int]:
     return [index for index in survivors if index != seat]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [False, True])
 def test_a_second_different_reveal_is_refused(active: bool) -> None:
     session = play(6, active=active)
@@ -102,6 +103,7 @@ def test_confirmations_are_of_neighbours_and_of_this_set() -> None:
         client.decide(session.survivors, forged)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("survivors", "sentence"),
     [
@@ -231,6 +233,7 @@ def test_two_are_no_cohort() -> None:
         session.clients[signer(0).peer_id].share(session.adverts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("active", [True, False])
 def test_no_sum_is_told_without_the_noise_that_was_paid_for(active: bool) -> None:
     """Ten of twelve clients are enough for the masks. But with up to a tenth absent, the noise needs eleven."""

@@ -17,14 +17,15 @@ from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import Dealt, Revealed
 from tests.sums.session import STAGES, digest, play, signer
 from tests.sums.wrong_shares import change_share, split_wrongly
-from tests.sweeps import scaled, slow
+from tests.sweeps import scaled
 
 
 def lost_at(stages: tuple[str | None, ...]) -> dict[str, list[int]]:
     return {name: [seat for seat, stage in enumerate(stages) if stage == name] for name in STAGES}
 
 
-@pytest.mark.parametrize("active", [slow(False), True])
+@pytest.mark.slow
+@pytest.mark.parametrize("active", [False, True])
 def test_every_way_in_which_five_can_be_lost(active: bool) -> None:
     """Each client may be lost at any stage, or not at all. The result is the survivors' exact sum, or nothing."""
     ends, rng = Counter[str](), Random(5)
@@ -42,6 +43,7 @@ def test_every_way_in_which_five_can_be_lost(active: bool) -> None:
     assert ends["summed"] >= 6 and ends["aborted"] > 100
 
 
+@pytest.mark.slow
 @settings(max_examples=scaled(40), deadline=None)
 @given(st.integers(3, 26), st.booleans(), st.sampled_from([16, 24]), st.data())
 def test_the_sum_is_that_in_the_clear(n: int, active: bool, bits: int, data: st.DataObject) -> None:
@@ -64,6 +66,7 @@ def test_the_larger_ring() -> None:
     assert np.array_equal(large.run(), large.clear())
 
 
+@pytest.mark.slow
 def test_a_sparse_graph_with_losses_at_every_stage() -> None:
     lost = {"advertise": [0], "share": [1, 2], "mask": [3, 4], "confirm": [5], "reveal": [6]}
     session = play(130, lost, adversaries=0.05, dropouts=0.1)
@@ -88,6 +91,7 @@ def ids(*seats: int) -> list[str]:
     return [signer(seat).peer_id for seat in seats]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "liars"), [(3, 1), (4, 1), (4, 2), (5, 1), (5, 2), (9, 0), (9, 1), (9, 2), (9, 3)])
 def test_who_reveals_wrong_shares_is_named_and_a_threshold_of_right_ones_is_enough(n: int, liars: int) -> None:
     session = play(n, active=False, dropouts=0.1)
@@ -124,6 +128,7 @@ def test_wrong_shares_that_cancel_do_not_frame_the_member_whose_share_is_left_ou
     assert list(session.server.culprits) == ids(0, 2)
 
 
+@pytest.mark.slow
 def test_many_wrong_shares_in_a_sparse_graph_need_no_search(monkeypatch) -> None:
     monkeypatch.setattr(secagg_server, "recover", None)
     session = play(110, adversaries=0.05, dropouts=0.1)
@@ -148,6 +153,7 @@ def dealing(session, monkeypatch, older: list[int], cheat: int | None = None) ->
         client.share = partial(share, client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 4, 9])
 @pytest.mark.parametrize("older", [[], [2]])
 def test_who_is_dealt_a_wrong_share_is_not_blamed_for_it(monkeypatch, n: int, older: list[int]) -> None:

@@ -76,6 +76,7 @@ class Table:
         return np.sum([self.vectors[seat] for seat in self.sharers], axis=0, dtype="<u4")
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(n=st.integers(3, MAX_CLIENTS), data=st.data())
 def test_the_sum_is_that_in_the_clear_whoever_is_lost(n: int, data: st.DataObject) -> None:
@@ -145,6 +146,7 @@ def test_a_wrong_sum_is_noticed_where_there_are_more_than_it_takes() -> None:
         table.total()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("n", "wrong"), [(7, [0]), (7, [3]), (7, [6]), (16, [2, 9]), (7, [1, 5]), (16, [0, 7, 15])])
 def test_half_of_the_spare_sums_may_be_wrong(n: int, wrong: list[int]) -> None:
     table = Table(n, size=16)

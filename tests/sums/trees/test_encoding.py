@@ -19,6 +19,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend, check_values
 from tests.sums.trees.sums import LARGE, added
 
+pytestmark = pytest.mark.slow
 each_way = pytest.mark.parametrize("masked", [True, False], ids=["as integers", "plain"])
 
 
@@ -41,6 +42,7 @@ def test_a_sum_reaches_the_end_of_its_type_and_no_further(dtype, masked):
         added([np.array(most, dtype), np.array(1, dtype)], masked=masked)
 
 
+@pytest.mark.smoke
 @each_way
 def test_a_sum_of_truth_values_says_whether_any_is_true(masked):
     votes = np.random.default_rng(0).random((5, 20_000)) < 0.2
@@ -52,6 +54,7 @@ def test_a_plain_mean_of_truth_values_is_the_majority():
     assert added(votes, [1.0] * 3, masked=False).tolist() == [False, False, True]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("weights", [[1, 1, 1], [1213, 3407, 2750, 571, 9]])
 def test_a_masked_mean_of_truth_values_is_true_as_often_as_the_weights_say(weights):
     for true in range(len(weights) + 1):
@@ -165,6 +168,7 @@ def test_masks_that_do_not_cancel_are_noticed():
             added([1.0, 2.0, 3.0], [1.0] * 3, spoil=lambda total: rng.integers(0, 2**32, len(total), np.uint32))
 
 
+@pytest.mark.smoke
 @each_way
 def test_a_sum_of_floats_that_overflows_is_refused(masked):
     with pytest.raises(SumOverflow, match="h is too large for its type, f16"):

@@ -13,6 +13,7 @@ from p2pfl.sums.narrow import pieces_of
 from p2pfl.sums.trees.narrow_leaf import NarrowLeaf
 from tests.sums.trees.sums import added, masked_sum, parts_of
 
+pytestmark = pytest.mark.slow
 SHAPE = (520, 256)
 ROWS = [1213, 3407, 2750, 571]
 
@@ -79,6 +80,7 @@ def test_steps_of_one_last_place_are_kept(dtype, moved):
     assert kept == pytest.approx(1, abs=0.1)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("bits", [8, 16])
 @pytest.mark.parametrize(
     ("dtype", "stored"),
@@ -144,6 +146,7 @@ def test_two_totals_of_norms_hide_the_member_that_is_in_only_one():
     assert np.std(estimates, axis=1).mean() > 0.12
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("members", [0, 9, 1000])
 def test_ranges_with_an_impossible_number_of_members_are_refused(members):
     encoding = parts_of([torch.zeros(SHAPE)], [1], torch.zeros(SHAPE), bits=4)[-1]
@@ -152,6 +155,7 @@ def test_ranges_with_an_impossible_number_of_members_are_refused(members):
         encoding.ranges(packed_ranges(np.array([1.0, 1.0, members])))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("members", "bits"), [(8, 4), (32, 5), (128, 8)])
 def test_the_most_members_that_the_bits_allow_make_a_mean(members, bits):
     mean = masked_sum(

@@ -35,6 +35,7 @@ def errors(addends, vector):
     return [np.linalg.norm(error) / np.linalg.norm(change) for error, change in pairs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "least", "most"), [(8, 0.02, 0.07), (6, 0.07, 0.25), (4, 0.3, 1.0)])
 def test_only_the_changes_of_large_tensors_are_noisy(bits, least, most):
     addends = trained()
@@ -45,6 +46,7 @@ def test_only_the_changes_of_large_tensors_are_noisy(bits, least, most):
     assert (mean.weight, mean.loss, mean.clipped) == pytest.approx((100, 0.5, 0))
 
 
+@pytest.mark.slow
 def test_the_errors_of_many_sums_cancel():
     addends = trained()
     means = [added(encoding_of(), addends, bytes([seed])).mean.vector for seed in range(9)]
@@ -92,6 +94,7 @@ def test_a_diverged_update_is_not_sent():
         encoding_of().measurement(addend, b"")
 
 
+@pytest.mark.slow
 def test_many_totals_do_not_average_out_the_blur_of_a_site():
     addend = trained()[0]
 

@@ -27,6 +27,7 @@ def bundle_sizes(mean):
     return [len(bundle.leaves) for bundle in mean.encoding._bundles(mean.encoding._unchanged(mean.ranges))]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from([0, 3, 64, 5000, 40_000, 70_000]), st.sampled_from([0, 1e-12, 1, 1e6])),
@@ -102,6 +103,7 @@ def test_the_lowest_float_does_not_hide_the_changes_of_its_leaf(most_ranges, ste
     np.testing.assert_allclose(model_mean([trained] * 3, [ones, mask, ones]).result, trained, rtol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [32, 8])
 @pytest.mark.parametrize(
     "fixed",

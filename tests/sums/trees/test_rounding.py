@@ -15,6 +15,7 @@ from p2pfl.errors import AggregationAborted, InvalidTree
 from p2pfl.sums.trees.rounding import half_type_of
 from tests.sums.trees.sums import added
 
+pytestmark = pytest.mark.slow
 ROWS = [1213, 3407, 2750, 571, 1894, 4521, 88, 960]
 FLOATS = [torch.bfloat16, torch.float16, torch.float32, torch.float64]
 SHORT, LARGE = (40_000,), (260, 260)
@@ -71,6 +72,7 @@ def test_a_mean_of_integers_with_equal_weights_is_next_to_the_exact_one(values):
     assert abs(added(values, [2.5] * len(values)) - Fraction(sum(values), len(values))) < 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.parametrize("dtype", ["u1", "i8", "u8", "f2"])
 def test_a_mean_at_the_end_of_its_type_stays_within_it(dtype, masked):

@@ -8,6 +8,7 @@ from p2pfl.sums.trees.rounding import UnitGrid, significant_bits
 from p2pfl.sums.trees.updates import TensorSpan, UpdateEncoding, WeightedVector
 from tests.sums.trees.updates import ONE_WORD, SHORT, WIDE, added, weighted_total
 
+pytestmark = pytest.mark.slow
 ROWS = (2750, 1213, 3407, 1894, 571)
 TYPES = {24: torch.float32, 11: torch.float16, 8: torch.bfloat16}
 
@@ -102,6 +103,7 @@ def test_flags_and_counts_stay_exact(values, before):
     assert np.array_equal(summed(values * before, [values] * 3, WIDE).mean.vector, values)
 
 
+@pytest.mark.smoke
 def test_a_loss_is_covered_too():
     """Without noise, the total of the losses would be a whole number of their last places."""
     base, losses = np.zeros(1, "f"), np.float32([0.71, 0.62, 0.93]).tolist()

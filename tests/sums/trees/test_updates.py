@@ -29,6 +29,7 @@ def relative_error(found, vectors, weights):
     return np.linalg.norm(found - plain) / np.linalg.norm(plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-12, 2e-5, 1.0, 1e12])
 @pytest.mark.parametrize("weights", [(10, 10, 10), (10, 3000, 10_000_000), (0.25, 0.5, 0.0), (100,) * 600])
 def test_the_mean_is_the_plain_mean_at_any_scale(scale, weights):
@@ -62,6 +63,7 @@ def test_an_entry_that_nobody_has_changed_keeps_its_bits(is_wide, settings):
 VARIANCES = st.lists(st.sampled_from([0.0, 1e-30, 1e-12, 1e-5, 0.3, 1.0, 1e4]), min_size=6, max_size=6)
 
 
+@pytest.mark.slow
 @given(
     VARIANCES,
     st.lists(st.tuples(VARIANCES, st.integers(1, 10**7)), min_size=3, max_size=5),
@@ -72,6 +74,7 @@ def test_a_variance_never_becomes_negative(before, sites, settings):
     assert (averaged([(6, WIDE)], afters, weights, base=np.float32(before), **settings).vector >= 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"bits": 8}, {"bits": 16}, {"bits": 24}, SHORT])
 @pytest.mark.parametrize("members", [3, 4, 257])
 @pytest.mark.parametrize("sign", [1, -1])
@@ -97,6 +100,7 @@ def test_a_clip_that_the_course_sets_cuts_weighted_entries():
     assert mean.vector == pytest.approx([-1, 0.1, 0.9, 1], abs=1e-6) and mean.clipped == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clip", [0.0, 0.5])
 @pytest.mark.parametrize("based", [0, 70_000, 140_100])
 def test_a_base_may_be_shorter_than_the_vector(based, clip):
@@ -158,6 +162,7 @@ def test_the_words_of_a_tensor_follow_from_its_use(shape, is_statistic, settings
     assert sizes[1] - sizes[0] == words * span.size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("members", "limit"), [(4, 4), (4, 256), (8, 8), (32, 32), (32, 256)])
 def test_short_words_miss_a_mean_by_less_than_a_percent(members, limit, seed):
@@ -171,6 +176,7 @@ def test_short_words_miss_a_mean_by_less_than_a_percent(members, limit, seed):
     assert relative_error(found.mean.vector, vectors, weights) < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [3, 32, 64, 256])
 def test_short_words_keep_weights_losses_and_wide_tensors_exact(members):
     rng = np.random.default_rng(members)

@@ -10,6 +10,7 @@ import pytest
 from p2pfl.tables.columns.products import exact_products, exact_squares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [0, 1, 4200])
 def test_products_are_exact(rows):
     rng = np.random.default_rng(rows)

@@ -19,6 +19,7 @@ from p2pfl.tables.regression.meta_analysis import SiteEstimate, random_effects
 from tests.published.live_r import r_frame
 from tests.tables.methods.regressions import SURVIVAL, dealt, fitted, gbsg2, setup_of
 
+pytestmark = pytest.mark.slow
 RMA = "with(rma(x$b, sei = x$s, control = list(threshold = 1e-13, maxiter = 9999)), "
 RMA += "data.frame(b[1], se, ci.lb, ci.ub, pval, tau2, I2 / 100, QE, QEp))"
 
@@ -59,6 +60,7 @@ def test_a_site_fits_the_formula_with_its_reference_strata_and_weights():
     np.testing.assert_allclose(result.frame("sites")[["estimate", "error"]][::4], expected, rtol=1e-6)
 
 
+@pytest.mark.smoke
 def test_equal_errors_give_the_closed_form():
     found = random_effects([SiteEstimate("", value, 0.5, 0, 0) for value in (1.0, 2.0, 6.0)])
     assert (found.estimate, found.tau2, found.error**2, found.q) == pytest.approx((3, 7 - 0.25, 7 / 3, 56))

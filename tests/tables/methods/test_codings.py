@@ -13,6 +13,7 @@ from p2pfl.tables.sums.method import run_alone
 from tests.tables.methods.regressions import column, decoded, matrix_of, setup_of
 from tests.tables.methods.test_few_rows import ROW, SURVIVAL, method_of, patients, result_of
 
+pytestmark = pytest.mark.slow
 THIRD = ROW >= 400  # the rows of the last site
 SHORT = {"boost": {"rounds": 1}, "kmeans": {"starts": 1}}
 
@@ -38,7 +39,6 @@ def records(result):
 # -- refusals ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "cox", "kaplan-meier", "boost"])
 @pytest.mark.parametrize("events", [1, 60])
 @pytest.mark.parametrize("values", [{0: 1, 1: 2}, {0: "no", 1: "yes"}], ids=str)
@@ -48,7 +48,6 @@ def test_an_outcome_that_one_site_codes_differently_is_refused(name, events, val
         of_sites(name, recoded(frame, "y", values))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "boost", "kmeans"])
 @pytest.mark.parametrize(
     ("usual", "other", "data"),
@@ -67,7 +66,6 @@ def test_a_flag_that_one_site_codes_differently_is_refused(name, usual, other, d
         of_sites(name, recoded(frame, "smokes", dict(zip(usual, other, strict=True))), data)
 
 
-@pytest.mark.slow
 def test_values_that_do_differ_are_kept_if_they_are_listed_or_one_site_has_them_all():
     sites = recoded(patients(), "smokes", {0: 1, 1: 2})
     assert "smokes=2" in column(of_sites("glm", sites, {"categories": {"smokes": ["0", "1", "2"]}}), "p")
@@ -81,7 +79,6 @@ def test_sites_that_are_dealt_different_classes_of_one_table_are_not_refused():
     assert decoded("boost", result.encode()).design.label.values == ["0", "1", "2"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["glm", "boost"])
 def test_a_column_with_another_name_is_refused_and_the_cure_works(name):
     sites = [patients()[:200], patients()[200:400], patients()[400:].rename(columns={"smokes": "tobacco"})]
@@ -90,7 +87,6 @@ def test_a_column_with_another_name_is_refused_and_the_cure_works(name):
     assert records(of_sites(name, sites, {"drop": ["smokes", "tobacco"]})) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), [("glm", {}), ("kaplan-meier", {"by": "town"})])
 def test_a_column_that_would_mostly_count_as_other_is_refused_and_the_cure_works(name, settings):
     frame = patients().assign(town=np.where(ROW % 5 > 1, [f"T{row // 5 % 15}" for row in ROW], "Ulm"))
@@ -100,7 +96,6 @@ def test_a_column_that_would_mostly_count_as_other_is_refused_and_the_cure_works
     assert records(result_of(name, frame, SURVIVAL | listed, **settings)) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["boost", "statistics"])
 def test_too_many_columns_are_refused_before_any_sum(name, monkeypatch):
     method, tables = method_of(name, patients())
@@ -114,7 +109,6 @@ def test_too_many_columns_are_refused_before_any_sum(name, monkeypatch):
 # -- numbered classes --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize(("usual", "rare"), [(0, 1), (1, 0), (1, 2)])
 def test_events_that_are_rare_at_each_site_are_fitted(usual, rare, strict):
@@ -125,7 +119,6 @@ def test_events_that_are_rare_at_each_site_are_fitted(usual, rare, strict):
     assert records(result) == []
 
 
-@pytest.mark.slow
 def test_cox_fits_a_table_with_few_censored_rows_and_does_not_tell_their_number():
     few, fewer = (patients().assign(y=(rows <= ROW) * 1) for rows in (9, 4))
     results = [result_of("cox", each, SURVIVAL) for each in (few, fewer)]
@@ -152,7 +145,6 @@ def untidy(rows):
     return frame.assign(**gaps, town=towns)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rows", [3, 12])
 @pytest.mark.parametrize(
     ("name", "data", "expected"),
@@ -181,12 +173,12 @@ def test_each_change_has_a_record_whose_count_is_hidden_if_it_is_small(name, dat
     ]
 
 
+@pytest.mark.smoke
 def test_the_count_of_a_record_needs_persons():
     frame = untidy(12).assign(id=ROW // 3)
     assert {each[2] for each in records(result_of("boost", frame, {"person": "id"}, rounds=1))} == {None}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("step", "count"), [(0.0, 0), (7.0, int((patients()["days"] % 7 > 0).sum()))])
 @pytest.mark.parametrize(("name", "settings"), [("kaplan-meier", {}), ("cox", {"baseline": "common"})])
 def test_rounded_times_are_counted(name, settings, step, count):

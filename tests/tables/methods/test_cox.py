@@ -18,6 +18,7 @@ from p2pfl.tables.regression.estimates import CoxResult, Term
 from tests.tables.methods.regressions import SURVIVAL, column, dealt, fitted, gbsg2, matrix_of, setup_of
 from tests.tables.sums.test_engine import played, world_of
 
+pytestmark = pytest.mark.slow
 EXACT = {"baseline": "common", "min_rows": 0}
 
 
@@ -59,7 +60,6 @@ def rows_read_back(heard):
     return tuple((np.abs(true[:, None] - each).max(2) < 1e-9).any(1).sum() for each in means)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unit", [1, 90], ids=["few ties", "many ties"])
 def test_each_site_is_a_stratum_and_ties_follow_efron(unit):
     frame = gbsg2().assign(time=gbsg2()["time"] // unit)
@@ -77,7 +77,6 @@ def test_each_site_is_a_stratum_and_ties_follow_efron(unit):
     assert result.quality.metrics["concordance"] == pytest.approx((risks[:, None] > risks)[pairs].mean(), abs=1e-4)
 
 
-@pytest.mark.slow
 def test_exact_times_give_the_pooled_model_and_give_patients_away(monkeypatch):
     result, heard = overheard(monkeypatch, **EXACT)
     assert_equals(result, oracle_of(gbsg2(), result))
@@ -86,7 +85,6 @@ def test_exact_times_give_the_pooled_model_and_give_patients_away(monkeypatch):
     assert therapy == pytest.approx((-0.346278, 0.129075), abs=1e-6)
 
 
-@pytest.mark.slow
 def test_merged_times_give_no_patient_away_and_nearly_the_pooled_model(monkeypatch):
     result, heard = overheard(monkeypatch, baseline="common")
     oracle, intervals = oracle_of(gbsg2(), result), heard[-1][0].asked.intervals
@@ -95,7 +93,6 @@ def test_merged_times_give_no_patient_away_and_nearly_the_pooled_model(monkeypat
     assert rows_read_back(heard) == (0, 0)
 
 
-@pytest.mark.slow
 def test_one_site_that_does_not_allow_exact_times_gets_them_merged_for_all():
     frame = gbsg2()[["time", "cens", "pnodes"]]
     setup = setup_of("cox", frame, SURVIVAL, **EXACT)
@@ -106,6 +103,7 @@ def test_one_site_that_does_not_allow_exact_times_gets_them_merged_for_all():
     assert column(result, "estimate").equals(column(cox(frame, baseline="common", min_rows=40), "estimate"))
 
 
+@pytest.mark.smoke
 def test_a_site_refuses_questions_by_time_that_its_course_or_its_limit_forbids(monkeypatch):
     frame = gbsg2()[["time", "cens", "age"]]
     table, design = setup_of("cox", frame, SURVIVAL).tables[1], cox(frame).design
@@ -137,7 +135,6 @@ def test_a_column_that_is_constant_within_each_site_is_named_and_left_out():
     assert "beds" not in column(result, "p") and "'beds'" in result.notes[0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("baseline", ["site", "common"])
 def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(baseline):
     frame = gbsg2()[["time", "cens", "age"]].assign(cured=(1 - gbsg2()["cens"]) * (gbsg2().index % 5 == 0))
@@ -146,7 +143,6 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(base
     assert column(cox(frame, baseline=baseline, min_rows=30, l2=1.0), "high")["cured"] < 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [

@@ -14,6 +14,7 @@ from p2pfl.tables.summary.description import QUANTILES
 from tests.tables.methods.regressions import column
 from tests.tables.methods.test_few_rows import result_of
 
+pytestmark = pytest.mark.slow
 ROWS = 3000
 ROW, Z = np.arange(ROWS), np.random.default_rng(0).normal(size=ROWS)
 ILL = (np.random.default_rng(1).logistic(size=ROWS) < 3 * Z) * 1
@@ -28,7 +29,6 @@ COLUMNS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("values", COLUMNS.values(), ids=COLUMNS)
 def test_quantiles_have_the_right_ranks(values):
     (found,) = result_of("statistics", pd.DataFrame({"y": values})).columns
@@ -36,7 +36,6 @@ def test_quantiles_have_the_right_ranks(values):
         assert (values < value).mean() - 0.005 <= share <= (values <= value).mean() + 0.005
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("person", ["", "id"])
 @pytest.mark.parametrize("values", COLUMNS.values(), ids=COLUMNS)
 def test_bins_have_about_equal_sizes(values, person):
@@ -45,7 +44,6 @@ def test_bins_have_about_equal_sizes(values, person):
     assert len(cuts) == 19 and np.bincount(np.searchsorted(cuts, values[values != 0])).max() < 1.4 * ROWS / 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["boost", "forest"])
 def test_trees_predict_as_well_from_a_column_as_from_its_logarithm(name):
     def auc(values):
@@ -85,6 +83,7 @@ def test_a_time_is_rounded_up_by_a_step_or_a_small_share():
     assert ((times <= ends) & (ends - times < np.maximum(0.5, times / 2048))).all()
 
 
+@pytest.mark.smoke
 def test_with_a_site_of_an_earlier_release_all_cells_are_those_that_it_knows(monkeypatch):
     tell, answer, asked = PreparedMethod.tell, PreparedMethod.answer, []
 

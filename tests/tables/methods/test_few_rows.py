@@ -25,6 +25,7 @@ from p2pfl.tables.models.clusters import nearest, points_of
 from p2pfl.tables.sums.method import run_alone
 from tests.tables.methods.regressions import column, decoded, matrix_of, setup_of
 
+pytestmark = pytest.mark.slow
 ROWS = 600
 ROW = np.arange(ROWS)
 SURVIVAL = {"time": "days"}
@@ -94,7 +95,6 @@ def test_with_a_site_of_an_earlier_release_nothing_new_is_asked(monkeypatch):
 # -- extreme values and small counts -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rows", [[5], [5, 6, 300], range(0, 540, 60)], ids=len)
 @pytest.mark.parametrize("value", [-4e4, 1e9, 1e35])
 def test_a_regression_leaves_few_extreme_values_out_and_says_so(rows, value):
@@ -119,7 +119,6 @@ def test_an_outlier_of_one_group_hides_the_means_of_two():
     assert [each is None for each in described(result, "level").mean] == [False, True, True, False]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_skewed_columns_and_flags_that_follow_the_sites_keep_their_means(seed):
     rng = np.random.default_rng(seed)
@@ -128,14 +127,12 @@ def test_skewed_columns_and_flags_that_follow_the_sites_keep_their_means(seed):
     assert [each.mean[0] for each in result_of("statistics", frame).columns] == pytest.approx(frame.mean().tolist())
 
 
-@pytest.mark.slow
 def test_trees_publish_no_means_and_kmeans_leaves_a_rare_flag_out():
     frame = patients().assign(rare=(ROW < 3) * 1)
     assert {(each.mean, each.deviation) for each in result_of("boost", frame, rounds=1).design.features} == {(0, 0)}
     assert "rare" not in result_of("kmeans", frame, starts=1).design.terms()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "data"), [("glm", {"label": "age"}), ("cox", SURVIVAL), ("kaplan-meier", SURVIVAL)])
 def test_a_result_is_the_same_whether_one_row_or_two_are_incomplete(name, data):
     complete = patients().drop([7, 8])
@@ -173,7 +170,6 @@ RARE_CELLS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("columns", "settings"), RARE_CELLS.values(), ids=RARE_CELLS)
 def test_a_strict_site_stops_a_regression_before_any_value_is_added(columns, settings, monkeypatch):
     frame = patients().assign(**columns)
@@ -183,7 +179,6 @@ def test_a_strict_site_stops_a_regression_before_any_value_is_added(columns, set
         result_of("glm", frame, strict=True, **settings)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", RARE_CELLS)
 def test_no_covariance_shows_a_rare_cell(case):
     columns, settings = RARE_CELLS[case]
@@ -191,7 +186,6 @@ def test_no_covariance_shows_a_rare_cell(case):
     assert result_of("glm", frame, l2=1.0, **settings).covariance is None
 
 
-@pytest.mark.slow
 def test_a_strict_site_allows_cox_with_weights_strata_and_entry():
     frame = patients().assign(w=2 + np.sin(ROW), start=patients()["days"] * THIRD / 2)
     settings = {"weight": "w", "entry": "start", "strata": ["town"], "ph_test": "log"}
@@ -199,7 +193,6 @@ def test_a_strict_site_allows_cox_with_weights_strata_and_entry():
     np.testing.assert_allclose(strict.covariance, usual.covariance, rtol=1e-8)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "data"), [("glm", {}), ("glm", {"label": "age"}), ("cox", SURVIVAL)])
 def test_without_rare_cells_a_strict_site_changes_no_estimate(name, data):
     odd = {"empty": np.nan, "same": np.where(THIRD, 7.5, np.nan), "id": [f"P{row}" if row % 2 else None for row in ROW]}
@@ -252,7 +245,6 @@ def fewest_persons(places):
     return pd.Series(ROW[: len(places)] // 5).groupby(places).nunique().min()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["statistics", "boost", "forest", "glm", "cox", "kaplan-meier", "kmeans"])
 def test_neither_the_ids_nor_a_value_of_few_persons_are_named(name):
     frame = visits().assign(ward=visits()["ward"].mask(ROW % 2 * (ROW > 15) > 0, "Other"))
@@ -294,7 +286,6 @@ def test_quantiles_and_correlations_need_persons():
     assert [own.correlations[0][-1][-2] is None for own in (rows, persons)] == [False, True]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "data"), [("boost", {}), ("forest", {}), ("boost", {"label": "age", "task": "regression"})]
 )
@@ -336,7 +327,6 @@ def test_rare_cells_count_persons():
         result_of("glm", frame, PERSON, strict=True)
 
 
-@pytest.mark.slow
 def test_robust_errors_take_a_person_as_a_cluster_and_others_get_a_note():
     frame = visits().drop(columns="ward")
     result = result_of("glm", frame, PERSON, errors="robust")
@@ -357,7 +347,6 @@ def test_steps_of_curves_and_intervals_of_cox_have_min_rows_persons():
     assert 2 < int(notes[0].partition("merged into")[2].split()[0]) <= events["id"].nunique() / 10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["statistics", "glm", "cox", "kaplan-meier", "kmeans"])
 def test_with_one_row_for_each_person_nothing_changes(name):
     frame = patients().assign(id=ROW)
@@ -368,6 +357,7 @@ def test_with_one_row_for_each_person_nothing_changes(name):
 # -- the defaults of boost ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_a_course_that_sets_depth_or_bins_has_the_released_value_of_the_other():
     def hashed(**settings):
         return course_hash(from_mapping({"course": {"name": "boost", **settings}}))
@@ -375,7 +365,6 @@ def test_a_course_that_sets_depth_or_bins_has_the_released_value_of_the_other():
     assert hashed(depth=3) == hashed(depth=3, bins=256) != hashed(bins=32) == hashed(depth=6, bins=32)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "shown"), [({}, False), ({"depth": 6}, True)])
 def test_by_default_no_row_is_alone_in_a_cell_of_every_column(settings, shown, monkeypatch):
     values, heard, advance = np.random.default_rng(1).normal(size=(900, 5)), [], PreparedMethod.advance

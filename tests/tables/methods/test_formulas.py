@@ -18,6 +18,7 @@ from p2pfl.tables.sums.method import run_alone
 from tests.published.live_r import r_frame
 from tests.tables.methods.regressions import column, decoded, fitted, setup_of
 
+pytestmark = pytest.mark.slow
 BIRTHS = pd.read_csv(Path(__file__).parents[2] / "published" / "r" / "birthwt.csv")
 ESTIMATES = "data.frame(estimate = coef(m), error = sqrt(diag(vcov(m))))"
 
@@ -40,7 +41,6 @@ def assert_equal(result, expected):
         assert column(result, field).tolist() == pytest.approx(expected[field].tolist(), rel=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -86,14 +86,12 @@ def test_start_stop_and_clusters_equal_r():
     assert_equal(result, r_frame(f"m <- coxph({formula} + strata(site), d, eps=1e-11); {ESTIMATES}", frame))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("right", "by"), [("1", ""), ("smoke", "smoke")])
 def test_kaplan_meier_equals_the_course_with_settings(right, by):
     expected = fit("", BIRTHS, "kaplan-meier", {"label": "low", "time": "age"}, by=by)
     assert fit(f"Surv(age, low) ~ {right}", BIRTHS, "kaplan-meier").curves == expected.curves
 
 
-@pytest.mark.slow
 def test_the_linear_predictor_gives_the_scores_of_the_model():
     formula = "low ~ C(race):age + I(ftv > 0):log(lwt) + ns(lwt, [120], [80, 250]) * C(smoke, ref=1) + offset(log(age))"
     result = fit(formula)
@@ -123,6 +121,7 @@ def test_a_bad_formula_is_refused_when_the_course_is_read(formula):
         from_mapping({"course": {"name": "glm", "formula": formula, "weight": "w"}, "data": {"person": "id"}})
 
 
+@pytest.mark.smoke
 def test_a_condition_has_a_slope_for_either_group():
     result = fit("age ~ I(lwt > 120):lwt")
     assert list(column(result, "p").index) == ["(intercept)", "I(lwt > 120)=FALSE:lwt", "I(lwt > 120)=TRUE:lwt"]
@@ -173,7 +172,6 @@ def crossed(shared):
     return pd.DataFrame({"y": draws.normal(size=600), "a": a, "b": b, "dose": b * draws.random(600), "c": row % 2})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("right", ["a * b", "C(a) * C(b)", "I(10 + 5 * a):I(1 - b)", "a * dose"])
 def test_each_cell_of_an_interaction_needs_min_rows(right):
     assert fit(f"y ~ {right}", crossed(10), min_rows=10).rows == 600
@@ -182,7 +180,6 @@ def test_each_cell_of_an_interaction_needs_min_rows(right):
             fit(f"y ~ {right}", frame, min_rows=10, privacy=privacy)
 
 
-@pytest.mark.slow
 def test_a_rare_cell_of_an_interaction_and_another_flag_stays_hidden():
     formula = "y ~ I(1 - a) * I(1 - b) + c"
     assert fit(formula, crossed(20), min_rows=10).covariance

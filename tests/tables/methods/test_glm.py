@@ -20,6 +20,7 @@ from p2pfl.tables.methods.glm import GlmLearner, GlmSettings
 from p2pfl.tables.regression.estimates import GlmResult
 from tests.tables.methods.regressions import column, dealt, fitted, heart, matrix_of, setup_of
 
+pytestmark = pytest.mark.slow
 FAMILIES = {"binomial": sm.families.Binomial, "gaussian": sm.families.Gaussian, "poisson": sm.families.Poisson}
 HEART = {"label": "ill", "categories": {"pain": [], "ecg": []}}
 
@@ -58,7 +59,6 @@ def refit(model, **options):
     return model.fit(model.fit(tol=1e-13).params, tol=1e-13, **options)
 
 
-@pytest.mark.slow
 def test_heart_gives_the_pooled_logistic_regression():
     result, pooled = fitted("glm", hospitals(), HEART), heart().astype({"pain": str, "ecg": str})
     assert_equals(result, refit(sm.GLM(pooled["ill"], matrix_of(pooled, result), sm.families.Binomial())))
@@ -67,7 +67,6 @@ def test_heart_gives_the_pooled_logistic_regression():
     assert (result.rows, result.dropped, result.quality.rows) == (740, 0, 740)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("errors", ["model", "robust"])
 @pytest.mark.parametrize("family", FAMILIES)
 def test_weights_offsets_and_missing_cells_are_treated_as_by_statsmodels(family, errors):
@@ -85,7 +84,6 @@ def test_weights_offsets_and_missing_cells_are_treated_as_by_statsmodels(family,
     assert np.isnan(scores[::31]).all()
 
 
-@pytest.mark.slow
 def test_the_family_follows_from_the_label_and_the_event_is_shown():
     frame = people().replace({"y": {0: "well", 1: "ill"}})
     usual, chosen = glm(frame), glm(frame, event="ILL")
@@ -94,7 +92,6 @@ def test_the_family_follows_from_the_label_and_the_event_is_shown():
     assert (usual.family, glm(people("poisson")).family) == ("binomial", "gaussian")
 
 
-@pytest.mark.slow
 def test_each_site_but_the_first_gets_an_intercept():
     result = fitted("glm", hospitals(), HEART, site_intercepts=True)
     pooled = heart().astype({"pain": str, "ecg": str})
@@ -103,14 +100,12 @@ def test_each_site_but_the_first_gets_an_intercept():
     assert_equals(result, refit(sm.GLM(pooled["ill"], matrix_of(pooled, result), sm.families.Binomial())))
 
 
-@pytest.mark.slow
 def test_intercepts_of_sites_need_the_consent_of_each():
     terms = terms_of(setup_of("glm", hospitals(), HEART, site_intercepts=True).config)
     found = [breaches(Policy(site_statistics=allowed), terms, SiteFacts()) for allowed in (False, True)]
     assert [[breach.rule for breach in each if breach.binding] for each in found] == [["site_statistics"], []]
 
 
-@pytest.mark.slow
 def test_a_collinear_term_is_named_and_left_out_as_in_r():
     frame = people().assign(south=(people()["town"] == "Ulm") * 1, days=people()["year"] * 365.25 + 7)
     result = glm(frame)
@@ -119,7 +114,6 @@ def test_a_collinear_term_is_named_and_left_out_as_in_r():
         assert any(all(name in note for name in pair) for note in result.notes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "telling"),
     [
@@ -139,7 +133,6 @@ def test_a_separating_column_is_named_and_the_penalty_that_is_advised_works(fami
     np.testing.assert_allclose(gradient, estimates * scales * (estimates.index != "(intercept)"), atol=1e-7)
 
 
-@pytest.mark.slow
 def test_separation_does_not_name_the_class_that_the_rows_lack():
     frame = people().assign(never=lambda frame: (frame["y"] == 0) * (frame.index % 4 == 0) * 1)
     with pytest.raises(CourseError, match=r"of 'never' .*'y'") as refusal:
@@ -147,12 +140,10 @@ def test_separation_does_not_name_the_class_that_the_rows_lack():
     assert "y=1" not in str(refusal.value)
 
 
-@pytest.mark.slow
 def test_a_note_ranks_the_columns_with_missing_cells():
     assert "in 'dose', 'town'" in glm(people()).notes[0]
 
 
-@pytest.mark.slow
 def test_counts_that_vary_too_much_get_a_note_with_their_dispersion():
     usual = people("poisson").dropna()
     wide = usual.assign(y=usual["y"] * (usual.index % 3) * 3)
@@ -162,7 +153,6 @@ def test_counts_that_vary_too_much_get_a_note_with_their_dispersion():
     assert glm(usual, family="poisson").notes == glm(wide, family="poisson", errors="robust").notes == []
 
 
-@pytest.mark.slow
 def test_a_step_that_overshoots_is_halved():
     rng = np.random.default_rng(0)
     frame = pd.DataFrame({"flag": (np.arange(3000) % 200 == 0) * 1})
@@ -171,7 +161,6 @@ def test_a_step_that_overshoots_is_halved():
     assert column(glm(frame, family="poisson"), "estimate")["flag"] == pytest.approx(np.log(means[1] / means[0]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "term"), [(3, False), (12, True)])
 def test_rare_values_get_a_term_together_or_count_as_the_reference(rows, term):
     frame = people().dropna().reset_index(drop=True)
@@ -185,7 +174,6 @@ def test_rare_values_get_a_term_together_or_count_as_the_reference(rows, term):
 FEW = np.arange(400) % 100 == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [
@@ -220,11 +208,11 @@ def test_bad_input_gets_a_sentence(columns, settings, error, words):
         glm(people().assign(**columns), **settings)
 
 
+@pytest.mark.smoke
 def test_a_flag_that_is_rare_only_at_each_site_is_fine_under_masks():
     assert "gene" in column(glm(people().assign(gene=(np.arange(400) % 20 == 1) * 1)), "p")
 
 
-@pytest.mark.slow
 def test_the_file_and_the_forest_plot_have_the_odds_ratios_and_names_stay_text():
     result = glm(people().drop(columns="dose").rename(columns={"year": "=1+1"}))
     written = pd.read_csv(io.BytesIO(result.files()["coefficients.csv"]))
@@ -236,7 +224,6 @@ def test_the_file_and_the_forest_plot_have_the_odds_ratios_and_names_stay_text()
     assert "town=Bonn" in result.shown().legend
 
 
-@pytest.mark.slow
 def test_a_site_keeps_its_own_limit_and_a_malformed_result_is_refused():
     result, learner = glm(people()), GlmLearner(GlmSettings())
     table = setup_of("glm", dealt(people()), {"label": "y"}).tables[1]

@@ -21,6 +21,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.sums.method import UnmaskedAnswer, run_alone
 
+pytestmark = pytest.mark.slow
 ROWS = 60
 USUAL = ("Male", "Female")
 
@@ -58,6 +59,7 @@ def test_every_kind_of_method_refuses_another_coding(name):
         notes([USUAL, USUAL, ("M", "F")], man("sex == 'Male'"), name)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("usual", "other", "data"),
     [
@@ -206,6 +208,7 @@ def test_a_host_holds_its_columns_against_those_of_the_hub(tmp_path):
     assert host(min_rows=30).description(setup, 0).inputs[0].named == ("0",)
 
 
+@pytest.mark.smoke
 def test_with_noise_only_the_sites_own_user_is_told(tmp_path):
     data = {"where": "sex != 'Femal'", "use": ["age"], "ranges": {"age": [0, 99], "y": [0, 20]}}
     config = training(tmp_path, [USUAL] * 3, data, privacy={"mode": "ldp", "unit": "example", "epsilon": 1.0})

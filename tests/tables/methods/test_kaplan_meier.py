@@ -12,6 +12,8 @@ from p2pfl.errors import ConfigError, CourseError
 from tests.published.live_r import r_frame
 from tests.tables.methods.regressions import SURVIVAL, fitted, gbsg2
 
+pytestmark = pytest.mark.slow
+
 
 def curves(frame, **settings):
     return fitted("kaplan-meier", frame, SURVIVAL, **settings)
@@ -71,7 +73,6 @@ def test_a_group_with_few_events_has_no_curve_and_a_rare_one_is_left_out():
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "settings", "error", "words"),
     [
@@ -106,6 +107,7 @@ def test_cumulative_incidence_and_numbers_at_risk_equal_r_on_mgus2():
     assert steps["events"].min() >= 10 and len(steps.drop(columns="events").merge(exact.frame())) == len(steps) > 40
 
 
+@pytest.mark.smoke
 def test_without_censoring_the_incidence_is_a_binomial_share():
     frame = pd.DataFrame({"time": np.arange(120) // 6 + 1, "cens": [*"abb" * 40]})
     result = fitted("kaplan-meier", frame, SURVIVAL | {"labels": [*"abc"]}, censored="c", event="a", min_rows=0)

@@ -16,6 +16,8 @@ from p2pfl.tables.columns.design import Design, Feature
 from p2pfl.tables.methods.kmeans import KmeansSettings, Lloyd
 from p2pfl.tables.models.clusters import Clusters, first_centres
 
+pytestmark = pytest.mark.slow
+
 
 def clustered(frame, n=4, family="star", **settings):
     course = {"course": {"name": "kmeans", **settings}, "topology": {"n": n, "family": family}}
@@ -61,6 +63,7 @@ def test_a_run_that_is_too_short_says_so():
     assert "course.rounds" in clustered(load_wine(as_frame=True).data, rounds=1).notes[0]
 
 
+@pytest.mark.smoke
 def test_bad_settings_questions_and_results_are_refused():
     with pytest.raises(ConfigError, match=r"course\.clusters"):
         KmeansSettings(clusters=0)

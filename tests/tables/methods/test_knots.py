@@ -17,6 +17,7 @@ from p2pfl.tables.sums.method import run_alone
 from tests.tables.methods.regressions import column, decoded, fitted
 from tests.tables.methods.test_formulas import fit, method_of, sites
 
+pytestmark = pytest.mark.slow
 DRAWS = np.random.default_rng(0)
 X = DRAWS.lognormal(size=300) + np.arange(300) % 3  # each site has other quantiles
 ROWS = pd.DataFrame({"x": X, "y": np.sin(X) + DRAWS.normal(size=300), "id": np.argsort(np.argsort(X)) // 6})
@@ -55,12 +56,14 @@ def test_a_site_can_review_the_values_that_it_would_name():
     assert named_values(method, tables[0], 10) == [("side", "left"), ("side", "right")]
 
 
+@pytest.mark.smoke
 def test_the_bounds_count_persons():
     frame = ROWS.assign(id=ROWS.id * 3 + ROWS.index % 3)
     low = numbers(fit("y ~ ns(x, df = 2)", frame, data={"person": "id"}))[1]
     assert frame.id[low + 1e-3 >= X].nunique() >= 10
 
 
+@pytest.mark.smoke
 def test_a_strict_site_adds_no_small_count_whatever_it_is_asked():
     method, tables = method_of("y ~ ns(x, df = 3)", ROWS)
     question = b"k" + msgspec.msgpack.encode(_KnotSearch(0, {"ns(x)": np.linspace(0, 30, 5000).tolist()}))
@@ -81,7 +84,6 @@ def test_knots_that_do_not_part_the_rows_are_refused(right):
         fit(f"y ~ {right}", ROWS)
 
 
-@pytest.mark.slow
 def test_masked_sites_and_their_own_estimates_share_the_knots():
     result = fitted("glm", sites(ROWS), {}, formula="y ~ ns(x, df = 2)", by_site=True)
     assert spelling(result) == spelling(fit("y ~ ns(x, df = 2)", ROWS))

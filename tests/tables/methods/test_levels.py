@@ -21,6 +21,7 @@ from p2pfl.tables.methods.questions import names_of
 from p2pfl.tables.summary.described import DescribedColumns
 from p2pfl.tables.sums.method import run_alone
 
+pytestmark = pytest.mark.slow
 ROWS = 120
 DEAD = {0: "Survived", 1: "Died"}
 PAIN = {1: "none", 2: "mild", 3: "bad"}
@@ -116,6 +117,7 @@ def test_under_noise_the_listed_classes_must_not_contradict_the_codes():
     method_of(sites, {"name": "glm", "server_trains": True, "event": "Died"}, data, privacy=privacy)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "course",
     [
@@ -141,6 +143,7 @@ def test_the_first_level_is_the_reference():
         assert list(fit([spelt(rows(0), pain=PAIN), site], "days ~ pain"))[1:] == ["pain=mild", "pain=bad"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("labels", [PAIN, {1: "none", 3: "bad"}], ids=["all", "some"])
 def test_a_quantity_is_read_from_the_codes_if_they_agree(labels):
     first, expected = with_labels(rows(0), pain=labels), fit([rows(0), rows(1)], "pain ~ drug")
@@ -179,6 +182,7 @@ def computed(expression, cells):
     return Evaluator(table.columns, len(table)).value(parse(expression)).cells.tolist()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("labels", [{1: "No", 2: "Yes"}, {1: "No"}], ids=["all", "some"])
 def test_a_labelled_column_keeps_its_codes_and_labels_within_an_expression(labels):
     cells = with_labels(pl.DataFrame({"x": [1, 2, None]}), x=labels)

@@ -17,6 +17,8 @@ from p2pfl.tables.columns.design import Design
 from p2pfl.tables.methods.preparing import PreparedMethod, TableLearner, Wanted
 from p2pfl.tables.sums.method import Question, TableSettings, run_alone
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Echo(TableLearner):
@@ -109,6 +111,7 @@ def test_flags_and_missing_cells_are_encoded_as_pandas_does():
     np.testing.assert_array_equal(design.matrix(table), expected)
 
 
+@pytest.mark.smoke
 def test_rows_without_a_named_class_or_with_dropped_gaps_have_no_label():
     frame = patients().astype({"label": float})
     frame.loc[:2, "label"] = [np.nan, 7, 7]
@@ -133,7 +136,6 @@ def test_a_label_is_a_quantity_by_itself_if_it_has_more_than_two_numbers(label, 
     assert agreed(thirds(patients()), Wanted(label="auto"), label=label)[0].label.values == values
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wanted", "data", "error", "setting"),
     [

@@ -21,10 +21,10 @@ from p2pfl.node.events import RoundStarted
 from p2pfl.privacy.policy import Policy
 from p2pfl.tables.regression.estimates import CoxResult
 from tests.app.host.kit import Sites
-from tests.sweeps import mostly_slow
 from tests.tables.methods.regressions import SURVIVAL, dealt, gbsg2, setup_of
 from tests.tables.sums.test_engine import crashing
 
+pytestmark = pytest.mark.slow
 COURSES = {
     "glm": {"name": "glm", "errors": "robust", "site_intercepts": True},
     "cox": {"name": "cox", "baseline": "common", "min_rows": 40},
@@ -41,7 +41,6 @@ def expected(name):
     return simulate(setup_of(frames=frames(), data=SURVIVAL, **COURSES[name])).result.encode()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 def test_peers_of_which_one_is_killed_get_the_bytes_of_a_server(name):
     setup = setup_of(frames=frames(), data=SURVIVAL, topology="full", **COURSES[name])
@@ -79,7 +78,7 @@ async def on_hosts(folder, config, **options):
     return {task.result() for task in tasks}
 
 
-@pytest.fixture(params=mostly_slow(COURSES, ["glm"]))
+@pytest.fixture(params=COURSES)
 def simulated(request, tmp_path):
     config = course_of(tmp_path, COURSES[request.param])
     return config, simulate(prepare(config)).result.encode()
@@ -89,7 +88,6 @@ async def test_hosts_get_the_bytes_of_the_simulation(tmp_path, simulated):
     assert await on_hosts(tmp_path, simulated[0], site_statistics=True) == {simulated[1]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "limit"), [({}, 10), ({"min_rows": 1}, 1)])
 async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limit):
     config = course_of(tmp_path, {"name": "cox", "baseline": "common", "min_rows": 0, "step": 30.0})
@@ -97,7 +95,6 @@ async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limi
     assert (max(1, result.design.min_rows), any("merged" in note for note in result.notes)) == (limit, limit > 1)
 
 
-@pytest.mark.slow
 def test_the_bytes_do_not_depend_on_the_code_that_numpy_and_blas_choose_for_the_cpu():
     program = f"import {__name__} as own; print(b''.join(map(own.expected, own.COURSES)).hex())"
     features = np.show_config("dicts")["SIMD Extensions"].get("found", ())

@@ -18,6 +18,7 @@ from p2pfl.tables.methods.questions import Enquiry
 from p2pfl.tables.methods.statistics import Describing, StatisticsSettings
 from p2pfl.tables.summary.description import QUANTILES, Statistics
 
+pytestmark = pytest.mark.slow
 HEART = Path(__file__).parents[2] / "published" / "heart.csv"
 
 
@@ -63,7 +64,6 @@ def awkward():
     return frame, described(frame, 4, by="group")
 
 
-@pytest.mark.slow
 def test_counts_moments_and_correlations_equal_those_of_pandas():
     frame, result = awkward()
     assert result.groups == ["a", "b", "c"]
@@ -94,14 +94,12 @@ def test_quantiles_are_within_one_cell_and_bins_are_exact():
         assert all(part.counts[0] in (count, "hidden") for part, count in zip(own.parts, bins, strict=False))
 
 
-@pytest.mark.slow
 def test_the_result_does_not_depend_on_how_rows_are_dealt():
     frame = awkward()[0][["normal", "skewed", "offset"]]
     one, five = described(frame, 1, privacy="plain"), described(frame, 5)
     assert (one.columns, one.correlations) == (five.columns, five.correlations)
 
 
-@pytest.mark.slow
 def test_two_groups_get_differences_and_information_values():
     heart = pd.read_csv(HEART)
     result = described(heart, by="ill", cuts={"age": [45, 55, 200]})
@@ -114,7 +112,6 @@ def test_two_groups_get_differences_and_information_values():
     assert age.difference == pytest.approx(by.mean().diff()[1] / np.sqrt(by.var().mean()), rel=1e-12)
 
 
-@pytest.mark.slow
 def test_heart_gives_the_note_about_zurich():
     data = {"source": str(HEART), "group": "hospital", "drop": ["test"]}
     tables = course(4, by="ill", sites=True) | {"data": data, "partition": {"scheme": "natural"}}
@@ -140,7 +137,6 @@ def test_a_site_whose_mean_is_far_or_whose_column_is_empty_is_noted():
     ]
 
 
-@pytest.mark.slow
 def test_sites_name_only_frequent_categories_and_common_columns():
     town = ["Ulm"] * 31 + ["Secretville"] * 9 + ["ULM"] * 28 + ["Bonn"] * 12 + ["Ulm"] * 37 + ["bonn"] * 3
     sites = sites_with(town=town, id=[f"patient {number}" for number in range(120)])
@@ -152,6 +148,7 @@ def test_sites_name_only_frequent_categories_and_common_columns():
     assert "'extra'" in result.notes[0]
 
 
+@pytest.mark.smoke
 def test_the_result_has_no_extreme_value_and_no_mean_that_few_rows_decide():
     flag, spread = [1] * 3 + [0] * 117, np.random.default_rng(2).normal(size=120)
     result = described(sites_with(flag=flag, spread=spread, rare=[7.25] * 4 + [None] * 116), sites=True)
@@ -228,6 +225,7 @@ def test_a_column_with_too_many_values_cannot_divide():
         described(sites_with(other=range(120)), by="noise")
 
 
+@pytest.mark.smoke
 def test_a_site_tells_its_own_statistics_only_if_the_course_has_them():
     table = SiteTable({"x": SiteColumn(np.arange(20.0))})
     asked = msgspec.msgpack.encode(

@@ -13,6 +13,8 @@ from p2pfl.tables.methods.questions import names_of
 from p2pfl.tables.methods.statistics import Describing, StatisticsSettings
 from p2pfl.tables.methods.totals import named_values
 
+pytestmark = pytest.mark.slow
+
 
 def frames(rare=0):
     """Among the old, each site has pain 1 and 2 four times, and `rare` times 5. All are frequent among the young."""
@@ -38,6 +40,7 @@ def test_levels_that_are_frequent_only_together_keep_their_terms(term):
     assert not fit.design.changes
 
 
+@pytest.mark.smoke
 def test_table_one_has_them_as_categories_and_as_groups():
     study = old_rows(frames()).derive(mild="pain == 1")
     counts = study.describe(["C(pain)"]).frame("counts").query("kind == 'category'")
@@ -45,6 +48,7 @@ def test_table_one_has_them_as_categories_and_as_groups():
     assert study.describe(["y"], by="mild").rows == [144, 132, 12]
 
 
+@pytest.mark.smoke
 def test_a_level_with_few_persons_stays_unnamed_and_the_note_names_the_reference():
     fit = old_rows(frames(rare=3)).glm("y ~ factor(pain)")
     (change,) = fit.design.changes

@@ -15,6 +15,7 @@ from p2pfl.errors import ConfigError, CourseError
 from p2pfl.tables.columns.follow_up import FollowUp
 from tests.tables.methods.regressions import SURVIVAL, column, dealt, fitted, matrix_of
 
+pytestmark = pytest.mark.slow
 ROW = np.arange(400)
 ALL = {"weight": "w", "strata": ["ward"], "entry": "start"}
 
@@ -27,7 +28,6 @@ def patients(**changes):
     return frame.assign(w=draw.uniform(0.5, 3, 400), ward=draw.choice(list("abc"), 400)).assign(**changes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "how"), [(1, {}), (1e-5, {"topology": "full"}), (1e6, {"privacy": "plain"})])
 def test_all_settings_together_give_the_values_of_r(scale, how):
     """coxph(Surv(start, time, cens) ~ x + arm + strata(site, ward), weights = w, cluster = id), and its cox.zph."""
@@ -37,7 +37,6 @@ def test_all_settings_together_give_the_values_of_r(scale, how):
     assert found == pytest.approx([0.4716923944, -0.1409053942, 0.0675688464, 0.1264863227, 1.1111502624], rel=1e-6)
 
 
-@pytest.mark.slow
 def test_rows_without_a_stratum_or_a_weight_are_dropped_and_a_site_needs_no_event():
     frame = patients(ward=lambda each: each["ward"].mask(ROW < 112), w=lambda each: each["w"].mask(ROW == 112, 0))
     sites = dealt(frame)
@@ -47,7 +46,6 @@ def test_rows_without_a_stratum_or_a_weight_are_dropped_and_a_site_needs_no_even
     assert np.array(whole.covariance) == pytest.approx(np.array(rest.covariance))
 
 
-@pytest.mark.slow
 def test_evaluation_compares_the_same_pairs_and_no_stratum_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     files = [f"{at}.csv" for at in range(4)]
@@ -61,7 +59,6 @@ def test_evaluation_compares_the_same_pairs_and_no_stratum_is_named(tmp_path, mo
     assert b"secret" not in msgspec.json.encode(run.model)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["masked", "plain"])
 @pytest.mark.parametrize(
     ("changes", "field"),
@@ -79,7 +76,6 @@ def test_settings_that_single_out_rows_stop_the_run(changes, field, privacy):
         fitted("cox", patients(**changes), SURVIVAL, ph_test="identity", privacy=privacy, **ALL)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "settings", "field"),
     [
@@ -99,12 +95,12 @@ def test_bad_input_names_its_field(changes, settings, field):
         fitted("cox", patients(**changes), SURVIVAL, **ALL | settings)
 
 
+@pytest.mark.smoke
 def test_a_small_risk_keeps_its_digits_beside_large_ones():
     rows, risks = FollowUp({"entry": ROW + 0.0, "time": ROW + 1.0}, np.ones(400)), 1e30 ** (ROW % 3)
     assert rows.by_moment(risks).tolist() == rows.by_row(risks).tolist() == risks.tolist()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("label", "family"), [("cens", sm.families.Binomial), ("time", sm.families.Gaussian)])
 def test_the_covariance_of_glm_is_that_of_statsmodels(label, family):
     result = fitted("glm", frame := patients(), {"label": label})
@@ -112,7 +108,6 @@ def test_the_covariance_of_glm_is_that_of_statsmodels(label, family):
     assert np.array(result.covariance) == pytest.approx(expected.to_numpy(), rel=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "data"), [("glm", {"label": "time"}), ("cox", SURVIVAL)])
 @pytest.mark.parametrize(("common", "shown"), [(0, True), (1, False), (9, False), (10, True)])
 def test_the_covariance_is_withheld_if_two_flags_meet_in_few_rows(name, data, common, shown):
@@ -121,7 +116,6 @@ def test_the_covariance_is_withheld_if_two_flags_meet_in_few_rows(name, data, co
     assert (fitted(name, frame, data).covariance is not None) == shown
 
 
-@pytest.mark.slow
 def test_the_covariance_is_withheld_if_its_means_would_tell_a_dropped_row():
     frame = patients(x=lambda each: each["x"].mask(ROW == 3))
     assert fitted("glm", frame, {"label": "time"}).covariance is None

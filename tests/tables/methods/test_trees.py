@@ -33,6 +33,7 @@ from tests.app.host.kit import Sites, course
 from tests.tables.methods.tree_kit import bin_numbers, model_of, setup_of, table_of
 from tests.tables.sums.test_engine import crashing, played, world_of
 
+pytestmark = pytest.mark.slow
 ODD = 'mass [g] <"ü\\\x01'
 TASKS = {"two": "classification", "three": "classification", "price": "regression"}
 ALL_ROWS = {"min_rows": 0, "holdout": 0.0}
@@ -65,7 +66,6 @@ def margins(model, table):
     return np.diff(scores)[:, 0] if scores.shape[1:] == (2,) else scores
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("label", TASKS)
 def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
     """Small leaves are ruled out, as their splits often tie."""
@@ -87,7 +87,6 @@ def test_boosted_trees_are_those_of_xgboost_on_the_same_bins(label):
     assert pl.read_csv(model.files()["importance.csv"])["importance"].to_list() == [*model.importance().values()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["boost", "forest"])
 @pytest.mark.parametrize("label", TASKS)
 def test_xgboost_loads_the_model_and_predicts_the_same(label, name):
@@ -103,7 +102,6 @@ def test_xgboost_loads_the_model_and_predicts_the_same(label, name):
     assert (ours[:, 1] if label == "two" else ours) == pytest.approx(theirs, rel=1e-6, abs=2e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("label", "name"), [("three", "boost"), ("price", "boost"), ("two", "forest")])
 def test_the_dealing_of_rows_and_the_topology_change_no_bit(label, name):
     expected, rows = result(label, name=name, **DRAWN), frame(label).sample(fraction=1, shuffle=True, seed=1)
@@ -113,7 +111,6 @@ def test_the_dealing_of_rows_and_the_topology_change_no_bit(label, name):
     assert alone.replace('"site_count":1', '"site_count":3') == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("family", "seat"), [("star", 0), ("star", 2), ("full", 1)])
 def test_a_killed_node_catches_up_and_changes_no_bit(family, seat):
     setup = setup_of(thirds(frame("three")), family=family, **DRAWN)
@@ -154,7 +151,6 @@ def test_a_site_answers_alike_in_whatever_order_peers_ask():
         assert all(np.array_equal(found[name], each) for name, each in expected.counts.items())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "asked",
     [
@@ -198,7 +194,6 @@ def test_whoever_adds_reads_the_labels_of_rows_that_are_alone_in_a_cell():
     assert len(exposed) > 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("label", "name"), [("two", "boost"), ("price", "boost"), ("three", "forest")])
 def test_no_leaf_has_fewer_than_min_rows_training_rows(label, name):
     model = model_of(result(label, name=name, rounds=2, depth=6, bins=16, min_rows=25, row_share=1.0))
@@ -216,7 +211,6 @@ def test_the_metrics_are_those_of_the_held_out_rows():
     assert model.quality.metrics == pytest.approx({"rmse": np.sqrt(np.mean(errors**2)), "mae": np.abs(errors).mean()})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [7, 30])
 def test_patience_keeps_the_trees_with_the_lowest_loss_on_held_out_rows(rounds):
     settings = {"lr": 0.8, "depth": 4, "bins": 16, "holdout": 0.3}
@@ -230,7 +224,6 @@ def test_patience_keeps_the_trees_with_the_lowest_loss_on_held_out_rows(rounds):
     assert stopped.quality.metrics["rmse"] == pytest.approx(min(errors))
 
 
-@pytest.mark.slow
 def test_the_absolute_error_withstands_outliers_as_well_as_xgboost():
     rows, new = frame("price"), table_of(frame("price", 900, 1))
     rows = rows.with_columns(y=pl.col("y") + 3e9 * (pl.int_range(len(rows)) % 20 == 0))
@@ -241,7 +234,6 @@ def test_the_absolute_error_withstands_outliers_as_well_as_xgboost():
     assert np.abs(ours - design.labels(new)).mean() < 1.1 * np.abs(theirs - design.labels(new)).mean()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("label", "usual", "other"), [("price", 1.0, 0.3), ("two", 0.3, 1.0)])
 def test_a_forest_draws_columns_by_default_only_for_classes(label, usual, other):
     small, table = {"name": "forest", "rounds": 2, "depth": 2, "bins": 8}, table_of(frame(label))
@@ -260,7 +252,6 @@ def test_a_forest_is_as_good_as_that_of_xgboost():
     assert np.exp(model.scores(own))[:, 1].mean() == pytest.approx(design.labels(own).mean(), abs=0.02)
 
 
-@pytest.mark.slow
 def test_traffic_grows_neither_with_the_rows_nor_with_the_trees_before():
     def sent(rows, rounds):
         return simulate(setup_of(thirds(frame("two", rows)), rounds=rounds, depth=2, bins=16)).bytes
@@ -270,6 +261,7 @@ def test_traffic_grows_neither_with_the_rows_nor_with_the_trees_before():
     assert sent(9000, 11) < 1.03 * second
 
 
+@pytest.mark.smoke
 def test_no_rows_are_held_out_if_most_have_equals():
     rows = frame("two").select("town", "y")
     model = model_of(simulate(setup_of([rows], rounds=1)).result)
@@ -314,7 +306,6 @@ def test_the_numbers_of_splits_stay_as_stored_models_have_them():
     assert list(zip(layout.low, layout.high, strict=True)) == [(1, 2), (1, 3), (2, 3), (3, 4), (4, 5)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["star", "full"])
 def test_a_limit_on_sums_that_the_policy_accepts_lasts_for_the_whole_run(family):
     setup = setup_of([*frame("two").iter_slices(225)], family=family, rounds=4, depth=3, bins=16, patience=4)
@@ -328,7 +319,6 @@ def test_a_limit_on_sums_that_the_policy_accepts_lasts_for_the_whole_run(family)
     assert model_of(played(world_of(setup, roles))[0]).grown == 4
 
 
-@pytest.mark.slow
 async def test_hosts_get_the_trees_of_the_simulation(tmp_path):
     for seat, rows in enumerate(thirds(frame("three").drop(ODD)), 1):
         rows.write_csv(tmp_path / f"{seat}.csv")
@@ -349,7 +339,6 @@ async def test_hosts_get_the_trees_of_the_simulation(tmp_path):
     assert {task.result().decode() for task in tasks} == {(await asyncio.to_thread(simulate, prepare(config))).result}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-20, 1e-16, 1e6])
 def test_the_scale_of_the_label_does_not_matter(scale):
     rows = frame("price").with_columns(y=pl.col("y") * scale)

@@ -14,6 +14,7 @@ from p2pfl.app.site.exposure import method_exposure
 from p2pfl.errors import ConfigError, CourseError
 from tests.tables.methods.regressions import SURVIVAL, setup_of
 
+pytestmark = pytest.mark.slow
 ROWS = np.arange(300)
 CURVES = "Surv(time, cens) ~ arm"
 NOISE = {
@@ -85,6 +86,7 @@ def test_small_counts_are_those_of_rows_however_large_their_weights():
     assert rare.shares[1:] == some.shares[1:] == [None, None] and None not in most.shares
 
 
+@pytest.mark.smoke
 def test_a_share_or_a_mean_that_one_weight_decides_is_hidden_with_a_partner():
     kind = np.select([ROWS < 60, ROWS < 140], ["few", "some"], "most")
     frame = table(kind=kind, flag=1 * (ROWS < 60), w=one_heavy(60))
@@ -99,6 +101,7 @@ def test_the_means_do_not_tell_the_weight_of_a_row_without_a_value():
     assert x.mean[0] is None and None not in x.mean[1:] and not any(part.shares for part in x.parts)
 
 
+@pytest.mark.smoke
 def test_a_weighted_quantile_has_enough_rows_on_each_side():
     (x,) = study(table(x=ROWS, w=np.where(ROWS < 8, 10, 1.5))).describe(["x"], weight="w").columns
     assert x.quantiles[0][0] is None and None not in x.quantiles[0][1:]
@@ -171,6 +174,7 @@ def test_no_difference_comes_from_the_groups_that_are_left_after_hiding():
     assert sum(mean is not None for mean in flag.mean[1:]) > 1 and flag.mean[1] is None and flag.difference is None
 
 
+@pytest.mark.smoke
 def test_a_noisy_table_one_has_its_margins_in_a_line_of_their_own():
     lines = study(epsilon=50, settings=NOISE).table_one("arm", ["x"]).text.tables[0].rows
     assert [line[1] for line in lines if "±" in "".join(line)] == ["noise in the mean"]

@@ -10,6 +10,7 @@ from p2pfl.tables.regression.tails import chi_squared_tail, critical_value, two_
 STATISTICS = (0.0, 1e-9, 0.3, -1.0, 1.7, 1.96, -2.5, 6.0, 30.0, 1e4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("freedom", [None, 1, 2, 7, 150, 40_000])
 def test_p_values_and_critical_values_equal_those_of_scipy(freedom):
     law = stats.norm() if freedom is None else stats.t(freedom)

@@ -196,6 +196,7 @@ def test_sums_need_no_torch():
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])
 async def test_a_history_travels_once_and_again_to_a_site_that_has_forgotten_it(masked):
     """The entries and the answers are too large for the head of a message."""

@@ -74,6 +74,7 @@ def test_a_peer_cannot_make_up_a_site_and_a_server_without_rows_is_none(family, 
     assert not cheated(setup_of(family), with_own_keys_for([IDS[0], MADE_UP]), monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_allow_list", [False, True])
 def test_only_an_allow_list_keeps_a_server_from_making_up_sites(has_allow_list, monkeypatch):
     async def cheat(node, adder):
@@ -83,6 +84,7 @@ def test_only_an_allow_list_keeps_a_server_from_making_up_sites(has_allow_list, 
     assert cheated(setup_of(server_trains=True), cheat, monkeypatch) != has_allow_list
 
 
+@pytest.mark.slow
 def test_sites_with_different_courses_give_a_random_total(monkeypatch):
     """Only seat 1 groups its rows by town, so the others add zeros for Ulm."""
 

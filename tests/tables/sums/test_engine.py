@@ -32,6 +32,7 @@ from p2pfl.tables.methods.statistics import Describing
 from p2pfl.tables.sums.engine import TableNode
 from p2pfl.tables.sums.method import Question
 
+pytestmark = pytest.mark.slow
 SALARY = 98_765.25
 
 
@@ -63,7 +64,6 @@ def world_of(setup, roles=None, **options):
     return World(setup.topology.n, roles or setup.roles, Inline(), coordinators=setup.servers, **options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{}, {"family": "full"}, {"server_trains": True}, {"privacy": "plain"}, {"family": "full", "privacy": "plain"}],
@@ -116,7 +116,6 @@ def crashing(setup, seat, event, roles):
     return [each.roles[0].result for each in world.seats.values()], rounds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("event", [(RoundStarted, 1), (RoundStarted, 2), (RoundStarted, 3), (RoundEnded, 4)])
 @pytest.mark.parametrize(("family", "seat"), [("star", 0), ("star", 2), ("full", 1)])
 def test_a_killed_node_changes_nothing(family, seat, event):
@@ -192,6 +191,7 @@ def test_an_adder_that_cheats_can_steer_its_questions_towards_a_single_row():
     assert cheating.totals[0].reals["salary"][0] == SALARY
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("changes", "words"), [({"privacy": "plain"}, "course.privacy"), ({"holders": (1, 2, 3), "n": 5}, "all 4 sites")]
 )

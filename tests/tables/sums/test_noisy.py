@@ -25,6 +25,7 @@ from p2pfl.tables.sums.method import Question
 from tests.tables.methods.noisy.kit import answers_of, dealt, setup_of, study, tables_of
 from tests.tables.sums.test_engine import crashing, played, world_of
 
+pytestmark = pytest.mark.slow
 FRAME, DATA = study("binomial", 3000, 0)
 TIMES = DATA | {"time": "b"}
 COURSES = {
@@ -45,7 +46,6 @@ def posed(content, share, held_out=False):
     return msgspec.msgpack.encode((msgspec.msgpack.encode(content), share, held_out))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["star", "full"])
 @pytest.mark.parametrize("name", COURSES)
 def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(name, family):
@@ -58,7 +58,6 @@ def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(na
     assert setup.report().epsilon == pytest.approx(1, abs=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 def test_two_runs_have_other_noise(name):
     assert simulate(course(name)).result != simulate(course(name)).result
@@ -74,7 +73,6 @@ def test_two_sites_each_add_all_the_noise():
     assert msgspec.json.decode(simulate(setup).result)["rows"][0] == pytest.approx(2000, abs=150)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
 @pytest.mark.parametrize(("family", "seat", "round"), [("star", 0, 1), ("star", 0, 4), ("star", 2, 3), ("full", 1, 3)])
 def test_a_killed_node_changes_nothing_and_pays_nothing_more(family, seat, round):
@@ -132,7 +130,6 @@ def test_a_site_tells_nothing_exact_to_an_adder_that_runs_the_method_without_noi
         played(world_of(setup, lambda seat, compute: (setup if seat else exact).roles(seat, compute)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COURSES)
 async def test_no_row_makes_an_answer_fail(name):
     """A failure would tell of the row without noise."""
@@ -149,7 +146,6 @@ async def test_no_row_makes_an_answer_fail(name):
     msgspec.json.decode(question, type=method.result)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "change", "field"),
     [
@@ -175,6 +171,7 @@ def test_a_course_that_cannot_keep_its_epsilon_is_refused(name, change, field):
         prepare(from_mapping(tables), data=dealt(FRAME))
 
 
+@pytest.mark.smoke
 def test_texts_in_a_column_with_a_range_are_told_to_the_site_and_refuse_nothing():
     """A refusal would show whether one person's cell is a text."""
     tables = tables_of("boost", DATA | {"ranges": {"arm": [0, 1]}, "categories": {}})

@@ -50,6 +50,7 @@ def test_the_assumption_of_short_noise_is_stated() -> None:
     assert "course.short_noise" in "\n".join(privacy_notes(selecting))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_noise_for_the_next_round_is_prepared_while_waiting(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     encrypt, ready, sealers = Sealer.encrypt, list[bool](), set[Sealer]()

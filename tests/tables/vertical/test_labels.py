@@ -32,6 +32,7 @@ def test_keys_of_real_nodes_flip_alike_each_time() -> None:
     assert np.array_equal(first, second)
 
 
+@pytest.mark.slow
 def test_only_another_key_or_epsilon_flips_others() -> None:
     first = flips(KEY, 1.0, NAMES)
     assert np.array_equal(first, flips(SimulatedSigner("seat0000000", "later"), 1.0, NAMES))

@@ -31,6 +31,8 @@ from p2pfl.tables.vertical.parties import ActiveParty, row_names
 from tests.matrix.places import in_memory, simulated
 from tests.matrix.table import prepared
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("sklearn", reason="pip install scikit-learn")
 COURSE = {"name": "vertical-logistic", "key_bits": 256, "insecure_keys": True, "min_rows": 0, "rows_per_column": 0}
 
@@ -54,7 +56,6 @@ def of_files(folder: Path, parties: int, **course: Any) -> Setup:
     return prepare(from_mapping({"course": COURSE | course, **tables}))
 
 
-@pytest.mark.slow
 def test_files_in_any_order_are_matched_by_their_ids(tmp_path: Path) -> None:
     have = [list(range(150)), list(range(20, 180)), [*range(10, 140), *range(300, 340)]]
     written(tmp_path, 3, have)
@@ -73,7 +74,6 @@ def test_files_in_any_order_are_matched_by_their_ids(tmp_path: Path) -> None:
     assert last.round == 4 and last.participants == 3 and last.metrics["auc"] > 0.9
 
 
-@pytest.mark.slow
 def test_ids_that_differ_only_in_form_are_counted(tmp_path: Path) -> None:
     """One party has opened its table in a program that takes ids for numbers."""
     rng, told = Random(0), list[Event]()
@@ -89,7 +89,6 @@ def test_ids_that_differ_only_in_form_are_counted(tmp_path: Path) -> None:
     assert str(differ).startswith("99 more rows match if ids are written alike; ")
 
 
-@pytest.mark.slow
 def test_a_column_that_singles_out_common_rows_is_named_to_its_owner_only(tmp_path: Path) -> None:
     """It is fine for the whole table of the host, of which the course has a part."""
     lines = [f"{number},{number % 7 / 7},{number % 2}" for number in range(200)]
@@ -103,7 +102,6 @@ def test_a_column_that_singles_out_common_rows_is_named_to_its_owner_only(tmp_pa
     assert {seat for seat, event in told if "'secret'" in str(event)} == {1}
 
 
-@pytest.mark.slow
 def test_too_few_common_rows_end_the_course(tmp_path: Path) -> None:
     written(tmp_path, 2, [list(range(50)), list(range(49, 90))])
     with pytest.raises(CourseError, match="the parties have 1 rows in common"):
@@ -129,7 +127,6 @@ def seen_in_matching(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[Any]]:
     return seen
 
 
-@pytest.mark.slow
 def test_seat_0_learns_only_the_rows_that_all_parties_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
     seen = seen_in_matching(monkeypatch)
@@ -140,7 +137,6 @@ def test_seat_0_learns_only_the_rows_that_all_parties_have(tmp_path: Path, monke
     assert [(len(each), each.min() >= 0) for each in seen["places"]] == [(60, True)] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3])
 def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, n: int) -> None:
     have = [list(range(100)), list(range(91, 200)), list(range(150))]
@@ -153,7 +149,6 @@ def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: 
     assert len(hits) == 9 and len({Random(0).sample(have[0], 100)[at] for at in hits} & set(have[1])) < 5
 
 
-@pytest.mark.slow
 def test_a_party_of_an_earlier_release_takes_part_with_a_warning(tmp_path: Path) -> None:
     written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
     setup, told = of_files(tmp_path, 4, rounds=1), list[Event]()
@@ -166,7 +161,6 @@ def test_a_party_of_an_earlier_release_takes_part_with_a_warning(tmp_path: Path)
     assert [set(each) for each in names] == [{f"patient {row}" for row in range(40, 100)}]
 
 
-@pytest.mark.slow
 def test_the_order_of_the_rows_does_not_show_that_of_a_file_sorted_by_its_labels(tmp_path: Path) -> None:
     written(tmp_path, 2, [list(range(200))] * 2)
     head, *lines = (tmp_path / "party-0.csv").read_text().splitlines()
@@ -210,7 +204,6 @@ def test_a_host_that_is_lost_keeps_its_part_of_the_model() -> None:
     assert isinstance(guest, ActiveParty) and guest.present == {1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 def test_a_simulation_and_links_give_the_same_bytes(name: str) -> None:
     expected = simulated(prepared(name, rounds=3))
@@ -219,6 +212,7 @@ def test_a_simulation_and_links_give_the_same_bytes(name: str) -> None:
     assert in_memory(prepared(name, rounds=3), pause=1) == expected
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost"])
 async def test_a_guest_that_comes_back_when_all_hosts_are_through_comes_to_its_end(name: str) -> None:
     """It was killed after its last commit, and has nobody to tell of it."""
@@ -234,6 +228,7 @@ async def test_a_guest_that_comes_back_when_all_hosts_are_through_comes_to_its_e
     assert again.params.equal(before.params) and again.round == 2
 
 
+@pytest.mark.smoke
 def test_arrays_travel_as_they_are() -> None:
     for array in (np.arange(6.0).reshape(3, 2), np.arange(4), np.zeros((2, 0), np.uint8)):
         found = array_of(tensor_of(array), array.dtype.type, rows=len(array))
@@ -270,6 +265,7 @@ def test_what_does_not_go_with_columns(tables: dict[str, Any], words: str) -> No
         prepare(from_mapping(given))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost", "vertical-statistics"])
 def test_a_rare_category_counts_as_other_and_is_named_to_its_owner_only(tmp_path: Path, name: str) -> None:
     lines = [f"{number},{number % 7 / 7},{number % 2}" for number in range(120)]

@@ -41,6 +41,7 @@ def together(roles: dict[int, Any]) -> PredictingActiveParty:
     return guest
 
 
+@pytest.mark.slow
 def test_scores_of_a_regression_add_up() -> None:
     scores = np.random.default_rng(0).normal(size=(PARTIES, ROWS))
     roles: dict[int, Any] = {
@@ -55,6 +56,7 @@ def test_scores_of_a_regression_add_up() -> None:
     np.testing.assert_allclose(guest.scores, scores.sum(0)[np.array(own(0))[guest.common]])
 
 
+@pytest.mark.smoke
 def test_trees_whose_splits_belong_to_several_parties_are_walked() -> None:
     rng, (trees, depth) = np.random.default_rng(1), (4, 3)
     x = rng.normal(size=(ROWS, PARTIES * COLUMNS)).astype(np.float32)

@@ -29,6 +29,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.tables.vertical.column_noise import noise_sizes
 
+pytestmark = pytest.mark.slow
 Rows = list[dict[str, Any]]
 
 
@@ -158,6 +159,7 @@ def test_a_run_of_an_earlier_release_knows_no_ids(tmp_path: Path) -> None:
     assert not table.ids and len(table.x) == 95
 
 
+@pytest.mark.smoke
 def test_a_passive_party_can_offer_the_course_and_tells_nothing_of_its_table(tmp_path: Path) -> None:
     setup = Parties(tmp_path, "vertical-boost").read(1, exported(1))
     offer = text_of(setup, "hub", "run", kind_of(setup.dataset))

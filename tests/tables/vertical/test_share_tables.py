@@ -12,6 +12,7 @@ from p2pfl.crypto.intersection import POINT_BYTES
 from p2pfl.tables.vertical.share_tables import look_up, share_table, zero_shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [0, 1, 341, 20_000])
 def test_a_table_has_the_share_of_each_point_and_looks_random(count: int) -> None:
     rng = Random(count)

@@ -87,7 +87,7 @@ def doctor(home: Path, capsys: pytest.CaptureFixture[str]) -> Any:
     return run
 
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 
 async def test_all_well(doctor: Any) -> None:
@@ -157,7 +157,6 @@ async def mute() -> AsyncIterator[tuple[str, asyncio.Semaphore]]:
     await asyncio.wait(visits)
 
 
-@pytest.mark.slow
 async def test_a_port_that_accepts_and_says_nothing(doctor: Any) -> None:
     async with mute() as (address, _):
         found = await doctor(address, seconds=1.0)
@@ -312,6 +311,7 @@ async def test_a_host_that_cannot_be_dialled_back(doctor: Any, monkeypatch: pyte
     assert "cannot dial this host at the port of --listen" in found.sentences
 
 
+@pytest.mark.smoke
 async def test_dialling_back_pins_nobody(doctor: Any, home: Path) -> None:
     """A stranger that is let in could else have any port of its host pinned to itself."""
     from p2pfl.link.trust import Tofu
@@ -359,6 +359,7 @@ def test_mistakes_are_one_sentence(home: Path, arguments: list[str], words: str)
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.smoke
 async def test_it_tests_the_hub_that_invited_this_machine(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
     invitation = Invitation(f"127.0.0.1:{closed_port()}", Identity.generate().peer_id, NetworkKey.generate())
     accept(invitation)
@@ -379,7 +380,6 @@ async def test_a_course_file_is_what_all_should_have(home: Path, capsys: pytest.
     assert f"not {right[:8]}" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 async def test_interrupted_it_ends_at_once_and_quietly(home: Path) -> None:
     command = (sys.executable, "-W", "error", "-c", "from p2pfl.app.commands.main import run; run()", "doctor")
     pipe = asyncio.subprocess.PIPE

@@ -68,6 +68,7 @@ async def test_a_peer_that_is_well() -> None:
     assert finding.astray == {}
 
 
+@pytest.mark.slow
 async def test_being_dialled_back() -> None:
     network = MemoryNetwork()
     async with examining(network, probed(network, "b"), port=7700) as (examination, doctor):
@@ -77,6 +78,7 @@ async def test_being_dialled_back() -> None:
         await listener.close()
 
 
+@pytest.mark.slow
 async def test_the_doctor_is_no_member_and_spreads_no_rumours() -> None:
     network = MemoryNetwork(lambda *_: 0.05)
     a, b = probed(network, "a"), probed(network, "b")
@@ -89,6 +91,7 @@ async def test_the_doctor_is_no_member_and_spreads_no_rumours() -> None:
         assert [{member.id for member in node.members} for node in (a, b)] == [{"a", "c"}, {"b"}]
 
 
+@pytest.mark.slow
 async def test_whom_peers_know_is_unmet_until_it_has_been_looked_at() -> None:
     network = MemoryNetwork()
     hub, leaf = probed(network, "hub"), probed(network, "leaf", listen=(), peers=["hub"])
@@ -107,6 +110,7 @@ async def test_whom_peers_know_is_unmet_until_it_has_been_looked_at() -> None:
         assert examination.unmet() == []
 
 
+@pytest.mark.slow
 async def test_one_node_at_two_addresses_is_told_once() -> None:
     network = MemoryNetwork()
     async with examining(network, probed(network, "b")) as (examination, _):
@@ -218,6 +222,7 @@ async def test_bandwidth_is_measured_of_one_at_a_time_and_the_rest_side_by_side(
             assert task.result().down == pytest.approx(1e6, rel=0.3)
 
 
+@pytest.mark.slow
 async def test_addresses_that_lead_nowhere_are_astray() -> None:
     knocks = {
         "memory:b": (Knock("10.0.0.1", TcpResult.OPEN),),

@@ -49,6 +49,7 @@ async def test_each_address_answers_for_itself(monkeypatch: pytest.MonkeyPatch) 
     assert asyncio.get_running_loop().time() - began == 3.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["nowhere.invalid", "a..b", "x" * 64 + ".test"])
 @pytest.mark.sockets
 async def test_a_name_that_is_not_known(host: str) -> None:

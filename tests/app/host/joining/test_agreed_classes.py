@@ -20,6 +20,7 @@ from tests.app.course.test_agreed_classes import pasted
 from tests.app.host.joining.test_pooled_statistics import TRAINS, enrol
 from tests.app.host.kit import Sites, course, image_folder
 
+pytestmark = pytest.mark.slow
 CLASSES = {0: ("dog", "emu"), 1: ("cat",), 2: ("ant", "dog"), 3: ("cat", "fox's")}
 
 
@@ -40,7 +41,7 @@ async def enrolled(sites, **sources):
     [
         (TRAINS, (0, 1, 2)),
         ({"course": {"privacy": "secagg", "evaluate": "none"}}, (1, 2, 3)),
-        pytest.param({"course": {"name": "dpsgd"}, "topology": {"n": 3}}, (0, 1, 2), marks=pytest.mark.slow),
+        ({"course": {"name": "dpsgd"}, "topology": {"n": 3}}, (0, 1, 2)),
     ],
 )
 async def test_hosts_get_the_classes_of_the_simulation_without_a_sum(tmp_path, settings, seats):
@@ -56,7 +57,6 @@ async def test_hosts_get_the_classes_of_the_simulation_without_a_sum(tmp_path, s
         assert not sites.told[name] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
 
 
-@pytest.mark.slow
 async def test_a_restart_keeps_the_classes_and_a_latecomer_is_told_how_to_add_one(tmp_path):
     config, files = images(tmp_path, range(4), course={"min_clients": 2})
     sites = Sites(tmp_path, config)
@@ -71,7 +71,6 @@ async def test_a_restart_keeps_the_classes_and_a_latecomer_is_told_how_to_add_on
     assert {host.setup.dataset.classes for host in hosts.values()} == {("ant", "cat", "dog", "emu", "fox's")}
 
 
-@pytest.mark.slow
 async def test_a_hub_without_data_orders_numbers_in_arrays_as_numbers(tmp_path):
     for seat, classes in ((1, [2, 3]), (2, [10, 11])):
         np.savez(tmp_path / f"{seat}.npz", x=np.random.default_rng(seat).random((40, 1, 4, 4)), y=classes * 20)
@@ -81,6 +80,7 @@ async def test_a_hub_without_data_orders_numbers_in_arrays_as_numbers(tmp_path):
     assert {host.setup.dataset.classes for host in hosts.values()} == {("2", "3", "10", "11")}
 
 
+@pytest.mark.smoke
 async def test_a_rare_class_stays_at_its_site(tmp_path):
     config, files = images(tmp_path, (0, 2), topology={"n": 2})
     image_folder(tmp_path / "2", ["leprosy"], images=2)
@@ -114,7 +114,6 @@ async def test_an_older_host_is_told_to_upgrade(tmp_path):
             await a.peer(hub.id).ask(FetchCourse(placeholders=True))
 
 
-@pytest.mark.slow
 async def test_existing_weights_have_outputs_for_classes_that_a_site_lacks(tmp_path):
     config, files = images(tmp_path, range(3), **TRAINS)
     start = str(tmp_path / "start.safetensors")
@@ -124,7 +123,6 @@ async def test_existing_weights_have_outputs_for_classes_that_a_site_lacks(tmp_p
     assert {host.setup.model.width for host in hosts.values()} == {4}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["mlp", "gcn"])
 async def test_graphs_are_prepared_once(tmp_path, model):
     for seat in range(3):

@@ -18,6 +18,8 @@ from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
 from tests.app.host.test_open_entry import running
 
+pytestmark = pytest.mark.slow
+
 
 def open_course() -> Config:
     elected = {"coordinator": "elect", "server_trains": True, "rounds": 200, "rejoin_seconds": 1}
@@ -33,6 +35,7 @@ async def seat(sites: Sites, node: Node, contact: str = "hub", **options: object
     return (await sites.enrol(node, peers=(contact,), **options)).kept.mark.seat
 
 
+@pytest.mark.smoke
 async def test_the_author_gives_the_first_seats_through_any_member_and_remembers_them(sites: Sites) -> None:
     async with AsyncExitStack() as stack:
         a, b, c, d = [
@@ -55,6 +58,7 @@ async def test_the_author_gives_the_first_seats_through_any_member_and_remembers
                     await seat(sites, d, "a", seat=wanted)
 
 
+@pytest.mark.smoke
 async def test_the_author_has_seat_0_and_only_with_its_run_folder(sites: Sites) -> None:
     async with sites.node("a") as a:
         async with sites.node("hub") as hub:
@@ -69,7 +73,6 @@ async def test_the_author_has_seat_0_and_only_with_its_run_folder(sites: Sites) 
                 await seat(sites, hub, "a")
 
 
-@pytest.mark.slow
 async def test_a_later_leader_gives_seats_that_certificates_record_and_a_lost_folder_gets_a_new_one(
     tmp_path: Path,
 ) -> None:

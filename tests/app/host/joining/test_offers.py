@@ -21,6 +21,7 @@ from p2pfl.learn.state_entries import StateEntry
 from p2pfl.node.peer import Peer
 from tests.app.host.kit import Sites, course, patients
 
+pytestmark = pytest.mark.slow
 SECURE = {"privacy": "secagg+consistency"}
 
 
@@ -54,6 +55,7 @@ def test_the_signature_covers_every_field() -> None:
     assert not replace(text, signature="").signed(other).signature
 
 
+@pytest.mark.smoke
 def test_an_older_host_gets_no_draft_whose_sum_it_would_misread() -> None:
     draft = CourseText("{}", "hash", "hub", "run", data=DataSchema(shape=(1, 8, 8), image_scale="pixel"), draft=True)
     assert draft.for_peer(placeholders=True, classes=True) is draft
@@ -86,7 +88,6 @@ async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Pat
     assert stored_text(after.kept.journal) == text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", ["none", "no signature", "other scaling"])
 async def test_a_new_node_gets_the_hubs_course_through_another(tmp_path: Path, change: str) -> None:
     sites = Sites(tmp_path, course(patients(tmp_path / "hub.csv"), course={"min_clients": 1}))

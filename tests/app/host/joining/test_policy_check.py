@@ -15,6 +15,7 @@ from p2pfl.wire.packet import Body, Incoming
 from tests.app.host.kit import Sites, course, patients
 from tests.app.traps import Trap
 
+pytestmark = pytest.mark.slow
 SUM = {"privacy": "secagg+consistency"}
 
 
@@ -37,7 +38,6 @@ class Heard:
         self.rules += [event.rules] if isinstance(event, SiteDeclined) else []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "rows", "policy", "rule"),
     [
@@ -93,6 +93,7 @@ async def test_without_a_policy_few_rows_cause_one_warning(tmp_path: Path) -> No
     assert [sum(line.startswith("WARNING: min_rows") for line in sites.lines[name]) for name in ("hub", "a")] == [0, 1]
 
 
+@pytest.mark.smoke
 async def test_columns_outside_the_policy_are_left_out(tmp_path: Path) -> None:
     names = [f"Patient {number}" for number in range(60)]
     sites, policy = (
@@ -106,7 +107,6 @@ async def test_columns_outside_the_policy_are_left_out(tmp_path: Path) -> None:
     assert first.setup.dataset.features == joined.setup.dataset.features == ("age",)
 
 
-@pytest.mark.slow
 async def test_a_node_follows_a_restarted_hub_only_if_it_protects_no_less(tmp_path: Path) -> None:
     sites = Sites(tmp_path, course())
 

@@ -27,6 +27,7 @@ invitations = st.builds(
 ONE = Invitation("192.168.1.20:7700", peer_id_of(bytes(32)), NetworkKey(bytes(range(32))))
 
 
+@pytest.mark.slow
 @given(invitations)
 def test_the_text_has_everything(sent: Invitation) -> None:
     assert sent.text.isalnum() and sent.text.isascii()
@@ -53,6 +54,7 @@ def test_what_mail_programs_do_to_it_does_no_harm(change) -> None:
     assert Invitation.parse(change(ONE.text)) == ONE
 
 
+@pytest.mark.slow
 @given(invitations, st.integers(1, 10**12), st.just("") | secrets.map(peer_id_of))
 def test_the_ending_follows_the_text_of_older_releases(older: Invitation, since: int, author: str) -> None:
     sent = replace(older, since=since, author=author)
@@ -70,6 +72,7 @@ def test_a_damaged_or_incomplete_ending_is_refused() -> None:
             Invitation.parse(other)
 
 
+@pytest.mark.slow
 @given(invitations, st.data())
 def test_a_damaged_one_is_refused(sent: Invitation, data: st.DataObject) -> None:
     text = sent.text

@@ -45,6 +45,7 @@ def failed() -> tuple[Any, ...]:
         return sys.exc_info()
 
 
+@pytest.mark.slow
 def test_a_record_is_one_object_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     with StderrLog(JSON):
         log.error("handler of %s failed\nbadly", "Train", exc_info=failed())
@@ -72,6 +73,7 @@ def test_time_is_utc() -> None:
     assert datetime.fromisoformat("2026-01-02T03:04:05.250Z").timestamp() == record.created
 
 
+@pytest.mark.slow
 @given(st.text() | st.text(st.characters(codec=None, categories=["Cs"])), st.none() | st.integers() | st.text())
 def test_whatever_is_said_is_a_line_of_json(message: str, field: object) -> None:
     record = logging.LogRecord("p2pfl", logging.INFO, "", 0, "%s", (message,), None)

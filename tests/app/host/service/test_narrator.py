@@ -154,6 +154,7 @@ async def test_a_cause_that_needs_action_is_reported_once(address: str, capsys: 
         assert sum("wrong key" in line for line in log) == 2
 
 
+@pytest.mark.slow
 async def test_a_dead_peer_fills_neither_the_terminal_nor_the_log(capsys: pytest.CaptureFixture[str]) -> None:
     async with linked() as (hub, peer, log):
         await peer.stop()

@@ -31,7 +31,7 @@ from tests.node.kit import until
 from tests.preloaded import NODE
 from tests.releases.kit import in_folder
 
-pytestmark = pytest.mark.sockets
+pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 KINDS = {"shared": (), "personal": ("--name", "new")}
 
 
@@ -90,7 +90,6 @@ def hosts(tmp_path):
     return Hosts(tmp_path, AsyncExitStack())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("inviter", ["hub", "manager"])
 async def test_an_invitation_accepts_only_its_authors_course(hosts, kind, inviter):
@@ -110,7 +109,6 @@ async def test_an_invitation_accepts_only_its_authors_course(hosts, kind, invite
         assert await hosts.accepted(invitation, member) == course
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("inviter", ["hub", "manager"])
 async def test_an_invitation_accepts_no_older_run_even_if_the_clock_was_set_back(hosts, kind, inviter, monkeypatch):
@@ -133,6 +131,7 @@ def hub_signer(hosts):
     return IdentitySigner(Identity.load(hosts.base / "hub" / HUB_IDENTITY))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_finished_run_is_too_old_and_a_newcomer_waits_for_another_peer(hosts, kind):
     over = await hosts.authored(finished=True)
@@ -176,7 +175,6 @@ async def test_a_shared_invitation_is_a_mere_key_for_a_chosen_course_and_for_a_b
         assert await hosts.accepted(invitation, other) == course
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "way",
     [
@@ -201,7 +199,6 @@ async def test_each_command_refuses_the_course_of_another_author(hosts, way):
             assert (await new.end(), "invitation is for" in new.stderr) == (1, True), new.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.preloaded(*NODE)
 async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_path):
     (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\n[topology]\nopen = true\n')
@@ -216,6 +213,7 @@ async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_pa
             assert await site.end() == 0, site.stderr
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("privacy", [{}, {"mode": "ddp", "epsilon": 8.0}], ids=["without noise", "with shared noise"])
 def test_a_node_with_the_masks_of_an_earlier_release_is_told_to_upgrade(privacy):
     course = {"name": "fedavg", "privacy": "secagg", "weights": "equal"}

@@ -205,6 +205,7 @@ async def test_what_is_withheld_survives_a_restart_and_the_bytes_of_an_update_do
     assert two == (await first.update(Told(), 1, sent)).params != one
 
 
+@pytest.mark.slow
 async def test_with_ef21_the_server_knows_the_mean_of_what_it_knows_of_all_clients_whoever_gives():
     """And so goes the whole way that all take, though each sends a tenth, and only one of them in a round."""
     plain = Strategy(Payload(MODEL), Payload(MODEL), Averaging, lambda: Shifted(0.25))

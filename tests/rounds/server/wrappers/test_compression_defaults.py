@@ -19,6 +19,7 @@ from p2pfl.rounds.server.wrappers.selected import selected
 from tests.matrix.table import tables_of
 from tests.sweeps import sweep
 
+pytestmark = pytest.mark.slow
 SERVERS = {
     **{name: {"name": name} for name in ("fedavg", "scaffold", "feddyn", "fedavgm", "fedopt", "diloco")},
     "momentum": {"name": "fedavg", "server_optimizer": "sgd"},
@@ -71,13 +72,11 @@ def digits(server, compression, **more):
     return p2pfl.from_mapping(tables)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", sweep(CASES, USUAL), ids=", ".join)
 def test_digits_are_learnt(case):
     assert p2pfl.simulate(digits(*case)).rounds[-1].metrics["accuracy"] > 0.9
 
 
-@pytest.mark.slow
 def test_the_gamma_of_choco_lets_nodes_mix_with_a_random_quarter():
     """Nodes that hardly mix reach about 0.63."""
     assert p2pfl.simulate(digits("choco", "random-k", fraction=0.25)).rounds[-1].metrics["accuracy"] > 0.75
@@ -110,6 +109,7 @@ def test_the_fraction_suits_the_course_and_one_that_is_set_stays(server, compres
     assert is_readable_by_older_hosts == (share == 0.01)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("more", [{}, {"fraction": 0.5}], ids=["automatic", "set"])
 def test_a_note_names_another_setting_if_random_k_is_to_thin_out_whole_models(more):
     (note,) = compression_notes(digits("fedavg", "random-k down", **more))

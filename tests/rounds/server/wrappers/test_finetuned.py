@@ -19,6 +19,8 @@ from p2pfl.topology.families import build
 from tests.rounds.by_hand import LR, WHOLE, descend, is_close, mask_of, small
 from tests.rounds.kit import Played
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_global_model_is_tuned_for_each_client_and_knows_nothing_of_it():
     settings = FedAvgSettings(rounds=2, evaluate="both")
@@ -56,7 +58,6 @@ def test_clients_below_an_edge_are_tuned():
     assert found.metric("client_loss")[-1] < plain.metric("client_loss")[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "settings"),
     [
@@ -100,6 +101,7 @@ def test_tensors_that_are_reset_are_drawn_anew_and_trained_alone():
         assert is_close(found.params[seat], descend(found.model, start, shard, 3, head))
 
 
+@pytest.mark.smoke
 def test_a_pattern_that_resets_nothing_is_refused():
     with pytest.raises(ConfigError, match=r"course\.finetune_reset has 'head"):
         prepare(from_mapping({"course": {"name": "fedavg", "finetune_epochs": 1, "finetune_reset": ["3.*", "head.*"]}}))

@@ -289,6 +289,7 @@ def prepared(privacy: dict[str, Any], **tables: Any) -> Setup:
 NOISY = {"clip": CLIP, "noise_multiplier": 0.5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["cdp", "ldp"])
 def test_a_whole_course_charges_every_round(mode: str) -> None:
     setup = prepared({"mode": mode, **NOISY})
@@ -328,6 +329,7 @@ def test_shares_of_noise_add_up_to_noise_in_the_sum(privacy: str) -> None:
     assert report.valid and "the server and all others" in report.view
 
 
+@pytest.mark.slow
 def test_without_noise_to_speak_of_the_sum_is_exact() -> None:
     given = {"mode": "ddp", "clip": CLIP, "noise_multiplier": 1e-4}
     found = simulate(prepared(given, course={**SECRET, "secagg": {"dropouts": 0.25, "bits": 24}}))
@@ -357,6 +359,7 @@ def test_shares_of_noise_are_paid_for_before_they_are_drawn(monkeypatch: pytest.
     }
 
 
+@pytest.mark.slow
 def test_who_has_spent_its_budget_gives_no_share() -> None:
     """T-D8."""
     setup = prepared({"mode": "ddp", "epsilon_max": 60.0, **NOISY}, course=SECRET)
@@ -398,6 +401,7 @@ def test_what_shares_of_noise_do_not_go_with(mode: str, course: dict[str, Any], 
         prepared({"mode": mode, **NOISY}, course={"evaluate": "server", **course}, model={"name": "mlp", "hidden": [8]})
 
 
+@pytest.mark.slow
 def test_deterministic_noise_is_for_tests_and_says_so() -> None:
     found = []
     for _ in range(2):

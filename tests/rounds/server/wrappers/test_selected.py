@@ -13,6 +13,7 @@ from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.selected import selected
 from tests.matrix.table import prepared, tables_of
 
+pytestmark = pytest.mark.slow
 FIFTH = {"up": {"select": "random-k", "fraction": 0.2}}
 
 
@@ -29,6 +30,7 @@ class Stepping(Training):
         return Trained(received + 1, 1, 0.0)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("feedback", [True, False])
 async def test_five_rounds_send_each_entry_once_and_lose_nothing(feedback):
     learner = prepared("fedavg").context(1, Inline()).learner
@@ -73,7 +75,6 @@ WITH_MOMENTUM = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_momentum_moves_an_entry_only_in_its_turn(name):
     tables = course(compress=FIFTH)
@@ -82,7 +83,6 @@ def test_momentum_moves_an_entry_only_in_its_turn(name):
     assert 0.1 < (after != before).float().mean() <= 0.2 + 1e-6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("privacy", ["secagg", "plain"])
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):
@@ -95,7 +95,6 @@ def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):
     assert p2pfl.simulate(tables).rounds[-1].metrics["accuracy"] > 0.8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("coordinator", ["fixed", "elect"])
 def test_masks_give_the_model_of_unmasked_updates_in_fewer_bytes(coordinator):
     masked = {"privacy": "secagg", "weights": "equal", "coordinator": coordinator}
@@ -115,7 +114,6 @@ def test_the_budget_is_planned_for_the_entries_that_get_noise():
     assert context.account.plan.cost(0, 0) == encoding.cost(setup.config.privacy.sensitivity)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "settings"),
     [

@@ -21,7 +21,7 @@ from p2pfl.privacy.noise import Keyed
 from tests.app.host.kit import Sites, course, patients, played
 from tests.benchmarks.private_heart import accuracy
 
-pytestmark = pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
 KEY = bytes(32)
 
@@ -58,6 +58,7 @@ def test_a_round_is_one_clipped_step_on_all_examples_with_the_noise_that_was_cha
     assert (report.unit, report.rounds) == ("an example", 1)
 
 
+@pytest.mark.smoke
 def test_a_person_with_many_rows_counts_once(tmp_path: Path) -> None:
     rows = (f"{n % 3},p{n},1,ill\n" * 4 for n in range(30))  # so all gradients are equal
     (file := tmp_path / "visits.csv").write_text("site,patient,age,diagnosis\n" + "".join(rows))
@@ -111,7 +112,6 @@ def test_settings_that_one_step_would_ignore_are_refused(tables: dict[str, Any],
         prepare(shared(**tables))
 
 
-@pytest.mark.slow
 async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path) -> None:
     data = {"labels": ["ill", "well"], "ranges": {"age": [0, 100], "pressure": [80, 200]}}
     files = {seat: patients(tmp_path / f"{seat}.csv", 30 + 20 * seat) for seat in range(4)}
@@ -119,7 +119,6 @@ async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path)
     assert all(torch.equal(model, models[0]) for model in models.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protection", ["each example, ldp", "each example, ddp"])
 def test_four_hospitals_reach_0_70_at_epsilon_1(protection: str, tmp_path: Path) -> None:
     assert fmean(accuracy(protection, seed, tmp_path, deterministic_noise=True) for seed in range(6)) >= 0.70

@@ -13,10 +13,10 @@ from sklearn.metrics import adjusted_rand_score, roc_auc_score
 from tests.sweeps import sweep
 from tests.tables.methods.noisy.kit import TRUE, coverage, listing, result, setup_of, study, table_of
 
+pytestmark = pytest.mark.slow
 HUGE = 1e5  # an epsilon whose noise hardly shows
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "poisson"])
 def test_with_hardly_any_noise_glm_is_the_pooled_model_with_robust_errors(family):
     frame, data = study(family, 3000, 1)
@@ -31,13 +31,11 @@ def test_with_hardly_any_noise_glm_is_the_pooled_model_with_robust_errors(family
     assert [each.error for each in model.coefficients] == pytest.approx(fit.bse, rel=0.05)
 
 
-@pytest.mark.slow
 def test_the_intervals_of_glm_include_the_noise():
     covered, given = coverage("binomial", 3000, 40)
     assert given.mean() > 0.95 and covered.sum() / given.sum() >= 0.93
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rows", sweep([1500, 2000, 5000, 30_000], [1500]))
 @pytest.mark.parametrize("family", ["binomial", "gaussian", "skewed", "poisson"])
 def test_the_intervals_of_glm_cover_the_truth_in_200_studies(family, rows):
@@ -45,6 +43,7 @@ def test_the_intervals_of_glm_cover_the_truth_in_200_studies(family, rows):
     assert covered.sum() >= 0.93 * given.sum() and (rows < 5000 or given.all())
 
 
+@pytest.mark.smoke
 def test_glm_gives_no_interval_where_the_noise_is_too_large():
     model = result(setup_of("glm", *study("binomial", 500, 0)))
     assert {each.low for each in model.coefficients} == {None}
@@ -52,6 +51,7 @@ def test_glm_gives_no_interval_where_the_noise_is_too_large():
     assert model.files()["coefficients.csv"].splitlines()[1].count(b",,") >= 2
 
 
+@pytest.mark.smoke
 def test_glm_gives_no_interval_for_collinear_columns_but_for_the_others():
     frame, data = study("gaussian", 30_000, 0)
     data["ranges"] = data["ranges"] | {"twice": [-8, 8]}
@@ -68,7 +68,6 @@ def curved(rows, seed, kind):
     return pl.DataFrame({"a": a, "b": b, "town": town, "y": y[kind]}), signal
 
 
-@pytest.mark.slow
 def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     (frame, _), (new, signal) = curved(9000, 0, "two"), curved(9000, 1, "two")
     setup, rows, covered = setup_of("boost", frame, rounds=40), table_of(new), 0
@@ -84,7 +83,6 @@ def test_trees_come_near_the_truth_and_their_verdict_covers_new_rows():
     assert [*model.files()] == ["model.json"] and not model.shown().pictures
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["three", "number"])
 def test_trees_learn_several_classes_and_numbers(kind):
     (frame, _), (new, _) = curved(9000, 0, kind), curved(3000, 1, kind)
@@ -97,6 +95,7 @@ def test_trees_learn_several_classes_and_numbers(kind):
     assert model.quality.interval[0] - 0.02 < value < model.quality.interval[1] + 0.02
 
 
+@pytest.mark.smoke
 def test_kmeans_finds_clusters_that_lie_apart():
     draws = np.random.default_rng(0)
     own, centres = draws.integers(3, size=6000), np.array([[0, 0, 50], [6, 0, 50], [0, 6, 110]])
@@ -115,7 +114,6 @@ def trial(rows, seed, ratio):
     return setup_of("kaplan-meier", frame, data | {"categories": {"arm": ["a", "b"]}}, by="arm")
 
 
-@pytest.mark.slow
 def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     results = [result(trial(900, seed, 1.0), seed) for seed in range(100)]
     steps = [step for each in results for curve in each.curves for step in curve.steps]
@@ -127,7 +125,6 @@ def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
     assert result(trial(900, 0, 2.0)).log_rank.p < 0.01
 
 
-@pytest.mark.slow
 def test_statistics_lie_within_their_margins():
     frame, data = study("binomial", 6000, 0)
     setup, within = setup_of("statistics", frame, data | {"categories": listing(frame, "")["categories"]}, by="y"), []
@@ -145,6 +142,7 @@ def test_statistics_lie_within_their_margins():
     assert "±" in found.shown().tables[1].rows[0][3]
 
 
+@pytest.mark.smoke
 def test_values_that_the_course_does_not_list_get_a_note():
     frame, data = study("binomial", 9000, 0)
     frame = frame.with_columns(y=pl.when(pl.col("flag") == 1).then(pl.lit("1")).otherwise("y"))
@@ -155,7 +153,6 @@ def test_values_that_the_course_does_not_list_get_a_note():
     assert all(setting in notes for setting in ("data.ranges", "data.categories", "data.labels"))
 
 
-@pytest.mark.slow
 def test_a_verdict_that_the_noise_drowns_gives_no_number():
     frame, _ = curved(3000, 0, "two")
     frame = frame.with_columns(y=pl.when(pl.col("a") > 1.6).then(pl.lit("yes")).otherwise(pl.lit("no")))

@@ -25,6 +25,8 @@ from p2pfl.tables.vertical.methods.boosting import BoostActiveParty, BoostSettin
 from p2pfl.tables.vertical.tree_passive import BoostPassiveParty, SplitNodes
 from tests.rounds.kit import At
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("sklearn", reason="pip install scikit-learn")
 
 
@@ -96,7 +98,6 @@ def walked(setup: Setup, outcome: Outcome) -> Floats:
         return trees(torch.from_numpy(x)).double().numpy()
 
 
-@pytest.mark.slow
 def test_it_is_plain_boosting_over_the_joined_columns() -> None:
     setup = prepared(2, rounds=6, depth=3)
     y = setup.dataset.y.numpy().astype(float)
@@ -121,14 +122,12 @@ def test_two_classes_have_the_trees_of_release_266ab05() -> None:
     assert hashlib.md5(params.tobytes(), usedforsecurity=False).hexdigest().startswith("617fd2a0a3")
 
 
-@pytest.mark.slow
 def test_a_tree_may_grow_by_a_sample_of_the_rows() -> None:
     every, some = (simulate(prepared(2, rounds=5, rows=rows)) for rows in (0, 100))
     assert some.bytes < 0.8 * every.bytes
     assert some.rounds[-1].metrics["auc"] > every.rounds[-1].metrics["auc"] - 0.03
 
 
-@pytest.mark.slow
 def test_a_pause_changes_nothing() -> None:
     setup = prepared(2, rounds=3, depth=2)
     kept: list[Checkpoint] = []
@@ -149,7 +148,6 @@ async def test_a_host_refuses_a_split_that_singles_out_rows() -> None:
     assert not host.params.any()
 
 
-@pytest.mark.slow
 def test_splits_and_bins_of_hosts_have_enough_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     setup, sizes = prepared(2, rounds=8, min_rows=10), list[int]()
     split = BoostActiveParty._split
@@ -169,6 +167,7 @@ def test_splits_and_bins_of_hosts_have_enough_rows(monkeypatch: pytest.MonkeyPat
     assert merged_cuts(x, cuts_of(x, 16), 0)[0, :3].tolist() == [0.0, 1.0, 2.0]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "words"),
     [

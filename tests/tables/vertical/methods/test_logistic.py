@@ -27,6 +27,8 @@ from p2pfl.tables.vertical.comparison import array_of, tensor_of
 from p2pfl.tables.vertical.methods.logistic import GiveScores, LogisticPassiveParty, LogisticSettings, Step
 from tests.rounds.kit import At
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("sklearn", reason="pip install scikit-learn")
 
 
@@ -52,7 +54,6 @@ def joined(setup: Setup) -> tuple[Floats, Floats]:
     return x, shards[0].labels.numpy().astype(np.float64)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3])
 def test_it_is_the_regression_over_the_joined_columns(n: int) -> None:
     from sklearn.linear_model import LogisticRegression
@@ -86,14 +87,12 @@ def test_what_a_round_tells_is_true() -> None:
     assert metrics["loss"] == pytest.approx(-np.log(sigmoid(np.where(y == 1, found, -found))).mean(), rel=1e-5)
 
 
-@pytest.mark.slow
 def test_a_sample_of_the_rows_will_do() -> None:
     every, some = (simulate(prepared(share=1.0, rounds=10, rows=rows)) for rows in (0, 200))
     assert some.bytes < 0.6 * every.bytes
     assert some.rounds[-1].metrics["loss"] < 1.5 * every.rounds[-1].metrics["loss"]
 
 
-@pytest.mark.slow
 def test_a_pause_changes_nothing() -> None:
     setup = prepared(rounds=4)
     kept: list[Checkpoint] = []
@@ -198,6 +197,7 @@ def test_scores_show_a_few_combinations_of_columns_whatever_the_guest_sends() ->
     assert np.linalg.matrix_rank(np.stack(scores), tol=1e-6) == 20 // 4
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("course", "words"),
     [
@@ -241,7 +241,6 @@ def of_numbers(folder: Path, unit: float, **course: Any) -> tuple[Path, Floats, 
     return folder / "course.toml", x, y
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("l2", "unit"), [(0.0, 1e4), (20.0, 1e-4)])
 def test_a_label_of_numbers_gives_least_squares(tmp_path: Path, l2: float, unit: float) -> None:
     setup = prepare(load_config(of_numbers(tmp_path, unit, rounds=70, l2=l2)[0]))
@@ -253,7 +252,6 @@ def test_a_label_of_numbers_gives_least_squares(tmp_path: Path, l2: float, unit:
     np.testing.assert_allclose(np.concatenate(coefficients) / unit, expected / unit, atol=2e-5)
 
 
-@pytest.mark.slow
 def test_a_linear_model_predicts_in_the_units_of_the_label(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course, _, y = of_numbers(tmp_path, 1000.0, rounds=10, columns_per_score=2)
     assert main(["simulate", str(course), "--runs", str(tmp_path), "--run", "mine"]) == 0

@@ -36,6 +36,7 @@ from tests.app.host.kit import Sites, played
 from tests.end_to_end.process import free_port, node
 from tests.rounds.kit import At
 
+pytestmark = pytest.mark.slow
 pd = pytest.importorskip("pandas", reason="pip install pandas")
 STATISTICS = "vertical-statistics"
 WEAK = ["own noise", "noise", "tiny"]
@@ -104,7 +105,6 @@ def test_missing_cells_have_a_bin_and_no_bin_is_small(frame: Any) -> None:
     assert [each.rows for each in found["noise"].bins] == [sum(frame["noise"] <= 0), sum(frame["noise"] > 0)]
 
 
-@pytest.mark.slow
 def test_the_result_tells_no_count_of_a_class_below_min_rows(frame: Any) -> None:
     flag = frame["label"].mask(frame.index.isin(frame.index[frame["label"] == 0][:3]), 1)
     kind = np.where(frame.index == 5, "Zug", frame["town"])
@@ -148,6 +148,7 @@ def run(given: Config[Any], name: str) -> Path:
     return Path("runs", name)
 
 
+@pytest.mark.smoke
 def test_categories_have_no_sign_and_the_bars_show_correlations_as_they_are(frame: Any) -> None:
     high = frame["amount"] > 1
     frame.assign(town=np.where(high, "yes", "no"), noise=np.where(high, "no", "yes"), tiny=1 - high).to_csv(
@@ -173,7 +174,6 @@ def test_the_file_of_a_training_is_taken_without_its_training_settings_but_with_
         switched("vertical-boost", send="bins", column_epsilon=4.0)
 
 
-@pytest.mark.slow
 def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureFixture[str]) -> None:
     folder, value = run(config(), "mine"), measured(config())["delay"].information_value
     assert f"{value:.3f}" in capsys.readouterr().out
@@ -184,7 +184,6 @@ def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureF
     assert STATISTICS in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "course"),
     [
@@ -218,14 +217,12 @@ def test_variance_is_that_before_standardising_and_needs_no_labels() -> None:
     assert setup.config.course.survey is None
 
 
-@pytest.mark.slow
 def test_a_pause_keeps_the_selection() -> None:
     setup, kept = prepare(config("vertical-logistic", select={"iv": 0.25})), list[Checkpoint]()
     simulate(setup, start=Checkpoint(RunTotals(every=1)), saved=kept.append, until=2)
     assert simulate(setup, start=kept[-1]).params.equal(simulate(setup).params)
 
 
-@pytest.mark.slow
 async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
     given = config("vertical-logistic", select={"iv": 0.25}, columns_per_score=0)  # noise depends on a host's key
     models = await played(Sites(tmp_path, given), {1: "table.csv", 2: "table.csv"})
@@ -234,7 +231,6 @@ async def test_hosts_select_what_the_simulation_does(tmp_path: Path) -> None:
     assert torch.cat([models[seat] for seat in range(3)]).equal(simulated.params)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 async def test_hosts_get_the_statistics_of_the_simulation_and_their_own_bins(tmp_path: Path, frame: Any) -> None:
     for seat, names in enumerate((["age", "label"], ["delay"], ["town"])):
@@ -268,11 +264,13 @@ def test_a_party_that_restarts_keeps_its_result() -> None:
         assert msgspec.json.decode(party.result, type=Relevance).seat == seat
 
 
+@pytest.mark.smoke
 def test_a_party_without_a_selected_column_is_named() -> None:
     with pytest.raises(CourseError, match=r"seat 1: course\.select keeps none"):
         simulate(prepare(config("vertical-boost", select={"correlation": 0.99})))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("name", "data", "course", "field"),
     [

@@ -31,6 +31,7 @@ from p2pfl.tables.vertical.methods.boosting import BoostSettings
 from p2pfl.tables.vertical.tree_passive import AdoptSplits, BoostPassiveParty, FetchBins, Grow, SplitNodes
 from tests.rounds.kit import At
 
+pytestmark = pytest.mark.slow
 LABELS = ("two", "three", "number")
 SEAT_0 = cast("Peer", At(0))
 
@@ -78,7 +79,6 @@ def played(setup: Setup) -> list[Any]:
     return [roles[seat][0] for seat in range(3)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "objective"), [("two", "binary:logistic"), ("three", "multi:softprob"), ("number", "reg:squarederror")]
 )
@@ -100,7 +100,6 @@ def test_the_scores_are_those_of_xgboost_on_the_same_bins(source: str, label: st
     assert not set(active.importance) & set("cdef") and "a" in active.importance
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("label", "course"),
     [
@@ -121,7 +120,6 @@ def test_bins_give_the_same_trees_as_encryption_and_after_a_pause(source: str, l
     assert (setup.layout.views(sums.params.numpy())["1.column"] < 0).any(), "missing cells go to the right"
 
 
-@pytest.mark.slow
 def test_the_absolute_error_ignores_outliers(tmp_path: Path) -> None:
     file = tmp_path / "table.csv"
     lines = Path(written(file)).read_text().splitlines()
@@ -134,7 +132,6 @@ def test_the_absolute_error_ignores_outliers(tmp_path: Path) -> None:
     assert errors["absolute"] < min(40, errors["squared"] / 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("label", LABELS)
 def test_a_forest_averages_trees_on_drawn_rows_and_columns(source: str, label: str) -> None:
     setup = prepared(source, label, name="vertical-forest", rounds=20, column_share=0.5, send="bins", min_rows=3)
@@ -150,7 +147,6 @@ def test_a_forest_averages_trees_on_drawn_rows_and_columns(source: str, label: s
     assert active.z[: len(y)].mean(0) == pytest.approx(means, rel=1e-5), "leaves are means of their rows"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("label", "usual", "other"), [("number", 1.0, 0.3), ("three", 0.3, 1.0)])
 def test_a_forest_draws_columns_by_default_only_for_classes(
     source: str, label: str, usual: float, other: float
@@ -161,7 +157,6 @@ def test_a_forest_draws_columns_by_default_only_for_classes(
     assert default == same != different
 
 
-@pytest.mark.slow
 def test_patience_keeps_the_trees_up_to_the_best_round(source: str) -> None:
     course = {"send": "bins", "lr": 1.0, "min_rows": 0, "rounds": 30}
     losses = [each.metrics["loss"] for each in simulate(prepared(source, "three", **course)).rounds]
@@ -189,7 +184,6 @@ def test_trees_do_not_use_a_party_that_is_lost_before_it_has_their_splits(source
     assert ((parts["0.owner"] == 2) == (parts["2.column"] != 0)).all() and parts["0.leaf"].any(1).all()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("course", "victim"), [({"patience": 3}, 0), ({"send": "bins", "column_epsilon": 3.0}, 0), ({"send": "bins"}, 1)]
 )
@@ -306,6 +300,7 @@ def test_a_regression_on_three_classes_is_sent_to_the_trees(tmp_path: Path) -> N
     assert "model.loss" not in str(error.value)
 
 
+@pytest.mark.smoke
 def test_the_user_is_told_what_bins_reveal() -> None:
     assert "ordered ranges" in BoostSettings(send="bins").exposed
     assert "epsilon 2 " in BoostSettings(send="bins", column_epsilon=2.0).exposed

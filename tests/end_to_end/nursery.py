@@ -12,11 +12,9 @@ import importlib
 import json
 import linecache
 import os
-import selectors
 import signal
 import socket
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from traceback import StackSummary
@@ -48,59 +46,35 @@ LOADED_LATER = (
 """Modules that many nodes import only when their course needs them."""
 
 
-class Nursery:
-    """Has nodes, and tells how each ends; they do not end with it."""
-
-    def __init__(self, orders: socket.socket) -> None:
-        self._orders = orders
-        self._told: dict[int, tuple[int, int]] = {}  # by the descriptor of a node: its process id, and who is told
-        self._waiting = selectors.DefaultSelector()
-        self._waiting.register(orders, selectors.EVENT_READ)
-
-    def serve(self) -> None:
-        """Until whoever orders nodes has ended."""
-        while True:
-            for key, _ in self._waiting.select():
-                if key.fd in self._told:
-                    self._bury(key.fd)
-                elif not self._take():
-                    return
-
-    def _take(self) -> bool:
-        order, pipes, _, _ = socket.recv_fds(self._orders, MAX_BYTES, 3)
+def serve(orders: socket.socket) -> list[str]:
+    """Returns only in a new node, with its command line. Nodes do not end with this process."""
+    while True:
+        order, pipes, _, _ = socket.recv_fds(orders, MAX_BYTES, 3)
         if not order:
-            return False
-        stdout, stderr, told = pipes
-        node = os.fork()
-        if node == 0:
-            os.dup2(stdout, 1)
-            os.dup2(stderr, 2)
-            self._leave(pipes)
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-            run(json.loads(order))
+            os._exit(0)
+        if os.fork() == 0:
+            orders.close()
+            fork_and_watch(*pipes)
+            return json.loads(order)
+        for pipe in pipes:
+            os.close(pipe)
+        os.waitpid(-1, os.WNOHANG)  # the watcher of an earlier node
+
+
+def fork_and_watch(stdout: int, stderr: int, told: int) -> None:
+    """Returns only in the fork. This process tells its id, and later its exit code."""
+    if node := os.fork():
         os.close(stdout)
         os.close(stderr)
-        os.write(told, b"%d\n" % node)
-        process = os.pidfd_open(node)
-        self._told[process] = node, told
-        self._waiting.register(process, selectors.EVENT_READ)
-        return True
-
-    def _leave(self, pipes: Sequence[int]) -> None:
-        """In a node: let go of what belongs to the nursery and to other nodes, who would not be seen to end."""
-        self._waiting.close()
-        self._orders.close()
-        for each in (*pipes, *self._told, *(told for _, told in self._told.values())):
-            os.close(each)
-
-    def _bury(self, process: int) -> None:
-        node, told = self._told.pop(process)
-        self._waiting.unregister(process)
-        os.close(process)
-        _, status = os.waitpid(node, 0)
         with suppress(BrokenPipeError):  # nobody wants to know any more
-            os.write(told, b"%d\n" % os.waitstatus_to_exitcode(status))
-        os.close(told)
+            os.write(told, b"%d\n" % node)
+            os.write(told, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(node, 0)[1]))
+        os._exit(0)
+    os.dup2(stdout, 1)
+    os.dup2(stderr, 2)
+    for pipe in stdout, stderr, told:
+        os.close(pipe)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def shorten_noted_stacks() -> None:
@@ -123,5 +97,4 @@ if __name__ == "__main__":
     shorten_noted_stacks()
     skip_destructors()
     gc.freeze()  # or the first collection of each node would copy all pages
-    with socket.socket(fileno=int(sys.argv[1])) as orders:
-        Nursery(orders).serve()
+    run(serve(socket.socket(fileno=int(sys.argv[1]))))

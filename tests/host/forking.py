@@ -31,6 +31,7 @@ from p2pfl.link.address import Address
 from p2pfl.link.tcp.sockets import NodeSocket, start_unix_server
 from p2pfl.link.web.pages import PagePort, Pages
 from p2pfl.node.events import PeerLost
+from tests.manual.ways_in import free_addresses
 
 FORK = multiprocessing.get_context("fork")
 
@@ -76,12 +77,6 @@ def in_child(check: Callable[[], None]) -> None:
     assert child.exitcode == 0
 
 
-def free_addresses(count: int) -> list[str]:
-    with ExitStack() as held:
-        probes = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
-
-
 def member(hosts: list[str], number: int) -> p2pfl.Group:
     return p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state{number}", masked=False)
 
@@ -118,8 +113,9 @@ async def until(is_so: Callable[[], object]) -> None:
 
 async def group_is_dropped() -> None:
     with socket.create_server(("127.0.0.1", 0)), Path("mine").open("wb"):  # noqa: ASYNC230
+        hosts = free_addresses(2)
         users = held_by_the_user()
-        async with two_members(free_addresses(2)) as groups:
+        async with two_members(hosts) as groups:
             assert await sum_of_ones(groups) == 2
             assert len(held_by(os.getpid()) - users) >= 10
             with worker() as child:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import re
 import shlex
@@ -92,10 +93,13 @@ class Terminal:
 
 
 def free_addresses(count: int) -> list[str]:
-    """Addresses that no other host can reach."""
-    with ExitStack() as held:
-        servers = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in servers]
+    """Addresses that no other host can reach. They stay reserved, as those of the tests' `free_port` do."""
+    reservations = [socket.socket() for _ in range(count)]
+    for each in reservations:
+        atexit.register(each.close)
+        each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        each.bind(("127.0.0.1", 0))
+    return [f"127.0.0.1:{each.getsockname()[1]}" for each in reservations]
 
 
 def on_this_host(text: str, addresses: list[str]) -> str:

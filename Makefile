@@ -18,7 +18,7 @@ test-quick: .venv/quick
 	$(PYTEST) --part quick
 
 test-slow: .venv/installed # one of the tests is `make docs`
-	$(PYTEST) --part slow --durations 15 $(SLOW_OPTIONS)
+	$(PYTEST) --durations 15 --part slow $(SLOW_OPTIONS)
 
 test-all: .venv/installed lint types
 	$(PYTEST) -m "" --hypothesis-profile thorough

@@ -42,7 +42,7 @@ async def test_workers_train_where_a_fork_cannot(host: str, monkeypatch: pytest.
     if host == "macOS":
         monkeypatch.setattr("p2pfl.compute.fork_safety.sys", type("sys", (), {"platform": "darwin"}))
         for name in "fork", "memfd_create", "sched_getaffinity":
-            monkeypatch.delattr(f"os.{name}")
+            monkeypatch.delattr(f"os.{name}", raising=False)
         assert available_cpus() >= 1
     compute = Processes(1)
     monkeypatch.setattr(BACKEND, "present", host != "macOS")

@@ -6,6 +6,7 @@ import errno
 import os
 import random
 import re
+from ctypes import CDLL
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from unittest.mock import Mock
@@ -101,8 +102,10 @@ def test_places_begin_at_cache_lines() -> None:
 
 
 @pytest.mark.slow
-def test_large_vectors_lie_in_huge_pages() -> None:
+def test_large_vectors_lie_in_huge_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else each process that sees them has a page fault for every 4 KB, and worker processes are a tenth slower."""
+    if not hasattr(os, "memfd_create"):  # as in conda's Python
+        monkeypatch.setattr(os, "memfd_create", lambda name: CDLL(None).memfd_create(name.encode(), 0), raising=False)
     arena, ones = SharedMemoryPool(), torch.ones(8 * 2**20)
     vector = arena.copy(ones)
     assert vector.equal(ones)

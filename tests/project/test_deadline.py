@@ -136,6 +136,7 @@ def test_ci_counts_from_its_start_and_only_ci_has_a_deadline(tmp_path):
         "date": "if [ -e tested ]; then echo 1600; else echo 1000; fi",
         "git": "echo abc123",
         "id": "echo 1000",
+        "micromamba": "exit 1",
         "make": f'touch tested; {make} --dry-run "$@"',
     }
     for name, text in programs.items():

@@ -21,6 +21,7 @@ from p2pfl.sim.loop import VirtualLoop
 from tests.deadline import SOCKETS, Deadline, Shuffle
 from tests.parts import PARTS
 from tests.preloaded import STARTERS, forking, forking_workers
+from tests.sweeps import further_pairings
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # torch's default, a thread for each core, makes small models slow
 os.environ.setdefault("MKL_CBWR", "AUTO")  # as p2pfl.learn.arithmetic says it, without an import of torch for all tests
@@ -80,6 +81,16 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
             return (yield)
         finally:
             fcntl.flock(file, fcntl.LOCK_UN)  # a child that an import has forked would keep the lock
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Carry out the mark `pairings`."""
+    cases = yield
+    if isinstance(cases, list) and cases and cases[0].get_closest_marker("pairings"):
+        for case in further_pairings(cases):
+            case.add_marker("full")
+    return cases
 
 
 @pytest.fixture(scope="module", autouse=True)

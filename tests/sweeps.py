@@ -6,21 +6,37 @@ Each method and each fault has a named case in CI, in the tests that are about i
 - further seeds and sizes;
 - further pairings of things that each have a case in CI, such as an algorithm with a fault, two features, a fault on
   another event loop, or a program of the examples with another release.
+
+`full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Any
 
 import hypothesis
 import pytest
 
-__all__ = ["SEEDS", "full", "scaled", "sweep"]
+__all__ = ["OF_EACH_KIND", "SEEDS", "full", "further_pairings", "scaled", "sweep"]
 
 SEEDS = int(os.environ.get("P2PFL_SEEDS", "200"))
 """The number of seeds of faults that `make test-all` tries."""
+OF_EACH_KIND = (
+    "fedavg",
+    "scaffold",
+    "fedbuff",
+    "hierarchical",
+    "ditto",
+    "dpsgd",
+    "choco",
+    "adpsgd",
+    "plexus",
+    "gossip-diloco",
+)
+"""An algorithm for each way to run rounds and keep state. CI pairs a feature with these, in place of all."""
 
 
 def full(*values: Any) -> Any:
@@ -33,6 +49,22 @@ def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
     cases = list(cases)
     assert not [each for each in usual if each not in cases], "a named case is not among the cases"
     return [each if each in usual else full(each) for each in cases]
+
+
+def further_pairings(cases: list[pytest.Function]) -> list[pytest.Function]:
+    """The cases of a product that are left over once each value of each `parametrize` has a case.
+
+    CI also keeps the cases whose ids are arguments of the mark `pairings`.
+    """
+    left = {case: [*enumerate(case.callspec._idlist)] for case in cases if not case.get_closest_marker("full")}
+    uses: Counter[tuple[int, str]] = Counter()
+    for case in [*left]:
+        if case.callspec.id in case.get_closest_marker("pairings").args:
+            uses.update(left.pop(case))
+    while any(not uses[value] for values in left.values() for value in values):
+        least_used = min(left, key=lambda case: sorted(uses[value] for value in left[case]))
+        uses.update(left.pop(least_used))
+    return [*left]
 
 
 def scaled(examples: int) -> int:

@@ -108,8 +108,8 @@ def abandon(libraries: set[str]) -> None:
 
 
 def loaded_libraries() -> set[str]:
-    """The names of the loaded modules, except those of Python and p2pfl."""
-    own = {"__main__", "p2pfl", *sys.stdlib_module_names}
+    """The names of the loaded modules, except those of Python and this project."""
+    own = {"__main__", "p2pfl", "tests", *sys.stdlib_module_names}
     return {name for name in sys.modules if name.partition(".")[0] not in own}
 
 
@@ -134,12 +134,13 @@ def run(first: str, *rest: str) -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # an interrupt of the tests: they end their processes themselves
-    del sys.path[0]  # this folder
+    sys.path[0] = str(Path.cwd())  # in place of this folder, for the libraries among the tests
     loaded: set[str] = set()
     atexit.register(abandon, loaded)  # before the libraries register theirs, so that it runs last
     gc.disable()
     for library in sys.argv[1:]:
         importlib.import_module(library)
+    del sys.path[0]
     loaded |= loaded_libraries()
     skip_destructors()
     gc.freeze()  # or the first collection of each process would copy all pages

@@ -20,6 +20,7 @@ from torch.utils.data import TensorDataset
 import p2pfl
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.errors import ConfigError
+from tests.sweeps import OF_EACH_KIND, sweep
 
 pytestmark = pytest.mark.slow
 
@@ -188,7 +189,7 @@ def assert_printed(outcome: p2pfl.Outcome, measured: Mapping[str, float], prefix
     assert printed == pytest.approx(measured, abs=1e-4)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", sweep(NAMES, [*OF_EACH_KIND, "fedgc", "fednova", "feddf", "fedbn", "fedem"]))
 def test_the_delivered_models_are_finite_have_learnt_and_have_the_printed_metrics(name: str, tmp_path: Path) -> None:
     problem = PROBLEMS.get(name, ROWS)
     outcome = simulated(name, problem, tmp_path)

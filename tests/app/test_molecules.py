@@ -28,6 +28,7 @@ from p2pfl.learn.evaluation.outputs import outputs_for
 from p2pfl.learn.models.geometric import with_channels
 from tests.app.host.kit import Sites, played
 from tests.data.graphs.whole import molecules
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -56,7 +57,7 @@ def own_files(course, data):
 @pytest.mark.parametrize(
     ("course", "data"),
     [
-        ({"name": "fedavg"}, NUMBERS),
+        full({"name": "fedavg"}, NUMBERS),
         ({"name": "fedavg"}, SCALED),
         (SPLITTING, CLASSES),
         ({"name": "flit", "vat": 0.5}, SEVERAL),

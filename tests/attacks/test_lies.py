@@ -1,6 +1,7 @@
 """Peers that lie about rounds, endings and models, against the real protocols."""
 
 from collections import defaultdict
+from itertools import pairwise
 
 import pytest
 
@@ -130,6 +131,8 @@ def test_one_node_does_not_end_sampled_gossip(name):
 def test_forged_changes_and_a_false_whole_model_are_refused(tmp_path):
     course = KINDS["streaming"] | {"rounds": 22, "history": 8, "rejoin_seconds": 60}
     outcome, events = run(config(course, attack=HARMLESS | {"lies": ["models"]}, **away(tmp_path, 4, 3, 16)))
+    doubts = [seconds for seconds, seat, _ in events[ModelUnconfirmed] if seat == 1]
+    assert min(later - earlier for earlier, later in pairwise(doubts)) > 1, "it waits for rounds until it asks again"
     assert events[ModelUnconfirmed] and not any(event.taken for _, _, event in events[ModelUnconfirmed])
     assert {event.peer for _, _, event in events[UpdateMissing] if event.cause == "unusable"} == {"seat 0"}
     assert not outcome.own and accuracy(outcome) > 0.85

@@ -145,7 +145,7 @@ def main(arguments: list[str] | None = None) -> int:
         (f"client-{rng.randrange(1, options.nodes)}" if number % 5 else HUB, FAULTS[number % len(FAULTS)])
         for number in range(round(60 * options.minutes / options.every))
     ]
-    start = partial(execute, "--restarts", str(0 if options.cold else len(plan)), dev=False)
+    start = partial(execute, "--restarts", str(0 if options.cold else len(plan)))
     with tempfile.TemporaryDirectory(prefix="p2pfl-endurance-") as folder:
         found = asyncio.run(endure(Path(folder), plan, options.nodes, options.every, start, options.latency))
     groups = defaultdict(list)

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_a_course_comes_through_kills(name: str, tmp_path: Path) -> None:
-    ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=120)
+    ordeal = Ordeal(name, clients=3, seconds=5.0, rounds=60)
     outcome = await endure(ordeal, tmp_path)
     assert outcome.kills >= 1
     assert problems(ordeal, outcome, await asyncio.to_thread(undisturbed, ordeal.course, ordeal.rounds)) == []

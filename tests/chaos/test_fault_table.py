@@ -168,11 +168,6 @@ GROUP = Subject("group")
 COURSE = Subject(CONSISTENT)
 SUBJECTS = [Subject(*each) for each in product(("group", CONSISTENT, "secagg"), (False, True), (False, True))]
 
-QUICK = [
-    (COURSE, Death(stage="group/reveal")),
-    (GROUP, Death(victim="leader", stage="group/reveal", is_silent=True)),
-]
-
 
 def is_in_ci(subject: Subject, fault: Fault) -> bool:
     """CI runs the whole table on a group and on a course, and a follower's death on further kinds of sums."""
@@ -189,11 +184,7 @@ def is_in_ci(subject: Subject, fault: Fault) -> bool:
 
 
 def case(subject: Subject, fault: Fault) -> Any:
-    marks = []
-    if not is_in_ci(subject, fault):
-        marks.append(pytest.mark.full)
-    elif (subject, fault) not in QUICK:
-        marks.append(pytest.mark.slow)
+    marks = () if is_in_ci(subject, fault) else pytest.mark.full
     return pytest.param(subject, fault, marks=marks, id=f"{subject}-{fault}")
 
 

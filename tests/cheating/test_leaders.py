@@ -1,5 +1,7 @@
 """Whatever a leader asks, it reads only sums of at least two honest values, and no value in two sums."""
 
+from itertools import product
+
 import numpy as np
 import pytest
 
@@ -7,6 +9,7 @@ from p2pfl.group.calls.absentees import CallIgnored
 from p2pfl.sim.register import id_of
 from tests.cheating.settings import ENTRIES, SETTINGS, in_group
 from tests.sums.protocols.test_copied_keys import with_top_bit
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 LEADERS = {}
@@ -232,15 +235,9 @@ async def asks_for_unmasked_values(leader):
 
 
 def cases():
-    for setting in SETTINGS:
-        for size in (3, 4, 5, 8):
-            for slices in ("whole", "sliced"):
-                is_sample = (size, slices) == (5, "whole")
-                if setting in ("group", "course"):
-                    marks = () if is_sample else pytest.mark.slow
-                else:
-                    marks = pytest.mark.slow if is_sample else pytest.mark.full
-                yield pytest.param(setting, size, slices, marks=marks)
+    small = [("group", 3, "sliced"), ("group", 4, "whole"), ("course", 3, "whole"), ("course", 4, "sliced")]
+    for case in product(SETTINGS, (3, 4, 5, 8), ("whole", "sliced")):
+        yield case if case[1:] == (5, "whole") or case in small else full(*case)
 
 
 @pytest.mark.parametrize(("setting", "size", "is_sliced"), list(cases()), indirect=["is_sliced"])

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 
 from p2pfl.learn.training.accelerator import devices_of
 from tests.preloaded import NODE
+from tests.sweeps import full
 
 OPTIONS = {  # the tier, and the options that lead to it
     "cohort": ("cohort", ""),
@@ -74,7 +75,7 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.preloaded(*NODE)
-@pytest.mark.parametrize("case", ["cohort", "functional"])
+@pytest.mark.parametrize("case", [full("cohort"), "functional"])
 def test_a_tier_that_fails_is_noticed(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     monkeypatch.setitem(

@@ -226,7 +226,7 @@ def test_what_a_quorum_may_have_endorsed_is_what_the_next_coordinator_commits(st
             assert world.history[round].aggregate_hash == endorsed[0]
 
 
-@pytest.mark.parametrize("seed", sweep(range(12), [0, 1]))
+@pytest.mark.parametrize("seed", sweep(range(12), [0]))
 def test_anything_may_happen_to_a_minority_and_to_the_network(seed):
     rng = Random(seed)
 

@@ -144,7 +144,9 @@ async def test_a_certificate_must_name_the_model_in_its_state():
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("fault", ["sign", "short mask", "no seed", "short seed", "other seed", "stranger"])
+@pytest.mark.parametrize(
+    "fault", ["padded mask", "sign", "short mask", "no seed", "short seed", "other seed", "stranger"]
+)
 def test_a_recipe_must_prove_its_masks(fault):
     session = play(5, lost={"mask": [4]}, active=False)
     session.run()
@@ -157,6 +159,7 @@ def test_a_recipe_must_prove_its_masks(fault):
 
     (seed, _), *others = masks
     change = {
+        "padded mask": {"masks": ((seed + b"\0", False), *others)},  # the same number, but another stream
         "sign": {"masks": ((seed, True), *others)},
         "short mask": {"masks": ((seed[:-1], False), *others)},
         "no seed": {"lost_seeds": ()},

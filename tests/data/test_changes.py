@@ -14,6 +14,7 @@ from p2pfl.app.course.config import from_mapping, load_config
 from p2pfl.data.changes import DataChange, DataRecord
 from p2pfl.errors import ConfigError
 from tests.learn.kit import WORDS, save_encoder
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -156,7 +157,7 @@ def test_a_table_method_takes_a_function(parameters: str, rows: list[int]) -> No
         of_sites([patients()] * 3, "glm", source=f"./load_{parameters}.py:pair")
 
 
-@pytest.mark.parametrize("labels", [["no", "yes"], [0.5, 2.5]])
+@pytest.mark.parametrize("labels", [["no", "yes"], full([0.5, 2.5])])
 def test_init_writes_a_course_that_learns_from_free_text(labels: list, monkeypatch, capsys) -> None:
     rng, encoder = np.random.default_rng(0), str(save_encoder(Path("encoder").resolve()))
     monkeypatch.setattr("p2pfl.app.commands.init_proposals.ENCODER", encoder)

@@ -13,11 +13,9 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, chdir, contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self
-
-__all__ = ["RESERVED_PORTS", "Running", "Start", "execute", "free_port", "launch", "limited", "node", "places"]
 
 Row = dict[str, Any]
 _MAX_BYTES = 1 << 20  # of a row
@@ -50,7 +48,7 @@ class Forked:
         self._ended = asyncio.create_task(self._wait(told))
 
     @classmethod
-    async def born(cls, *arguments: str, dev: bool) -> Self:
+    async def born(cls, *arguments: str, dev: bool = False) -> Self:
         """Of these arguments of `p2pfl`."""
         pipes = [os.pipe() for _ in range(3)]
         theirs = [writing for _, writing in pipes]
@@ -191,14 +189,14 @@ def places(home: Path) -> list[str]:
 Start = Callable[..., Awaitable[Running]]
 
 
-async def launch(*options: str, dev: bool = True) -> Running:
+async def launch(*options: str, dev: bool = False) -> Running:
     """A process that does what `python -m p2pfl.node` does, without the seconds of imports. Who starts it sees to its
     end. `dev`: in development mode, in which it tells what it has left open, and takes twice as long.
     """
     return Running(await Forked.born("node", *options, "--json", dev=dev))
 
 
-async def execute(*options: str, module: str = "p2pfl.node", dev: bool = True) -> Running:
+async def execute(*options: str, module: str = "p2pfl.node", dev: bool = False) -> Running:
     """The same, by the command itself."""
     command = (*_python(dev), "-m", module, *options, "--json")
     return Running(await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, limit=_MAX_BYTES))
@@ -212,6 +210,10 @@ async def node(home: Path, *options: str, start: Start = launch) -> AsyncIterato
         yield running
     finally:
         await running.stop()
+
+
+dev_node = partial(node, start=partial(launch, dev=True))
+"""For tests that read a node's `complaints`."""
 
 
 @contextmanager

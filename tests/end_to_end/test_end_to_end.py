@@ -36,7 +36,7 @@ from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
-from tests.end_to_end.process import Running, execute, node, places
+from tests.end_to_end.process import Running, dev_node, execute, node, places
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
@@ -100,9 +100,9 @@ async def test_nodes_on_hosts_end_with_the_models_of_the_simulation(text: str, c
     course, seats = str(written(tmp_path, text)), range(parsed(text).topology.n)
     listen = () if text is FEDAVG else ("--listen", ":0")
     async with AsyncExitStack() as kept:
-        hub = await kept.enter_async_context(node(tmp_path / "0", "--course", course, "--listen", ":0"))
+        hub = await kept.enter_async_context(dev_node(tmp_path / "0", "--course", course, "--listen", ":0"))
         join = ("--peers", await hub.address(), *listen)
-        processes = [await kept.enter_async_context(node(tmp_path / str(seat), *join)) for seat in seats[1:count]]
+        processes = [await kept.enter_async_context(dev_node(tmp_path / str(seat), *join)) for seat in seats[1:count]]
         async with asyncio.TaskGroup() as group:
             ends = [group.create_task(process.end()) for process in (hub, *processes)]
             for seat in seats[count:]:
@@ -128,8 +128,8 @@ def contents(folders: list[Path], name: str) -> list[bytes]:
 async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: Path) -> None:
     course = written(tmp_path, LONG)
     async with (
-        node(tmp_path / "hub", "--course", str(course), "--listen", ":0") as hub,
-        node(tmp_path / "first", "--peers", await hub.address(), "--listen", ":0") as first,
+        dev_node(tmp_path / "hub", "--course", str(course), "--listen", ":0") as hub,
+        dev_node(tmp_path / "first", "--peers", await hub.address(), "--listen", ":0") as first,
     ):
         await first.row("course")
         with pytest.raises(ConfigError, match=r"^seat 0 is taken; leave --seat out"):
@@ -141,7 +141,7 @@ async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: 
             ConfigError, match=r"^--course has the hash \w{8}, but the peers' course has \w{8}; use the same"
         ):
             await joined(tmp_path / "deviant", "--peers", await hub.address(), "--course", other)
-        async with node(tmp_path / "second", "--peers", await first.address()) as second:
+        async with dev_node(tmp_path / "second", "--peers", await first.address()) as second:
             await second.row("course")
             await hub.row("round")
             with pytest.raises(ConfigError, match=r"^all 3 seats are taken"):
@@ -192,10 +192,13 @@ async def test_clients_do_not_wait_for_a_server_whose_settings_turn_out_wrong(tm
 async def test_an_interrupted_client_says_goodbye_even_in_the_midst_of_training(tmp_path: Path) -> None:
     course = written(tmp_path, BUSY)
     async with AsyncExitStack() as kept:
-        hub = await kept.enter_async_context(node(tmp_path / "hub", "--course", str(course), "--listen", ":0", "-v"))
+        hub = await kept.enter_async_context(
+            dev_node(tmp_path / "hub", "--course", str(course), "--listen", ":0", "-v")
+        )
         address = await hub.address()
         polite, hasty = [
-            await kept.enter_async_context(node(tmp_path / name, "--peers", address)) for name in ("polite", "hasty")
+            await kept.enter_async_context(dev_node(tmp_path / name, "--peers", address))
+            for name in ("polite", "hasty")
         ]
         for client in (polite, hasty):
             await client.row("course")
@@ -312,15 +315,15 @@ async def nonsense(address: str, *packets: Packet) -> LinkError:
     return await ended.error
 
 
-audited = partial(execute, module="tests.end_to_end.audited")
+audited = partial(execute, module="tests.end_to_end.audited", dev=True)
 
 
 async def test_a_course_goes_on_whatever_strangers_and_a_hostile_client_send(tmp_path: Path) -> None:
     course = written(tmp_path, FEDAVG.replace("rounds = 3", "rounds = 6\ndeadline_seconds = 1.5"))
     lies = [floats(*[math.nan] * 2410), None, floats(1, 2, 3)]
     async with (
-        node(tmp_path / "hub", "--course", str(course), "--listen", ":0", start=audited) as hub,
-        node(tmp_path / "honest", "--peers", await hub.address()) as honest,
+        dev_node(tmp_path / "hub", "--course", str(course), "--listen", ":0", start=audited) as hub,
+        dev_node(tmp_path / "honest", "--peers", await hub.address()) as honest,
         Node(Saboteur(lies), peers=[await hub.address()], name="saboteur") as saboteur,
     ):
         address = await hub.address()
@@ -368,7 +371,7 @@ async def test_who_may_not_join_is_told_why_and_the_node_lives_on(
     friend = Identity.load_or_create(tmp_path / "friend.key").peer_id
     course = str(written(tmp_path, FEDAVG))
     guarded = ("--network-key", str(tmp_path / "ours.key"), "--allow", friend)
-    async with node(tmp_path / "hub", "--course", course, "--listen", ":0", *guarded) as hub:
+    async with dev_node(tmp_path / "hub", "--course", course, "--listen", ":0", *guarded) as hub:
         address = await hub.address()
         for name, key, words in (
             ("keyless", "theirs.key", "cannot be decrypted: the other end has another network key"),

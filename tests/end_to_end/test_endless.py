@@ -213,7 +213,7 @@ def usage(running, home):
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
 async def test_ten_thousand_rounds_need_no_more_memory_or_disk(tmp_path, name):
     def start(*options):
-        return execute(*options, dev=False)
+        return execute(*options)
 
     homes, found = (tmp_path / "a", tmp_path / "b"), []
     first = node(homes[0], "--course", course_file(tmp_path, name), "--listen", ":0", start=start)

@@ -18,7 +18,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.terminal.exit_codes import Exit
-from tests.end_to_end.process import node, places
+from tests.end_to_end.process import dev_node, places
 
 pytestmark = pytest.mark.sockets
 
@@ -36,10 +36,10 @@ async def test_a_node_is_seen_from_outside_while_it_runs(tmp_path: Path) -> None
     course = tmp_path / "course.toml"
     course.write_text(COURSE)
     options = ("--course", str(course), "--listen", ":0", "--metrics-listen", ":0", "--log", "json")
-    async with node(tmp_path / "hub", *options) as hub, ClientSession() as session, timeout(90):
+    async with dev_node(tmp_path / "hub", *options) as hub, ClientSession() as session, timeout(90):
         ready = await hub.row("node")
         own_port = ready["addresses"][0].replace("ws", "http", 1).removesuffix("/p2pfl/v1")
-        async with node(tmp_path / "client", "--peers", ready["addresses"][0]) as client:
+        async with dev_node(tmp_path / "client", "--peers", ready["addresses"][0]) as client:
             await hub.row("round")
             for port in (own_port, ready["metrics"]):
                 async with session.get(f"{port}/healthz") as response:

@@ -16,6 +16,7 @@ import pytest
 
 from tests.chaos.proxy import Proxy
 from tests.end_to_end.process import Running, Start, free_port, launch, node, places
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +103,7 @@ async def test_no_round_has_fewer_clients_after_an_outage_at_the_hub(tmp_path: P
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
+@pytest.mark.parametrize("name", ["fedavg", full("dpsgd")])
 async def test_a_host_with_a_copied_identity_is_told_so(name: str, tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, name=name)
     key = tmp_path / "b" / "identity.key"

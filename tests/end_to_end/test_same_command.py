@@ -6,7 +6,6 @@ import asyncio
 import shutil
 import signal
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.consensus import founding
 from p2pfl.crypto.identity import Identity, NetworkKey
 from tests.app.host.kit import patients
-from tests.end_to_end.process import Running, free_port, launch, node
+from tests.end_to_end.process import Running, free_port, node
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets, pytest.mark.timeout(200)]
 
@@ -77,7 +76,7 @@ async def test_the_same_command_survives_the_death_of_the_leader_and_then_of_all
 
     async def start(*names: str) -> None:
         for name in names:
-            started = node(tmp_path / name, *command, "--data", files[name], start=partial(launch, dev=False))
+            started = node(tmp_path / name, *command, "--data", files[name])
             hosts[name] = await stack.enter_async_context(started)
         for name in names:
             await hosts[name].row("round")

@@ -73,7 +73,7 @@ class Federation:
         home.mkdir(exist_ok=True)
         own = {"--identity": home / "key", "--runs": home / "runs", "--privacy-ledgers": home / "ledgers"}
         words = [str(word) for pair in own.items() for word in pair]
-        running = await launch(*options, *words, "--name", name, "--compute", "inline", dev=False)
+        running = await launch(*options, *words, "--name", name, "--compute", "inline")
         self.stack.push_async_callback(running.stop)
         return running
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.benchmarks import compare
 from tests.benchmarks.compare import STUDIES, cost, ended
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 played = cache(compare.played)  # several cases have the same baseline
@@ -62,8 +63,8 @@ def ends(study: str, course: str, seed: int, rounds: int) -> list[float]:
     [
         ("personal", "ditto", 1, 40),
         ("personal", "pfedme", 1, 40),
-        ("personal", "apfl", 1, 40),
-        ("heads", "fedrep", 1, 40),
+        full("personal", "apfl", 1, 40),
+        full("heads", "fedrep", 1, 40),
         ("scaled", "fedbn", 1, 10),
         ("turned", "ifca", 1, 20),
     ],

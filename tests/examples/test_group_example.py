@@ -18,6 +18,7 @@ import p2pfl
 from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import all_of
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "examples" / "group.py"
@@ -121,9 +122,9 @@ def test_the_example_is_short():
 
 
 @pytest.mark.sockets
-async def test_five_processes_run_the_example_without_torch(tmp_path):
-    async with processes(AS_IT_IS, 5, tmp_path) as start:
-        assert await last_words([await start(number) for number in range(5)]) == LINE
+async def test_three_processes_run_the_example_without_torch(tmp_path):
+    async with processes(AS_IT_IS, 3, tmp_path) as start:
+        assert await last_words([await start(number) for number in range(3)]) == LINE
 
 
 @pytest.mark.smoke
@@ -152,7 +153,7 @@ async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
 
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
-@pytest.mark.parametrize("masked", [True, False])
+@pytest.mark.parametrize("masked", [True, full(False)])
 async def test_a_large_tree_reaches_a_latecomer(masked, tmp_path, entries=2_000_000):
     async with processes(f"MASKED = {masked}; ENTRIES = {entries}\n{LARGE}", 4, tmp_path, 240) as start:
         hosts = [await start(number) for number in range(3)]

@@ -5,11 +5,12 @@ import pytest
 
 from p2pfl.sums.sliced.slicing import Slicing
 from tests.group.members import Hosts
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("size", "adders"), [(2000, 6), (8000, 8), (12_000, 10)])
+@pytest.mark.parametrize(("size", "adders"), [(2000, 6), full(8000, 8), (12_000, 10)])
 async def test_a_short_vector_has_few_adders_in_a_large_group(size, adders, monkeypatch):
     plans, plan = [], Slicing.plan
 

@@ -52,6 +52,7 @@ async def step_with_cut(sent, seconds, ranks):
     return await hosts.run(program), hosts.troubles
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @pytest.mark.parametrize("ranks", [(0, 1), (1, 2)], ids=["at the leader", "between followers"])
 @pytest.mark.parametrize("ms", sweep(range(25, 925, 15), usual=[55, 70, 295, 700, 850]))

@@ -17,6 +17,7 @@ from p2pfl.group.status.notices import RoundsAbandoned
 from p2pfl.group.status.watching import GROUP_STATUS
 from tests.group.members import Hosts
 from tests.group.sites import Sites, both_ways, now
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -37,7 +38,7 @@ async def test_a_member_is_told_while_it_still_trains():
     assert "patience=" in str(sites.hosts.told(MeanMissed)[0])
 
 
-@pytest.mark.parametrize("victim", [0, 3], ids=["leader", "follower"])
+@pytest.mark.parametrize("victim", [0, full(3)], ids=["leader", "follower"])
 async def test_a_member_that_was_cut_off_is_told_so(victim):
     sites = Sites(Hosts(4), 12)
     await sites.reach(2)
@@ -107,7 +108,7 @@ async def test_policies_that_leave_too_few_end_the_rounds_with_that_reason():
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("breakers", [2, 3])
+@pytest.mark.parametrize("breakers", [full(2), 3])
 async def test_a_run_that_some_have_left_is_unfinished_and_goes_on(breakers, tmp_path):
     sites = Sites(Hosts(4, tmp_path), 4)
     sites.breaks = dict.fromkeys(range(breakers), 2)

@@ -12,6 +12,7 @@ from p2pfl.group.member.dialling import ABSENCE_SECONDS
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
 from tests.group.members import Hosts, until
 from tests.group.test_guests import counted_dials
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -34,10 +35,10 @@ class Steps:
         await until(lambda: all(self.totals.get(number) == len(numbers) for number in numbers), seconds)
 
 
-@pytest.mark.parametrize("run", ["", "first"])
+@pytest.mark.parametrize("run", [full(""), "first"])
 async def test_members_restart_when_no_founder_is_left(run, tmp_path):
     hosts = Hosts(3, tmp_path, run=run)
-    steps = Steps()
+    steps = Steps(pause=4)
     for number in range(3):
         hosts.start(number, steps)
     for founder in range(3):

@@ -24,6 +24,7 @@ from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, BuffersUnc
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts, once, until
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 STRICT = Policy(require="secure-sum")
@@ -70,6 +71,7 @@ def starting(buffer, rounds=1, *, persistent=True):
     return program
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("kind", DATA)
 @pytest.mark.parametrize(("count", "policy"), [(3, None), (4, STRICT)])
 async def test_floats_that_differ_begin_as_their_mean(kind, count, policy):
@@ -89,7 +91,7 @@ async def test_a_pattern_is_one_members_and_its_sender_is_warned(kind):
     assert hosts.told(BuffersAveraged) == []
 
 
-@pytest.mark.parametrize("kind", PATTERNS)
+@pytest.mark.parametrize("kind", sweep(PATTERNS, ["random features", "a permutation", "a count", "a mask with -inf"]))
 async def test_a_policy_that_requires_masks_refuses_a_pattern_until_it_is_equal(kind, tmp_path):
     hosts = Hosts(4, tmp_path, policy=STRICT)
     for error in await hosts.run(starting(PATTERNS[kind])):

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.group.fuzz.trial import try_seed
-from tests.sweeps import full
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 IN_CI = (
@@ -15,10 +15,9 @@ IN_CI = (
     272,  # rounds of six hours, a lost folder, a dead leader, and `gone`
     322,  # a member that becomes slower, a limited link, and a named periodic call through a helper
     343,  # a lost mean with overlap, and a cancelled call
-    367,  # bare calls among seven, of which one is late
 )
 
 
-@pytest.mark.parametrize("seed", [*IN_CI, *(full(seed) for seed in range(100) if seed not in IN_CI)])
+@pytest.mark.parametrize("seed", sweep(dict.fromkeys([*IN_CI, *range(100), 367]), IN_CI))
 async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)

@@ -99,6 +99,7 @@ async def test_all_agree_on_the_members_and_the_leader():
     assert len(set(members)) == len(set(leaders)) == sum(leads) == 1
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("odd", [0, 3])
 @pytest.mark.parametrize(
     ("bad", "named"),

@@ -182,6 +182,7 @@ async def assert_replaced(hosts, program=averaging, adding=None):
     assert len(hosts.told(LeaderRefused)) == 1 and hosts.told(StateDiffers)
 
 
+@pytest.mark.pairings
 @SIZES
 @pytest.mark.parametrize("change", [value, no_recipe, members, step])
 async def test_a_wrong_result_is_refused_and_the_next_leader_finishes_its_sum(monkeypatch, change, count, sliced_from):

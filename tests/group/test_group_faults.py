@@ -25,6 +25,7 @@ from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import FetchSlice
 from p2pfl.sums.sliced.recipe import Slice
 from tests.group.members import Hosts, once, until
+from tests.sweeps import sweep
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -45,6 +46,7 @@ def counting(steps, seen=None):
     return program
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tmp_path):
@@ -187,6 +189,7 @@ async def adding(group, number):
     return outcomes
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize("count", [4, 5])
 @pytest.mark.parametrize(
@@ -237,6 +240,7 @@ async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch)
     assert await hosts.outcomes() == [[11111 if first == "whole" else first, 2 * others]] * (5 - deaths)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize(("count", "deaths", "first"), [(4, 1, 1111), (5, 2, 11111), (9, 4, "lost")])
 async def test_a_sum_that_one_has_revealed_is_finished_or_lost_for_all(count, deaths, first, sliced, monkeypatch):
@@ -372,7 +376,7 @@ async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
     assert isinstance(outcomes.pop(0), InvalidTree if fails else type(None)) and outcomes == [3] * 3
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", sweep(range(8), [1, 4]))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):
     rng = random.Random(seed)
     results = {}

@@ -18,6 +18,7 @@ from p2pfl.group.status.history_file import HISTORY, HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal import json_lines
 from tests.group.members import Hosts, until
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 THREE = ["host0", "host1", "host2"]
@@ -52,7 +53,7 @@ def training(count=3, **options):
     return program
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [full(False), True])
 async def test_each_number_has_its_round_and_its_members_also_without_a_folder(overlap):
     hosts = Hosts(3)
     first, *others = await hosts.run(training(overlap=overlap))
@@ -107,7 +108,7 @@ async def test_a_program_without_rounds_has_each_step(tmp_path):
     ]
 
 
-@pytest.mark.parametrize("step", [5, 6, 7], ids=["before the mean", "after the mean", "after the loss"])
+@pytest.mark.parametrize("step", [5, 6, full(7)], ids=["before the mean", "after the mean", "after the loss"])
 async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, step):
     hosts = Hosts(3, tmp_path)
     for number in range(3):

@@ -11,6 +11,7 @@ from p2pfl.consensus.events import LeaderStalled
 from p2pfl.group.calls.commits import Commits
 from p2pfl.node.events import PeerLost
 from tests.group.members import Hosts
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 HOUR = 3600
@@ -75,7 +76,7 @@ async def seconds_until(hosts, kind):
     return times[0] - began
 
 
-@pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("leads", [True, full(False)])
 def test_a_frozen_member_is_given_up_as_soon_as_with_pings(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # so that no link ends by itself
 

@@ -56,6 +56,7 @@ async def test_rounds_keep_an_attention_mask(masked):
         assert torch.equal(state["mask"], mask) and torch.equal(state["row"], mask[0]) and state["w"] == 3.25
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @each_way
 @pytest.mark.parametrize("shape", [(), (260, 260)], ids=["short", "large"])

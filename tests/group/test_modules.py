@@ -11,6 +11,7 @@ from tests.group.members import Hosts
 from tests.group.test_rounds import by_hand, network, train
 from tests.learn.pretend_device import DEVICE, peak_memory
 from tests.modules.wrappers import WRAPPERS
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ async def test_a_module_is_read_as_it_is_in_each_round():
     assert await Hosts(3).run(program) == [[[2, 2]]] * 3
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("dtype", [torch.bfloat16, full(torch.float16)])
 async def test_half_weights_keep_a_progress_that_is_below_their_precision(dtype):
     """One of four members moves each weight to the next number. The nearest to their mean is the old one."""
     unit = torch.finfo(dtype).eps

@@ -9,6 +9,7 @@ from torch import nn
 
 from p2pfl import ConfigError, InvalidTree, run_virtual
 from tests.group.members import Hosts
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 SIZE = 400_000
@@ -22,7 +23,7 @@ def error_of(found, exact):
     return np.linalg.norm(found - exact) / np.linalg.norm(exact)
 
 
-@pytest.mark.parametrize(("bits", "most_sent", "most_error"), [(16, 24.5, 0.002), (8, 12.5, 0.12), (4, 6.5, 1.3)])
+@pytest.mark.parametrize(("bits", "most_sent", "most_error"), [full(16, 24.5, 0.002), (8, 12.5, 0.12), (4, 6.5, 1.3)])
 def test_four_members_send_one_and_a_half_times_the_bits(bits, most_sent, most_error):
     size = 3_000_000
     hosts = Hosts(4)

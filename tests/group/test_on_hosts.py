@@ -184,6 +184,7 @@ def aiohttp_service(node, entered):
     return app
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("run", ["", "first"])
 @pytest.mark.parametrize("service", [fastapi_service, aiohttp_service])
 async def test_services_enter_a_group_while_they_start_and_leave_it_in_order(service, run, key, tmp_path):

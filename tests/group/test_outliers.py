@@ -20,6 +20,7 @@ from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, until
 from tests.node.kit import Log
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -101,8 +102,7 @@ def pairings(accidents):
     for at, way in enumerate(WAYS):
         for number, accident in enumerate(accidents):
             is_chosen = way == "masked" or number == at % len(accidents)
-            marks = () if (at, number) == (0, 0) else pytest.mark.slow if is_chosen else pytest.mark.full
-            yield pytest.param(way, accident, marks=marks)
+            yield pytest.param(way, accident, marks=() if is_chosen else pytest.mark.full)
 
 
 # -- the warning -------------------------------------------------------------------------------------------------------
@@ -153,6 +153,7 @@ def fitted(model, number, round, _):
     model["w"] += rate * np.random.default_rng([number, round]).standard_normal(model["w"].shape)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(
     ("step", "weights", "options"),
     [
@@ -326,7 +327,7 @@ async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_sw
     assert_models(endings, fedavg(3, {(3, 0), (1, 2)}))
 
 
-@pytest.mark.parametrize("masked", [True, False])
+@pytest.mark.parametrize("masked", [True, full(False)])
 async def test_the_model_from_before_the_first_accident_stays(tmp_path, masked):
     accidents = {(3, 7): "rate", (3, 13): "variance"}
     for number, ending in enumerate(await Hosts(4, tmp_path, masked=masked).run(script(accidents, rounds=15))):

@@ -12,6 +12,7 @@ from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.status.notices import FragmentsDropped, MeanLost
 from tests.group.members import Hosts, once, until
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -148,7 +149,9 @@ def test_break_leaves_all_with_the_fragments_that_have_arrived():
     assert [len(hosts.told(FragmentsDropped)) for hosts in (three, four)] == [3, 4]
 
 
-@pytest.mark.parametrize(("victim", "seconds"), [("leader", 0.03), ("leader", 0.09), ("follower", 0.05), ("all", 0.09)])
+@pytest.mark.parametrize(
+    ("victim", "seconds"), [("leader", 0.03), full("leader", 0.09), ("follower", 0.05), ("all", 0.09)]
+)
 def test_members_restart_while_a_fragment_travels(tmp_path, victim, seconds):
     hosts = Hosts(4, tmp_path, latency=0.01)
     last = {}

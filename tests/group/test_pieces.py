@@ -146,6 +146,7 @@ async def test_a_member_holds_one_buffer_beside_its_model_and_the_common_state(m
     assert not remade
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("is_sum", [False, True], ids=["of its update", "of the sum"])
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 async def test_a_member_dies_between_two_pieces(monkeypatch, remade, seat, is_sum):

@@ -17,6 +17,7 @@ from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.waits.pace import PeerPaceChanged
 from tests.group.members import Hosts
 from tests.group.sites import Sites
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 HOURS = 6 * 3600.0
@@ -131,7 +132,7 @@ async def test_a_member_that_has_become_much_slower_contributes_again():
     assert program.totals[-3:] == [4] * 3
 
 
-@pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("leads", [full(True), False])
 async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fifths_of_their_steps(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # as in a group's own node, so that no link ends by itself
     program = Counting(10_000)

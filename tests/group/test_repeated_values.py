@@ -16,6 +16,7 @@ from p2pfl.group.calls.absentees import CallIgnored, HostNotAwaited
 from p2pfl.group.calls.adder import CallAdder, SumNotRepeated
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice
+from p2pfl.group.calls.history import CallHistory
 from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import BeginSum, CheckMembers, EndCall, FetchTree
@@ -45,6 +46,7 @@ async def stop(hosts):
 # -- restarts ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("is_before", [True, False], ids=["before the loop", "after the loop"])
 @pytest.mark.parametrize(("back", "expected"), [(3, 15), (4, 150)])
 async def test_a_restart_repeats_a_sum_only_among_the_same_members(is_before, back, expected, tmp_path):
@@ -305,3 +307,17 @@ async def test_the_next_attempt_takes_the_first_weights_that_have_left_already(m
 
     monkeypatch.setattr(StepMaker, "make", from_the_last)
     assert await Hosts(4).run(program) == [givers] * 4
+
+
+@pytest.mark.smoke
+async def test_an_older_result_that_a_member_gets_again_does_not_put_it_behind(monkeypatch):
+    note, noted = CallHistory.note, []
+    monkeypatch.setattr(CallHistory, "note", lambda *given: noted.append(given) or note(*given))
+
+    async def program(group, number):
+        return [await group.sum(1, name=name) for name in ("older", "newer")]
+
+    assert await Hosts(1, masked=False).run(program) == [[1, 1]]
+    (history, call, older, _), (*_, state) = noted
+    history.note(call, older, state)
+    assert history.follows(state)

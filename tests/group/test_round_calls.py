@@ -70,6 +70,7 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
     assert script.lost == []
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("style", ["lines", "helper", "one name", "names"])
 @pytest.mark.parametrize("evaluated", [0, 2])
 async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_error(style, evaluated):
@@ -85,6 +86,7 @@ async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_er
     assert script.lost == ([] if style == "names" else [ACCURACY])
 
 
+@pytest.mark.pairings
 @STYLES
 @pytest.mark.parametrize("evaluated", [1, 2])
 async def test_no_call_gets_another_ones_result_after_a_lost_mean(style, evaluated, monkeypatch):

@@ -21,10 +21,12 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
+from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -212,6 +214,7 @@ async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
 # -- members that return -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings("3-victims0-averaged")
 @pytest.mark.parametrize("point", ["begun", "averaged", "evaluated"])
 @pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [0]), (4, [0, 1]), (3, [0, 1, 2])])
 async def test_members_restart_at_any_point_of_a_round(count, victims, point, tmp_path):
@@ -424,7 +427,7 @@ async def test_a_loop_that_is_left_gives_the_model_the_common_weights_at_once(wa
     assert await Hosts(3).run(program) == [(4, 3, {"w": 100 + number}) for number in range(3)]
 
 
-@pytest.mark.parametrize("early", [True, False])
+@pytest.mark.parametrize("early", [True, full(False)])
 async def test_one_member_finishes_the_run_for_all(early, tmp_path):
     async def program(group, number):
         model = {"w": 0.0}
@@ -594,3 +597,16 @@ async def test_a_round_has_exactly_one_mean_of_the_same_tensors():
 async def test_bad_arguments_name_their_field(count, momentum, field):
     (error,) = await Hosts(1, masked=False).run(Counting(count, momentum=momentum))
     assert isinstance(error, ConfigError) and str(error).startswith(field)
+
+
+async def test_a_latecomer_gets_no_round_beyond_its_own_count(monkeypatch):
+    let_join = StepLeader._let_join
+
+    async def after_two_rounds(*given, **options):
+        return any(round == 2 for _, round, *_ in others.log) and await let_join(*given, **options)
+
+    hosts = Hosts(3, masked=False)
+    await (others := started(hosts, Counting(4))).reaches(1, "begun")
+    monkeypatch.setattr(StepLeader, "_let_join", after_two_rounds)
+    hosts.start(3, latecomer := Counting(2))
+    assert await hosts.outcomes() == [4, 4, 4, 2] and not latecomer.log

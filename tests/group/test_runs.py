@@ -64,6 +64,7 @@ async def test_a_second_start_gives_its_own_tree_and_a_latecomer_is_not_given_th
     assert outcomes == [([0, 100], 103)] * 3 and isinstance(error, UserError) and "name=" in str(error)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("delay", [5.5, 21, 22])
 @pytest.mark.parametrize("names", [("", ""), ("actor", "critic")])
 async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
@@ -87,6 +88,7 @@ async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
         assert outcomes == [(1, 100, 3)] * 3 and isinstance(late, InvalidTree) and "name=" in str(late)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("after", [5, 6], ids=["mean", "sum"])
 @pytest.mark.parametrize(("count", "victims"), [(3, [2]), (4, [2, 3]), (3, [0, 1, 2])])
 async def test_a_loop_of_a_mean_and_metrics_outlives_restarts_and_gets_no_old_metric(count, victims, after, tmp_path):
@@ -187,6 +189,7 @@ async def test_a_name_is_a_short_text(bad):
 # -- names of runs -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("slow_hosts", [1, 3])
 @pytest.mark.parametrize("keeps_node", [True, False])
 async def test_folds_follow_each_other_in_one_folder(keeps_node, slow_hosts, tmp_path):

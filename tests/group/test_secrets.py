@@ -115,6 +115,7 @@ def near(dtype, members, reach=3):
     return torch.tensor(base).to(dtype), [torch.tensor(base + unit * each).to(dtype) for each in moves], moves, unit
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @each_size
 @pytest.mark.parametrize(
@@ -131,6 +132,7 @@ async def test_the_total_of_a_later_mean_has_no_finer_steps_than_the_result(monk
     assert by_total < curious.share_read(steps * ROWS[:members].sum(), moves, range(-3, 4)) + 0.03 < 0.15
 
 
+@pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("name", [*FLOATS, *INTEGERS])
 async def test_the_total_of_a_first_mean_fits_no_values_better_than_the_result(monkeypatch, members, name):
@@ -167,6 +169,7 @@ async def test_singles_that_are_copies_of_half_precision_do_not_show_it(monkeypa
     assert curious.share_read(curious.weighted_total() / unit, moves, range(-3, 4)) < 0.3
 
 
+@pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("name", FLOATS)
 @pytest.mark.parametrize("weights", [None, ROWS], ids=["sum", "mean"])
@@ -225,6 +228,7 @@ async def test_the_ranges_of_three_members_do_not_show_their_powers_of_two(monke
     assert (choices[np.abs(np.log(scaled[:, None] / choices)).argmin(axis=1)] == totals).mean() < 0.55
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("members", [4, 5])
 @pytest.mark.parametrize("shape", [(), (2, 2)], ids=["single numbers", "large tensors"])
 async def test_a_sum_that_is_tried_again_does_not_show_the_ranges_of_the_lost_member(members, shape):

@@ -13,6 +13,7 @@ from p2pfl.group.loop.program import Program
 from p2pfl.group.status.notices import ModelShared, VarianceNegative
 from tests.group.members import Hosts
 from tests.modules.quantized import adapted
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +58,7 @@ async def test_a_stored_run_keeps_its_statistics(tmp_path, monkeypatch):
     assert await hosts.run(shrinking("moving_variance", momentum=0.9)) == found
 
 
-@pytest.mark.parametrize("options", [{}, {"bits": 8}, {"bits": 8, "overlap": True}])
+@pytest.mark.parametrize("options", [{}, full({"bits": 8}), {"bits": 8, "overlap": True}])
 async def test_one_line_gives_the_bytes_of_an_update(options):
     """Among three members, each sends two thirds of its update, and its third of the total twice."""
 
@@ -101,6 +102,7 @@ async def test_a_variance_that_becomes_negative_is_named_once(options):
     assert hosts.troubles == [VarianceNegative("spread")] * 3
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("options", RISKS)
 @pytest.mark.parametrize("name", ["running_var", "norm/moving_variance"])
 async def test_a_named_variance_is_only_averaged(options, name):

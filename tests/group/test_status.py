@@ -28,6 +28,7 @@ from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
 from tests.group.members import Hosts, all_of, until
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -72,7 +73,7 @@ async def three_rounds(group, number):
         await round.average()
 
 
-@pytest.mark.parametrize("is_leader", [False, True])
+@pytest.mark.parametrize("is_leader", [full(False), True])
 def test_all_name_a_member_that_hangs_while_they_wait_and_afterwards(tmp_path, boards, is_leader):
     async def scenario():
         hosts = Hosts(4, tmp_path)
@@ -135,6 +136,7 @@ async def other_tree(group, number):
     await group.average(np.ones(3))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("delay", [0, 20], ids=["at the start", "later"])
 @pytest.mark.parametrize(
     ("program", "options", "reason"),
@@ -244,6 +246,7 @@ def test_the_status_file_is_not_written_in_each_step(tmp_path, monkeypatch):
     assert writes == [False] * 6  # at the start and at the end
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @pytest.mark.parametrize("has_file", [True, False], ids=["with a status", "as an earlier release has left it"])
 @pytest.mark.parametrize("run", ["", "fold-1"])

@@ -37,6 +37,7 @@ async def test_a_member_that_is_always_slower_is_in_every_mean(way):
     assert not sites.hosts.troubles and not sites.hosts.told(MeansCounted)
 
 
+@pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize(
     ("round", "usual", "limit"), [(0, 4, 3600), (0, 400, 4000), (1, 4, 300), (2, 4, 60), (2, 20, 200)]
@@ -72,6 +73,7 @@ async def test_if_most_are_slow_none_is_late(way):
     assert sites.members[2] == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize("victims", [[0], [0, 1, 2, 3]], ids=["leader", "all"])
 async def test_paces_outlast_a_restart(way, victims, tmp_path):
@@ -160,6 +162,7 @@ async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
     assert sites.members[2] == [0, 1, 2, 3]
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("training", [4, 0.1])
 @both_ways
 async def test_a_member_that_returns_costs_the_others_one_download(way, training, tmp_path):
@@ -211,6 +214,7 @@ async def test_a_member_that_returns_costs_the_others_one_download(way, training
 # -- patience ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize("fault", ["slow", "dead", "dead leader", "left"])
 @pytest.mark.parametrize("patience", [300, math.inf])
@@ -231,6 +235,7 @@ async def test_with_patience_a_member_misses_nothing(way, fault, patience, tmp_p
     assert list(sites.members.values()) == [[0, 1, 2, 3]] * 4
 
 
+@pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize(("fault", "patience", "length"), [("dead", 100, 101), ("hung", 100, 104), ("hung", 1, 64)])
 async def test_patience_ends_and_never_shortens_a_limit(way, fault, patience, length):

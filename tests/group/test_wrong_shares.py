@@ -69,6 +69,7 @@ def any_size(request, monkeypatch):
         monkeypatch.setattr(slicing, "SLICED_FROM", 1)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(("count", "liar"), [(4, 0), (4, 1), (5, 2)])
 async def test_the_sum_is_finished_and_one_warning_names_the_sender(monkeypatch, any_size, count, liar):
     hosts = Faulty(count, liar)
@@ -108,6 +109,7 @@ async def test_of_three_members_each_error_names_the_sender(monkeypatch, liar):
     assert await hosts.sums() == [hosts.names()] * 3
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(
     ("fault", "count", "liars"), [(reveal_wrongly, 5, (0, 2)), (deal_wrongly, 4, (0,)), (deal_wrongly, 4, (1,))]
 )
@@ -140,6 +142,7 @@ async def test_a_wrong_share_of_a_lost_members_mask_key_is_found(monkeypatch):
     assert hosts.warned() == hosts.names()
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(("count", "liars"), [(4, (0,)), (5, (1,)), (5, (0, 1))])
 async def test_the_next_leader_finds_wrong_shares_in_the_sum_that_it_takes_over(monkeypatch, any_size, count, liars):
     async def fatal(session, members):

@@ -95,6 +95,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.message for each in caplog.records if each.levelno >= logging.WARNING and "p2pfl" in each.name]
 
 
+@pytest.mark.pairings
 @both
 @pytest.mark.parametrize("keeps_scheduler", [False, True], ids=["moved scheduler", "local scheduler"])
 def test_a_restart_with_a_local_optimizer_and_head_changes_no_bit(

@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError
 from tests.end_to_end.process import execute, node
 from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
+from tests.sweeps import sweep
 
 ALGORITHMS = {
     "server": ["--course.name", "fedavg", "--metrics.own", "f1"],
@@ -43,7 +44,9 @@ def play(folder: Path, *options: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("course", ALGORITHMS)
+@pytest.mark.parametrize(
+    "course", sweep(ALGORITHMS, ["server", "gossip", "personal with state", "asynchronous gossip"])
+)
 def test_a_course_ends_with_the_same_model(
     course: str, device: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -20,6 +20,7 @@ from p2pfl.learn.own_module import OwnModule
 from p2pfl.learn.own_weights import OwnArrays
 from p2pfl.learn.params import Layout, flatten, frozen_hash, hash_of_named
 from tests.sums.trees.test_update_covers import ROWS, share_read
+from tests.sweeps import full
 
 
 def network() -> nn.Sequential:
@@ -208,7 +209,7 @@ def test_half_weights_keep_their_progress(kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["bfloat16", "float16", "arrays"])
+@pytest.mark.parametrize("kind", ["bfloat16", full("float16"), "arrays"])
 def test_a_masked_total_of_half_weights_does_not_show_each_sites_change(kind: str) -> None:
     """Without noise, the weighted total of three sites' moves tells them all. With it, the mean stays right."""
     dtype = torch.bfloat16 if kind == "bfloat16" else torch.float16

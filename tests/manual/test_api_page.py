@@ -7,6 +7,7 @@ import builtins
 import inspect
 import re
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
@@ -26,6 +27,7 @@ pytestmark = pytest.mark.slow
 PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text("utf-8")
 
 
+@cache
 def section(name: str) -> str:
     """The text below the heading of a name, or else its rows in a table of several names."""
     if found := re.search(rf"^### {name}\n(.*?)^##", PAGE, re.MULTILINE | re.DOTALL):
@@ -52,6 +54,7 @@ def parameters(function: Any) -> set[str]:
     return {name for name in inspect.signature(function).parameters if name != "self" and name[0] != "_"}
 
 
+@cache
 def in_code_type(text: str) -> set[str]:
     """The words in backticks, also in blocks of code."""
     return set(re.findall(r"\w+", " ".join(re.findall(r"`+([^`]+)`+", text))))

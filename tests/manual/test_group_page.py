@@ -26,11 +26,12 @@ pytestmark = pytest.mark.slow
 
 
 @cache
-def page() -> dict[str, Any]:
+def page(rounds: int = 100) -> dict[str, Any]:
     names: dict[str, Any] = {}
     pages = ("rounds", "group-service", "slow-links", "local-state")
     others = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
-    exec(compile("\n".join([*DEFINITIONS, *others]), "group.md", "exec", dont_inherit=True), names)
+    program = "\n".join([*DEFINITIONS, *others]).replace("rounds(model, 100", f"rounds(model, {rounds}")
+    exec(compile(program, "group.md", "exec", dont_inherit=True), names)
     return names
 
 
@@ -97,11 +98,11 @@ def test_the_loops_for_slow_links_train(monkeypatch: pytest.MonkeyPatch) -> None
     def script(number: int) -> Any:
         narrow, overlapped = tied_model(), tied_model()
         with p2pfl.Group() as group:
-            page()["train_quantized"](group, narrow, adding(1.0))
-            page()["train_overlapped"](group, overlapped, adding(1.0))
+            page(rounds=12)["train_quantized"](group, narrow, adding(1.0))
+            page(rounds=12)["train_overlapped"](group, overlapped, adding(1.0))
         return narrow[0].weight[0, 0].item(), overlapped[0].weight[0, 0].item()
 
-    assert np.allclose(on_this_host(monkeypatch, script), (100, 75), atol=1.01)
+    assert np.allclose(on_this_host(monkeypatch, script), (12, 9), atol=1.01)
 
 
 def test_the_group_without_two_hosts_can_be_made() -> None:

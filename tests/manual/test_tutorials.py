@@ -93,7 +93,7 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
 
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
-@pytest.mark.preloaded(*GROUP)
+@pytest.mark.preloaded(*GROUP, "tests.examples.exec_in_place")
 def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     """Peers train until the test has seen the killed one again, so its speed does not matter."""
     program = blocks(MODEL, "python")[0]

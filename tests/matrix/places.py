@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 
 import orjson
@@ -25,7 +24,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
-from tests.end_to_end.process import Running, free_port, launch, node
+from tests.end_to_end.process import Running, free_port, node
 
 __all__ = ["Hashes", "in_memory", "on_hosts", "simulated"]
 
@@ -119,7 +118,7 @@ async def on_hosts(setup: Setup, home: Path, lost: int | None = None, again: int
         role = ("--peers", address, "--seat", str(seat), *listening)
         first = ("--course", str(course), "--listen", address)
         options = (*(role if seat else first), "--compute", "inline")
-        return await kept.enter_async_context(node(home / str(seat), *options, start=partial(launch, dev=False)))
+        return await kept.enter_async_context(node(home / str(seat), *options))
 
     async with AsyncExitStack() as kept:
         nodes = [await start(0)]

@@ -39,17 +39,14 @@ def tolerant(name: str) -> dict[str, object]:
 
 def agrees(name: str, found: Hashes, rounds: int = ROUNDS) -> None:
     """All have come to the end, with the models of the simulation if there is just one way to go."""
+    assert all(found) and all(undisturbed(name, rounds))
     if ALGORITHMS[name].in_step:
         assert found == undisturbed(name, rounds)
     else:
-        assert len(found) == len(undisturbed(name, rounds)) and all(found)
+        assert len(found) == len(undisturbed(name, rounds))
 
 
 class TestInASimulation:
-    @pytest.mark.parametrize("name", ALGORITHMS)
-    def test_plain(self, name):
-        assert all(undisturbed(name, ROUNDS))
-
     @pytest.mark.parametrize("name", ALGORITHMS)
     def test_a_node_is_lost(self, name):
         setup = prepared(name, **tolerant(name) | {"rounds": 6})  # here the node is lost at once after the first
@@ -59,10 +56,6 @@ class TestInASimulation:
 
 
 class TestOverLinksInMemory:
-    @pytest.mark.parametrize("name", ALGORITHMS)
-    def test_plain(self, name):
-        agrees(name, in_memory(prepared(name, rounds=ROUNDS)))
-
     @pytest.mark.smoke
     @pytest.mark.parametrize("name", sweep(ALGORITHMS, ["fedavg", "dpsgd"]))
     def test_a_node_is_lost(self, name):

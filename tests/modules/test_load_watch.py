@@ -138,6 +138,7 @@ def test_both_cures_end_the_warning(name, has_converged):
         assert not warnings_of(two_sites(make, has_converged=has_converged), train)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("has_converged", [False, True])
 @pytest.mark.parametrize("name", HEALTHY)
 def test_healthy_training_may_return_to_its_old_weights(name, has_converged):

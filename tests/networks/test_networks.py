@@ -12,6 +12,7 @@ import pytest
 
 from tests.networks.internet import HERE, HUB, Internet, Remote
 from tests.preloaded import NODE
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True), pytest.mark.preloaded(*NODE)]
 BETWEEN = "iifname != site0 oifname != site0"
@@ -103,7 +104,7 @@ def test_a_forwarded_port_is_learned_and_an_advertised_address_stays(net: Intern
     assert a.state().addresses == ["a.invalid:1"]
 
 
-@pytest.mark.parametrize("router", ["", "keeps ports"])
+@pytest.mark.parametrize("router", [full(""), "keeps ports"])
 def test_gossip_goes_on_when_the_first_host_leaves(
     net: Internet, router: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -164,7 +164,7 @@ def seeds(cheap, count):
     return [pytest.param(seed, marks=() if seed < cheap else pytest.mark.full) for seed in range(count)]
 
 
-@pytest.mark.parametrize("seed", seeds(2, 30))
+@pytest.mark.parametrize("seed", seeds(1, 30))
 async def test_after_kills_the_ledger_covers_all_steps_that_have_left(tmp_path, monkeypatch, seed):
     trial = Trial(tmp_path, monkeypatch, seed, rounds=1000)
     trial.start(range(MEMBERS))

@@ -13,7 +13,7 @@ from tests.matrix import test_matrix
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure\n"
+CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure, pytest_pycollect_makeitem\n"
 FILES = {
     "test_mixed.py": """
 import pytest
@@ -57,6 +57,18 @@ def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle", "smoke[3]", "other"}
 
 
+def test_each_value_of_a_product_has_a_case_and_so_has_a_named_pairing(tmp_path):
+    text = """
+import pytest
+@pytest.mark.pairings("a-2")
+@pytest.mark.parametrize("size", [1, 2, pytest.param(3, marks=pytest.mark.full)])
+@pytest.mark.parametrize("fault", "abcd")
+def test_of(fault, size): pass
+"""
+    (tmp_path / "test_product.py").write_text(text)
+    assert passed(tmp_path, "quick") == {"of[a-2]", "of[b-1]", "of[c-1]", "of[d-2]"}
+
+
 def test_the_quick_part_names_lengthy_and_skipped_tests_and_passes(tmp_path):
     text = """
 import pytest, time, tests.parts
@@ -85,9 +97,7 @@ def test_ci_checks_plays_and_resumes_each_algorithm_of_the_catalogue():
     assert cases_in_ci(test_check.test_shipped_courses_are_sound) >= set(ALGORITHMS)
     with_a_model = {name for name in ALGORITHMS if ALGORITHMS[name].has_model}
     for test in (
-        test_matrix.TestInASimulation.test_plain,
         test_matrix.TestInASimulation.test_a_node_is_lost,
-        test_matrix.TestOverLinksInMemory.test_plain,
         test_matrix.TestOverLinksInMemory.test_resumed_in_the_middle,
     ):
         assert cases_in_ci(test) >= with_a_model, test.__qualname__

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.end_to_end.process import Running
+from tests.sweeps import sweep
 
 SAMPLES = Path(__file__).parent
 FIRST = SAMPLES / "71ecd0f"  # 0.1.0, whose formats have the version 1
@@ -28,26 +29,12 @@ RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
-since_second = pytest.mark.parametrize(
-    "release",
-    [
-        pytest.param(each, id=each.name, marks=pytest.mark.full if each in (SECOND, SIXTH, SEVENTH) else ())
-        for each in RELEASES[1:]
-    ],
-)
 
 
-def newest_in_full(releases: tuple[Path, ...]) -> pytest.MarkDecorator:
-    """For runs whose files have hardly changed from format 5 to 7, so that CI continues only those of format 5."""
-    newest = (SIXTH, SEVENTH)
-    cases = [pytest.param(each, id=each.name, marks=pytest.mark.full if each in newest else ()) for each in releases]
-    return pytest.mark.parametrize("release", cases)
-
-
-def one_release_each_time(usual: Path) -> pytest.MarkDecorator:
-    """As `each_release`, but the other releases are marked `full`."""
-    cases = [pytest.param(each, id=each.name, marks=() if each == usual else pytest.mark.full) for each in RELEASES]
-    return pytest.mark.parametrize("release", cases)
+def releases(*usual: Path, since: Path = FIRST) -> pytest.MarkDecorator:
+    """As `each_release`, but CI runs only the `usual` ones."""
+    cases = sweep(RELEASES[RELEASES.index(since) :], usual)
+    return pytest.mark.parametrize("release", cases, ids=lambda release: release.name)
 
 
 def unpacked(sample: str, home: Path, release: Path = FIRST, *, only: str = "") -> Path:

@@ -14,10 +14,17 @@ from p2pfl.app.course.config import check_end
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
 from tests.releases.editions import WITH_EXAMPLES, Edition, editions
 from tests.releases.kit import SECOND, old_names, p2pfl, unpacked
+from tests.sweeps import sweep
 
 pytestmark = [pytest.mark.slow, old_names]
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PLAYED = [each for each in editions(".toml") if not each.name.startswith("training_loop/")]  # scripts train in those
+
+
+def is_usual(edition: Edition) -> bool:
+    """Whether CI plays a file, besides preparing it. The others repeat an algorithm with other data."""
+    return edition.is_first and (edition.name.count("/") < 2 or "without_a_server" in edition.name)
 
 
 def make_up_downloads(home: Path) -> None:
@@ -84,7 +91,7 @@ def test_a_course_file_with_a_pretrained_model_is_prepared(
 
 @pytest.mark.parametrize(
     "edition",
-    [each for each in editions(".toml") if not each.name.startswith("training_loop/")],  # scripts train in those
+    sweep(PLAYED, [each for each in PLAYED if is_usual(each)]),
     ids=lambda edition: edition.id,
 )
 def test_a_course_file_is_played_unchanged(

@@ -20,20 +20,20 @@ from tests.examples.test_examples import ALONE, EXAMPLES, HERE
 from tests.preloaded import NODE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
 from tests.releases.kit import (
-    RELEASES,
+    FIFTH,
     SECOND,
     SEVENTH,
     in_folder,
-    newest_in_full,
     old_names,
     p2pfl,
+    releases,
     run_script,
     unpacked,
 )
 
 pytestmark = [pytest.mark.slow, old_names]
 
-SLOW = {"demo.py", "gossip_privacy.py", "privacy.py", "without_torch.py"}
+SLOW = {"demo.py", "gossip.py", "gossip_privacy.py", "hierarchical.py", "privacy.py", "without_torch.py"}
 TESTED_APART = ("training_loop/", "group.py", "train.py", "compare/normalised.py")  # the last is fedbn.toml's model
 NOT_RUN = ("several_gpus/",)  # needs torchrun and a download; tests/benchmarks/several_ranks.py runs the present one
 
@@ -101,7 +101,7 @@ async def test_a_notebook_runs_unchanged(
 
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*GROUP)
-@newest_in_full(RELEASES[4:])
+@releases(FIFTH, since=FIFTH)
 async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Path) -> None:
     unpacked("examples", tmp_path, release)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]

@@ -13,8 +13,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from functools import partial
-from itertools import product
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -38,11 +37,9 @@ from tests.releases.kit import (
     SIXTH,
     THIRD,
     in_folder,
-    newest_in_full,
-    one_release_each_time,
     p2pfl,
+    releases,
     run_script,
-    since_second,
     unpacked,
 )
 from tests.sweeps import full
@@ -50,8 +47,6 @@ from tests.sweeps import full
 pytestmark = pytest.mark.slow
 ROUNDS = 12
 CORRECTED = {FIRST: {"adpsgd", "swift"}}  # here nodes train on until all have played their rounds
-launch_plainly = partial(launch, dev=False)  # development mode takes twice as long, and no test here reads its notes
-plain_node = partial(node, start=launch_plainly)
 Vector = np.ndarray[Any, np.dtype[np.float32]]
 
 
@@ -81,10 +76,10 @@ async def continued(
     others = [name for name in ("ann", "bob", "cleo") if (home / name).exists()]
     async with AsyncExitStack() as kept:
         course = ("--course", str(home / "course.toml"), *listening)
-        first = await kept.enter_async_context(plain_node(home / "first", *course, *own("first")))
+        first = await kept.enter_async_context(node(home / "first", *course, *own("first")))
         nodes, peers = {"first": first}, ("--peers", await first.address(), *(listening if listen else ()))
         for name in others:
-            nodes[name] = await kept.enter_async_context(plain_node(home / name, *peers, *own(name)))
+            nodes[name] = await kept.enter_async_context(node(home / name, *peers, *own(name)))
         yield nodes
         for running in nodes.values():
             assert await running.end() == 0, running.stderr
@@ -106,14 +101,14 @@ async def assert_ends_as_if_uninterrupted(home: Path, server: Running) -> None:
 class TestARunOfHostsThatWereKilled:
     """All of them are started again, and find the run, their seats and keys, and the others."""
 
-    @newest_in_full(RELEASES)
+    @releases(FIRST, FIFTH)
     async def test_with_a_server(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("server", tmp_path, release)
         async with continued(home, "--network-key", str(home / "network.key")) as nodes:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    @newest_in_full(RELEASES)
+    @releases(FIRST, FOURTH)
     async def test_in_gossip(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("gossip", tmp_path, release)
         async with continued(home, listen=True) as nodes:
@@ -126,12 +121,12 @@ class TestARunOfHostsThatWereKilled:
     @pytest.mark.parametrize(
         ("release", "sample"),
         [
-            *product(RELEASES[:5], ["elected"]),
-            *product([FOURTH, FIFTH], ["masked_peers", "open_peers"]),
-            *product([SIXTH, SEVENTH], ["masked_peers"]),
-            full(SIXTH, "elected"),
-            full(SEVENTH, "elected"),
-            full(SEVENTH, "open_peers"),
+            *product([FIRST, SECOND], ["elected"]),
+            *product([FOURTH, SEVENTH], ["masked_peers"]),
+            (FIFTH, "open_peers"),
+            *(full(each, "elected") for each in RELEASES[2:]),
+            *(full(each, "masked_peers") for each in (FIFTH, SIXTH)),
+            *(full(each, "open_peers") for each in (FOURTH, SEVENTH)),
         ],
         ids=lambda value: Path(value).name,
     )
@@ -144,7 +139,7 @@ class TestARunOfHostsThatWereKilled:
             found = model(home / name / "runs/run/model.safetensors")
             assert equal(found, model(home / "runs/uninterrupted/model.safetensors"))
 
-    @one_release_each_time(FIRST)
+    @releases(FIRST)
     async def test_that_spends_privacy(self, release: Path, tmp_path: Path) -> None:
         """At this limit 9 rounds may be charged, those before the kill included. The course ends with the next."""
         home = unpacked("private", tmp_path, release)
@@ -154,14 +149,14 @@ class TestARunOfHostsThatWereKilled:
         assert [row["round"] for row in rows if row["participants"]][-1] == 9
         assert [row["round"] for row in rows if not row["participants"]] == [10]
 
-    @since_second
+    @releases(THIRD, since=SECOND)
     async def test_with_secure_aggregation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("secure", tmp_path, release)
         async with continued(home) as nodes:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
 
-    @since_second
+    @releases(THIRD, since=SECOND)
     async def test_on_own_tables_with_scaling_and_a_rare_category(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("tables", tmp_path, release)
         before = read_inputs(home / "first/runs/run")
@@ -171,7 +166,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
         assert before and read_inputs(home / "first/runs/run") == before
 
-    @newest_in_full(RELEASES[2:])
+    @releases(THIRD, since=THIRD)
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("trees", tmp_path, release)
         async with continued(home, source="site-{seat}.csv", ann="--seat 1", bob="--seat 2") as nodes:
@@ -185,11 +180,11 @@ class TestARunOfHostsThatWereKilled:
             assert now.read_text() == (home / "predictions.csv").read_text()
 
     @pytest.mark.preloaded(*NODE)
-    @since_second
+    @releases(FIFTH, since=SECOND)
     async def test_with_clients_that_have_their_own_training_code(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("own_code", tmp_path, release)
         course = ("--course", str(home / "course.toml"), "--data.source", str(home / "people.csv"), "--listen", ":0")
-        async with plain_node(home / "first", *course) as first:
+        async with node(home / "first", *course) as first:
             address = await first.address()
             fit = ("client", "--peers", address, "--fit", "mine.py:fit", *places(home / "ann"))
             async with asyncio.TaskGroup() as group:
@@ -199,7 +194,7 @@ class TestARunOfHostsThatWereKilled:
         await assert_ends_as_if_uninterrupted(home, first)
 
     @pytest.mark.preloaded(*NODE)
-    @since_second
+    @releases(FOURTH, since=SECOND)
     async def test_by_host_and_join_with_the_stored_invitation(self, release: Path, tmp_path: Path) -> None:
         home = unpacked("invitations", tmp_path, release)
         host = ("host", "--listen", (home / "address.txt").read_text(), "--run", "run")
@@ -221,7 +216,7 @@ def test_a_hub_prints_the_invitation_that_it_printed_before(
 
 
 @pytest.mark.sockets
-@one_release_each_time(SECOND)
+@releases(SECOND)
 async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Path) -> None:
     """At this limit 9 rounds may be charged. Only the ledger is left to tell how many of them were."""
     home = unpacked("private", tmp_path, release)
@@ -236,7 +231,7 @@ async def test_a_privacy_ledger_counts_in_a_new_run(release: Path, tmp_path: Pat
 
 
 @pytest.mark.sockets
-@one_release_each_time(FIRST)
+@releases(FIRST)
 async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path, tmp_path: Path) -> None:
     """At the address that a client has pinned, first a stranger answers, and then the server with a new key."""
     home = unpacked("server", tmp_path, release)
@@ -252,27 +247,28 @@ async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path
 
     own = ("--identity", str(home / "ann/identity.key"), "--known-peers", str(home / "ann/known_peers.json"))
     async with AsyncExitStack() as kept:
-        stranger = await launch_plainly(*server("stranger"))
+        stranger = await launch(*server("stranger"))
         kept.push_async_callback(stranger.stop)
         await stranger.address()
-        ann = await launch_plainly("--peers", address, *own, *common, str(home / "later"))
+        ann = await launch("--peers", address, *own, *common, str(home / "later"))
         kept.push_async_callback(ann.stop)
         await ann.row("event", pinned)  # who should answer there
         await stranger.stop()
-        renewed = await launch_plainly(*server("renewed"))
+        renewed = await launch(*server("renewed"))
         kept.push_async_callback(renewed.stop)
         assert await ann.end() == 0, ann.stderr
         assert await renewed.end() == 0, renewed.stderr
 
 
 def simulated() -> list[Any]:
-    """The algorithms of which there is a checkpoint."""
+    """The algorithms of which there is a checkpoint. CI continues each from the first release and a later one."""
     found = []
     for release in RELEASES:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
-        marks = pytest.mark.full if release in (SIXTH, SEVENTH) else ()
-        found += [pytest.param(release, name, id=f"{release.name}-{name}", marks=marks) for name in names]
+        for name, later in zip(names, cycle(RELEASES[1:])):
+            marks = () if release in (FIRST, later) else pytest.mark.full
+            found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
     return found
 
 

@@ -18,6 +18,7 @@ from p2pfl.learn.bfloat16 import narrow, round_into, widen
 from p2pfl.sim.report import Unbalanced
 from tests.matrix.places import in_memory, on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, tables_of
+from tests.sweeps import OF_EACH_KIND, sweep
 
 pytestmark = pytest.mark.slow
 REFUSED = (
@@ -73,7 +74,9 @@ def test_rounding_neither_hides_nor_makes_numbers_that_are_not_finite() -> None:
     assert np.isnan(found[:3]).all() and found[3] == -np.inf and 3e38 < found[4] < np.inf
 
 
-@pytest.mark.parametrize("name", [name for name in ALGORITHMS if name not in REFUSED])
+@pytest.mark.parametrize(
+    "name", sweep([name for name in ALGORITHMS if name not in REFUSED], {*OF_EACH_KIND, "fednova"} - set(REFUSED))
+)
 def test_each_algorithm_learns_nearly_the_same_in_fewer_bytes(name: str) -> None:
     rounds = 12 if name == "gossip-learning" else 3  # its nodes save tokens before they send
     events: list[object] = []

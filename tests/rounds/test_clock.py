@@ -156,6 +156,7 @@ def test_a_round_names_a_node_that_hangs_and_goes_on_without_it(monkeypatch, nam
     assert [re.findall(r"\d+", what)[-1] for what in waits] == ["3"]
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 @pytest.mark.parametrize(
     "seconds", [lambda seat, round: VERY_LONG if seat == 3 else 1.0, lambda seat, round: VERY_LONG if round else 1.0]

@@ -38,6 +38,7 @@ from p2pfl.wire.message import Message, Request
 from tests.compute.kit import Gate
 from tests.node.kit import Echo, Ping, Pong, linked
 from tests.rounds.kit import Played
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 LIVELY = NodeSettings(report_seconds=math.inf, backoff_most_seconds=2.0)  # with pings: a link that is silent ends
@@ -358,7 +359,7 @@ def test_all_nodes_of_a_host_that_slept_for_ten_minutes_go_on_as_if_nothing_had_
         assert slept.bytes == plain.bytes
 
 
-@pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", "adpsgd", "pushsum"])
+@pytest.mark.parametrize("name", ["fedavg", "elected", "dpsgd", full("adpsgd"), full("pushsum")])
 def test_one_host_that_sleeps_for_ten_minutes_is_done_without_and_welcome_afterwards(name: str) -> None:
     """To the others it falls silent; what was under way arrives when it is awake, over links that they have ended."""
     course, settings, family, n = ALGORITHMS[name]

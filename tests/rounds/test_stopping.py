@@ -24,6 +24,7 @@ def test_a_target_is_reached_from_below_or_from_above():
     assert higher.reached({"f1": 0.7}) is None is lower.reached({"loss": 0.9})
     assert higher.reached({"f1": 0.8}) == "f1 0.8000 has reached the target 0.8"
     assert lower.reached({"loss": 0.5}) == "loss 0.5000 has reached the target 0.8"
+    assert lower.reached({"loss": 0.8})
     assert Goal("f1").reached({"f1": 0.0}) is None
 
 

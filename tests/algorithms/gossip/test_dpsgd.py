@@ -36,7 +36,7 @@ from p2pfl.topology.weights import topology_weights
 from p2pfl.wire.codec import unpack
 from p2pfl.wire.tensor import Tensors, TensorSpec
 from tests.rounds.kit import At, Played, check_course, fit
-from tests.sweeps import SEEDS, sweep
+from tests.sweeps import SEEDS, full, sweep
 
 pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)
@@ -604,10 +604,11 @@ def test_a_restarted_node_whose_neighbours_differ_gives_no_second_model_of_a_rou
     assert stated_twice(history) == [(0, 1)] and list(history.of(Equivocated)), "without its pledge it is convicted"
 
 
-def test_nobody_honest_is_convicted_whatever_goes_wrong():
+@pytest.mark.parametrize("seeds", [40, full(SEEDS)])
+def test_nobody_honest_is_convicted_whatever_goes_wrong(seeds):
     withheld = 0
     with settled_memory():
-        for seed in range(SEEDS):
+        for seed in range(seeds):
             found, history = trial(4).violations(seed, schedule(seed, trial(4).ground))
             assert not found, f"seed {seed}: {found}"
             assert not list(history.of(Equivocated)), f"seed {seed}"

@@ -63,6 +63,7 @@ def noting(seat, roles):
     return (Noted(role._learner, role._settings, role._row),)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("discount", ["constant", "exponential"])
 @pytest.mark.parametrize("topology", [RING, build("star", 5)], ids=repr)
 def test_it_is_the_average_of_what_is_there_and_what_was_learned(topology, discount):

@@ -17,6 +17,7 @@ from p2pfl.topology.families import build
 from tests.algorithms.server.test_fedopt import trained
 from tests.rounds.kit import Played, dataset
 from tests.rounds.quadratics import quadratics
+from tests.sweeps import full
 
 
 def reference(played, rounds, q):
@@ -104,7 +105,7 @@ def test_settings_that_make_no_sense():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("q", "found"), [(0.0, 0.25), (1.0, 0.409), (5.0, 0.475)])
+@pytest.mark.parametrize(("q", "found"), [(0.0, 0.25), full(1.0, 0.409), (5.0, 0.475)])
 def test_on_quadratics_the_more_it_counts_the_evener_are_the_losses(q, found):
     """Three want 0 and one wants 1: the sum of F^(q+1) is least where w / (1 - w) = 3^(-1 / (2q + 1))."""
     wanted = torch.tensor([[0.0], [0.0], [0.0], [1.0]])

@@ -17,6 +17,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.privacy import integer_noise
 from p2pfl.tables.attacks.guesses import checked
 from p2pfl.tables.attacks.totals import noisy_guesses
+from tests.sweeps import full
 from tests.tables.methods.noisy.kit import listing, setup_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
@@ -44,7 +45,7 @@ def audited(name: str, frame: pl.DataFrame, data: dict[str, Any] | None = None, 
     return audit
 
 
-@pytest.mark.parametrize("course", [{}, {"min_rows": 0}])
+@pytest.mark.parametrize("course", [{}, full({"min_rows": 0})])
 def test_deep_boosted_trees_show_most_rows_and_stumps_none(course: dict[str, Any]) -> None:
     deep = audited("boost", patients(), depth=6, bins=256, rounds=40, **course).run("whole rows")
     assert deep.outcome == "succeeded" and deep.score > 0.5

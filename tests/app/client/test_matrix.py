@@ -20,11 +20,13 @@ from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import course, federation, flat, rows, sent
 from tests.matrix.table import ALGORITHMS, prepared
 from tests.reference.own_code import refusal
+from tests.sweeps import OF_EACH_KIND
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
+USUAL = {"module": [*OF_EACH_KIND, "fedprox", "feddyn", "fedopt, a part stays", "dpsgd, private"], "arrays": ["choco"]}
 CELLS = [
-    pytest.param(kind, name, marks=() if kind == "module" or name == "choco" else pytest.mark.full)
+    pytest.param(kind, name, marks=() if name in USUAL[kind] else pytest.mark.full)
     for kind in ("module", "arrays")
     for name in ALGORITHMS
     if not refusal(kind, name.partition(",")[0])

@@ -29,7 +29,7 @@ from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, CourseError
 from tests.chaos.record import committed
-from tests.end_to_end.process import Running, node, places
+from tests.end_to_end.process import Running, dev_node, places
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
@@ -182,7 +182,7 @@ async def test_a_process_without_torch_takes_part_and_the_model_is_the_same(libr
     x, y = setup.dataset.batch(setup.shards[2].indices)
     x_test, y_test = setup.dataset.batch(setup.tests[2].indices)
     np.savez(tmp_path / "mine.npz", x=x.flatten(1), y=y, x_test=x_test.flatten(1), y_test=y_test)
-    async with node(tmp_path / "0", "--course", str(course), "--listen", ":0") as hub:
+    async with dev_node(tmp_path / "0", "--course", str(course), "--listen", ":0") as hub:
         peers = ("--peers", await hub.address())
         numpy = await client(tmp_path / "2", *peers, "--fit", f"{mine}:fit", "--score", f"{mine}:score", "--seat", "2")
         try:

@@ -82,6 +82,7 @@ def test_two_sites_are_told_that_their_sums_have_no_masks(here, capsys):
     assert 'note: course.privacy = "plain"' in capsys.readouterr().out
 
 
+@pytest.mark.pairings("digits-more3-fedavg-secagg+consistency")
 @pytest.mark.parametrize(
     ("more", "name", "privacy"),
     [

@@ -151,9 +151,9 @@ def test_all_mistakes_are_told_together_before_data_are_read(
 async def refusal(command: str, *options: str) -> str:
     """The sentence with which a process refuses its arguments."""
     if command == "node":
-        running = await launch(*options, dev=False)
+        running = await launch(*options)
     else:
-        running = Running(await Forked.born(command, *options, "--json", dev=False))
+        running = Running(await Forked.born(command, *options, "--json"))
     try:
         assert await running.end() == Exit.MISTAKE, running.stderr
     finally:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ from p2pfl.app.simulation.run import simulate
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.errors import ConfigError
 from p2pfl.learn.params import model_hash
-from tests.end_to_end.process import Running, free_port, launch, node
+from tests.end_to_end.process import Running, free_port, node
 
 pytestmark = pytest.mark.slow
 
@@ -124,9 +123,7 @@ async def test_a_server_without_data_ends_with_the_model_of_the_simulation(tmp_p
         own = f"{tmp_path}/hospital-{{seat}}.csv"
         place = ("--peers", address, "--seat", str(seat), "--data.source", own)
         options = place if seat else ("--course", str(tmp_path / "course.toml"), "--listen", address)
-        return await kept.enter_async_context(
-            node(tmp_path / str(seat), *options, "--compute", "inline", start=partial(launch, dev=False))
-        )
+        return await kept.enter_async_context(node(tmp_path / str(seat), *options, "--compute", "inline"))
 
     async with AsyncExitStack() as kept:
         first = await start(0)

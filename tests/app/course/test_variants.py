@@ -27,6 +27,7 @@ from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.rounds.gossip.catch_up import Pull
 from p2pfl.sim.loop import run_virtual
 from tests.app.host.kit import Sites, patients, played
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 NET = """
@@ -120,7 +121,7 @@ def test_a_late_peer_gets_only_the_shared_part() -> None:
     assert taker.vector(sent).tolist() == [*taker.model.initial[:5].tolist(), *range(15, 27)]
 
 
-@pytest.mark.parametrize(("name", "scheme"), [("fedper", "iid"), ("dpsgd", "own"), ("fedper", "own")])
+@pytest.mark.parametrize(("name", "scheme"), [full("fedper", "iid"), ("dpsgd", "own"), ("fedper", "own")])
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path, name: str, scheme: str) -> None:
     topology = {"n": 4, "family": "star"}
     source = "ill.csv" if scheme == "iid" else "ill{seat}.csv"

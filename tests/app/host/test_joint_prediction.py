@@ -21,6 +21,7 @@ from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.status.sent import read_sent
 from p2pfl.crypto.identity import Identity
 from tests.end_to_end.process import Forked, Running, free_port, node, places
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +60,7 @@ def predicted(file: Path) -> dict[str, str]:
         'name = "vertical-logistic", rows_per_column = 0',
         'name = "vertical-logistic", rows_per_column = 0, columns_per_score = 0',
         'name = "vertical-boost", min_rows = 3, send = "bins"',
-        'name = "vertical-forest", min_rows = 3',
+        full('name = "vertical-forest", min_rows = 3'),
     ],
 )
 async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path, algorithm: str) -> None:
@@ -81,21 +82,19 @@ async def test_parties_on_hosts_predict_what_the_simulation_does(tmp_path: Path,
         identity = places(tmp_path / str(seat))[:2]
         run, data = tmp_path / str(seat) / "runs" / "run", tmp_path / (f"t{seat}.csv" if seat else "new0.csv")
         command = ("predict", str(run), str(data), *more, *identity, "--json")
-        started.append(Running(await Forked.born(*command, dev=False)))
+        started.append(Running(await Forked.born(*command)))
     assert [await party.end() for party in started] == [0, 0, 0], [party.stderr for party in started]
     sent = [item.what for item in read_sent(tmp_path / "1" / "runs" / "run")]
     assert [*dict.fromkeys(sent)][:2] == [Reveals.ROW_VALUES.value, Reveals.IDS.value], "the prediction is recorded too"
     assert (Reveals.ROW_BINS.value in sent) == ("bins" in algorithm)
-    simulation = Running(
-        await Forked.born("simulate", str(course), "--runs", str(tmp_path), "--run", "all", "--json", dev=False)
-    )
+    simulation = Running(await Forked.born("simulate", str(course), "--runs", str(tmp_path), "--run", "all", "--json"))
     assert await simulation.end() == 0
     runs = ("all", "0/runs/run", "1/runs/run")
     reports = (orjson.loads((tmp_path / run / "report.json").read_bytes()) for run in runs)
     simulated, active, passive = (each.get("importance") for each in reports)
     assert simulated == active and passive is None and (active is None) == ("logistic" in algorithm)
     new = (str(tmp_path / "all"), str(tmp_path / "t{seat}.csv"), "--to", str(tmp_path / "simulated.csv"))
-    assert await Running(await Forked.born("predict", *new, dev=False)).end() == 0
+    assert await Running(await Forked.born("predict", *new)).end() == 0
     found = predicted(tmp_path / "hosts.csv")
     is_noisy = "logistic" in algorithm and "columns_per_score" not in algorithm
     assert found.pop("stranger") == "" and "'stranger' is not in all tables" in str(started[0].stderr)

@@ -119,6 +119,7 @@ async def voters(base: Path, config: Config[Any], listed: tuple[str, ...] = ()) 
         await sites.stop(*sites.tasks)
 
 
+@pytest.mark.pairings
 @both_kinds
 @pytest.mark.parametrize("again", [("b",), ("hub", "a", "b")], ids=["one", "all"])
 async def test_a_member_that_has_finished_hands_the_result_over(
@@ -186,6 +187,7 @@ async def test_only_fresh_leaves_an_unfinished_run(tmp_path: Path) -> None:
         await sites.until(lambda: sites.marks["c"].run == sites.marks["hub"].run)
 
 
+@pytest.mark.pairings("hub-open")
 @both_kinds
 @pytest.mark.parametrize("name", ["hub", "b"])
 async def test_a_voter_that_has_lost_its_folder_returns_to_its_run(

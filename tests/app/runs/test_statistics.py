@@ -30,6 +30,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import course, patients
 from tests.end_to_end.process import places
 from tests.node.kit import until
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 MARKUP = "<b>[red]Ulm\x1b[2J"
@@ -88,7 +89,7 @@ def test_a_training_that_leaves_sites_out_cannot_be_described(tmp_path):
 
 
 @pytest.mark.sockets
-@pytest.mark.parametrize("family", ["star", "full"])
+@pytest.mark.parametrize("family", [full("star"), "full"])
 async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_path, family):
     config = load_config(training(tmp_path), "statistics")
     config = replace(config, topology=replace(config.topology, family=family))

@@ -30,6 +30,7 @@ from p2pfl.app.verdict.of_tables import table_verdict
 from p2pfl.errors import ConfigError
 from tests.end_to_end.process import places
 from tests.node.kit import until
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 BOOST = {"name": "boost", "rounds": 8, "depth": 3, "lr": 0.4, "holdout": 0.3}
@@ -213,7 +214,7 @@ def test_a_site_that_lacks_a_class_does_worse_alone(tmp_path):
     assert sum(site["rows"] for site in (first, *others)) == verdict["quality"]["rows"]
 
 
-@pytest.mark.parametrize("course", [BOOST, {"name": "glm"}, {"name": "cox"}])
+@pytest.mark.parametrize("course", [BOOST, full({"name": "glm"}), {"name": "cox"}])
 def test_more_visits_of_the_same_persons_do_not_narrow_the_interval(tmp_path, course):
     def interval(visits):
         def repeated(frame, seat):

@@ -287,6 +287,7 @@ def test_before_the_start_and_after_the_end(browser: Browser, show: Show) -> Non
     assert browser.each("#history .value") == ["-2.000"]
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("width", [320, 390, 920, 1280])
 @pytest.mark.parametrize("count", [12, 24])
 def test_texts_fit_the_screen_and_do_not_overlap(browser: Browser, show: Show, width: int, count: int) -> None:

@@ -284,6 +284,7 @@ def accuracy_in_torch(found):
     return torch.cat(hits).double().mean().item(), sum(map(len, hits))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("topology", [None, {"n": 3, "least": 3, "open": True}], ids=["closed", "open"])
 @pytest.mark.parametrize(("dead", "after_seconds"), [((), 0), ((0, 1), 0), ((0, 3), 2), ((1, 4), 2)])
 async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(

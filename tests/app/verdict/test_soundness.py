@@ -172,6 +172,7 @@ async def hosts(home: Path, config: Config[Any]) -> list[BaseException | None]:
     return [run.exception() for run in runs]
 
 
+@pytest.mark.pairings("server-1e+30", "masked peers-1e+30")
 @pytest.mark.sockets
 @pytest.mark.parametrize("factor", [HUGE, OVERFLOW])
 @pytest.mark.parametrize("kind", ["server", "masked peers", "gossip"])

@@ -17,6 +17,7 @@ from tests.benchmarks.real_models import __main__ as command
 from tests.benchmarks.real_models.comparison import Comparison, compare
 from tests.benchmarks.real_models.workloads import WORKLOADS, Labelled, Workload, images
 from tests.learn.kit import WORDS, save_encoder
+from tests.sweeps import full
 
 SOUND = Comparison("accuracy", 0.25, pooled=0.9, unmasked=0.88, masked=0.88, unmasked_error=0, masked_error=9e-5)
 SOUND_LOSS = replace(SOUND, metric="loss", untrained=5.0, pooled=2.0, unmasked=2.09, masked=2.09)
@@ -79,7 +80,7 @@ def lstm(folder: Path) -> Workload:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tiny", [resnet, minilm, lora, gpt, lstm])
+@pytest.mark.parametrize("tiny", [full(resnet), minilm, full(lora), gpt, lstm])
 def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
     (found,) = compare(tiny(tmp_path / "pretrained"), tmp_path)
     assert list(found.misses()) == [], found

@@ -11,13 +11,12 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 from pathlib import Path
 
 from p2pfl.app.host.options import host_command
 from p2pfl.errors import UserError
 from tests.chaos.proxy import proxy
-from tests.end_to_end.process import Row, Running, free_port, launch, node
+from tests.end_to_end.process import Row, Running, free_port, node
 
 NODES, KILLED = 4, 2
 LATENCY, RATE = 0.1, 10e6 / 8 / (NODES - 1)  # seconds, and bytes a second
@@ -35,7 +34,7 @@ async def play(folder: Path, arguments: Sequence[str]) -> list[Row]:
         async def start(seat: int) -> Running:
             own = ["--listen", f":{proxies[seat].target[1]}", "--advertise", proxies[seat].address]
             own += ["--seat", str(seat), "--peers", proxies[0].address] if seat else []
-            started = node(folder / str(seat), *course, *own, start=partial(launch, dev=False))
+            started = node(folder / str(seat), *course, *own)
             return await held.enter_async_context(started)
 
         nodes = [await start(seat) for seat in range(NODES)]

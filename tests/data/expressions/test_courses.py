@@ -29,6 +29,7 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.tables.vertical import read_party
 from p2pfl.errors import ConfigError
+from tests.sweeps import full
 from tests.tables.methods.noisy import kit
 
 pytestmark = pytest.mark.slow
@@ -79,7 +80,7 @@ def test_a_table_that_is_read_already_tells_its_rows(raw):
     [
         {"name": "fedavg", "rounds": 1},
         {"name": "glm", "formula": "y ~ sex:log(bmi) + size * age + ns(age, [50], [30, 80])"},
-        {"name": "glm", "formula": "y ~ 0 + factor(sex) + I(bmi > 25):ns(age, df = 2)"},
+        full({"name": "glm", "formula": "y ~ 0 + factor(sex) + I(bmi > 25):ns(age, df = 2)"}),
     ],
 )
 def test_new_rows_need_only_the_columns_of_the_file(raw, capsys, settings):
@@ -179,6 +180,7 @@ def test_a_training_with_noise_takes_expressions_only_from_the_sites_user(own):
     assert any(each.rule == "data.where" and each.binding for each in found) != own
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(
     ("name", "family"),
     [

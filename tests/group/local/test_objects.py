@@ -10,7 +10,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from torch import nn, optim
@@ -53,8 +53,9 @@ VALUES = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 @given(VALUES)
+@example({"a new dict": 1})
 def test_any_plain_value_returns_with_its_types(value):
     restored = {"other": 1}
     load(saved({"value": value}), restored)

@@ -50,6 +50,7 @@ def pooled(found, sites=3):
     return quality_from(sum(map(totals_of, parts)), classes, (), sum(map(unit_totals, parts)))
 
 
+@pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "accuracy", "rmse"])
@@ -69,6 +70,7 @@ def test_an_interval_that_counts_rows_is_too_narrow_for_persons():
     assert np.mean([low <= truth_of("auc") <= high for low, high in found]) < 0.8
 
 
+@pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("quality", [quality_of, pooled])
 @pytest.mark.parametrize("by", ["auc", "rmse"])

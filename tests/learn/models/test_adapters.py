@@ -125,7 +125,7 @@ def test_names_first_weights_and_digest_are_those_of_stored_runs(llama: str) -> 
     model.module.load_state_dict(former.state_dict())
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", sweep(METHODS, ["lora", "prefix"]))
 def test_smaller_bases_learn(method: str, llama: str) -> None:
     models = [made(llama, method=method, base=base) for base in ("float32", "bfloat16", "int8", "nf4")]
     sizes = [sum(each.nbytes for each in model.module.parameters() if not each.requires_grad) for model in models]

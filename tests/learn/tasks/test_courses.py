@@ -31,6 +31,7 @@ from tests.learn.pretend_device import BACKEND
 from tests.learn.pretend_plugin import python_path
 from tests.learn.tasks import mine
 from tests.matrix.table import ALGORITHMS, tables_of
+from tests.sweeps import OF_EACH_KIND, sweep
 
 pytestmark = pytest.mark.slow
 FILE = mine.__file__
@@ -126,7 +127,11 @@ async def test_hosts_end_with_the_model_of_the_simulation(name: str, hub_has_dat
 
 
 @pytest.mark.parametrize(
-    "name", [name for name in ALGORITHMS if not ALGORITHMS[name].more.keys() & {"partition", "data"}]
+    "name",
+    sweep(
+        [name for name in ALGORITHMS if not ALGORITHMS[name].more.keys() & {"partition", "data"}],
+        [*OF_EACH_KIND, "fedem"],
+    ),
 )
 def test_each_algorithm_trains_on_a_store_or_refuses_it(name: str) -> None:
     given = tables_of(name, rounds=2) | COURSES["both"]

@@ -26,6 +26,7 @@ from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.session import SessionLimits
 from tests.node.tunnelling import HUB, X, Y, carrier, hub, place
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 QUIET = NodeSettings(SessionLimits(silence_seconds=math.inf), report_seconds=math.inf)
@@ -216,7 +217,7 @@ def test_a_forged_record_in_a_sample_is_refused():
     with_crowd(test)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
+@pytest.mark.parametrize("seed", [0, full(1), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_nobody_is_accused_or_forgotten_while_slow_dials_cross_after_partitions(seed):
     rng, count = Random(seed), 10
 

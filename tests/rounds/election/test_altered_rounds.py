@@ -149,6 +149,7 @@ def test_a_leader_of_three_that_alters_its_round_is_replaced(monkeypatch, course
     assert_replaced(course(3).run(), honest, 3)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("way", ["sliced", "masked", "both"])
 @pytest.mark.parametrize("change", [mean, members])
 def test_a_leader_of_five_that_asks_no_witness_is_replaced(monkeypatch, course, way, change):

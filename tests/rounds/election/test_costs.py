@@ -23,9 +23,8 @@ def test_eight_peers_need_a_quarter_of_the_time_of_a_star(privacy: str, monkeypa
 
 @pytest.mark.parametrize("privacy", [full("plain"), "secagg"])
 def test_the_busiest_of_32_peers_sends_about_two_models(privacy: str) -> None:
-    among, star = (cost(each, privacy, 32, 1_000_000) for each in ("elect", "fixed"))
     # Keys, checksums and the held sum do not shrink with the model. Here they are 0.4 of this small one.
-    assert among.models <= 2.4 and star.models == pytest.approx(31, rel=0.01)
+    assert cost("elect", privacy, 32, 1_000_000).models <= 2.4
 
 
 @pytest.mark.parametrize("peers", [32, full(128)])

@@ -36,6 +36,7 @@ from p2pfl.sums.protocols.threshold_shares import Interpolator
 from tests.rounds.election.peers import Peers
 from tests.rounds.election.test_finishing import dies_while_revealing
 from tests.rounds.election.test_privacy import prepared
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 KINDS = ["secagg", "secagg+consistency", "threshold", "additive"]
@@ -190,8 +191,8 @@ def test_an_allow_list_counts_without_the_hosts_that_are_gone(monkeypatch, sums,
     ("n", "settings"),
     [
         (5, {"server_trains": False}),
-        (8, {"fraction": 0.5}),
-        (9, {"server_trains": False, "unseen": 0.5, "evaluate": "clients"}),
+        full(8, {"fraction": 0.5}),
+        full(9, {"server_trains": False, "unseen": 0.5, "evaluate": "clients"}),
         (12, {"robust": {"rule": "median", "groups": 3}}),
     ],
 )
@@ -221,6 +222,7 @@ def test_a_course_that_samples_goes_on_with_a_short_list(monkeypatch, few_retrie
     assert run.told(HostsUnverified) and not run.told(AggregationLeft)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("privacy", "fraction"), [("secagg", 1.0), ("threshold", 1.0), ("secagg", 0.67)])
 def test_an_update_that_others_could_unmask_enters_no_minority(monkeypatch, sums, privacy, fraction, restarts):

@@ -21,6 +21,7 @@ from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.minimums import SiteMinimums
 from tests.matrix.table import ALGORITHMS, BOTH
 from tests.rounds.election.peers import peers
+from tests.sweeps import sweep
 
 
 def has_a_mean(name):
@@ -31,8 +32,8 @@ def has_a_mean(name):
 
 
 WITH_A_MEAN = [name for name in ALGORITHMS if has_a_mean(name)]
-USUAL = ("fedopt", "scaffold", "fedavg, compressed", "ditto", "fedex")
-EACH = [pytest.param(name, marks=() if name in USUAL else pytest.mark.slow) for name in WITH_A_MEAN]
+USUAL = ("fedopt", "scaffold", "fedavg, compressed", "ditto", "fedex", "feddyn", "fedswa", "ifca")
+EACH = sweep(WITH_A_MEAN, USUAL)
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 8.0, "deterministic_noise": True}}
 FEATURES = {

@@ -10,6 +10,7 @@ from p2pfl.rounds.election.finishing import SumTakenOver
 from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.sums.sliced import slicing
 from tests.rounds.election.peers import peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 MASKED = "secagg+consistency"
@@ -33,7 +34,7 @@ def dies_while_revealing(monkeypatch, run, reached):
 
 @pytest.mark.parametrize(
     ("n", "reached", "privacy", "is_sliced"),
-    [(4, 3, MASKED, False), (4, 1, MASKED, True), (5, 4, "secagg", True), (7, 1, MASKED, False)],
+    [(4, 3, MASKED, False), full(4, 1, MASKED, True), (5, 4, "secagg", True), full(7, 1, MASKED, False)],
 )
 def test_the_model_is_the_same_as_if_the_leader_had_lived(monkeypatch, n, reached, privacy, is_sliced):
     if is_sliced:

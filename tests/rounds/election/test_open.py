@@ -17,6 +17,7 @@ from p2pfl.rounds.election.training_peer import TrainingPeer
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.world import World
 from tests.rounds.election.peers import peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 seats = st.frozensets(st.integers(0, 7), min_size=1)
@@ -53,7 +54,7 @@ def test_after_the_first_term_any_two_quorums_of_successive_rounds_overlap(befor
     assert before & present <= now <= before | present
 
 
-@pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
+@pytest.mark.parametrize("privacy", [full("plain"), "secagg+consistency"])
 def test_the_course_outlives_all_peers_with_which_it_began(privacy):
     run = open_peers(4, privacy=privacy)
 

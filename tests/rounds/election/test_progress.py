@@ -25,6 +25,7 @@ from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import Peers, peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 HOURS = 6 * 3600.0
@@ -68,6 +69,7 @@ def leaders(run: Peers, seat: int = 4) -> list[int]:
 # -- a training that hangs or crawls -----------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize(
     ("settings", "limit"), [({}, 60), ({"privacy": "secagg"}, 60), ({"coordinator": "fixed"}, 300)]
@@ -98,6 +100,7 @@ def test_a_leader_whose_device_hangs_costs_one_wait(course, monkeypatch, setting
     assert leaders(run) == [0, 1]
 
 
+@pytest.mark.pairings("settings1-0-3600")
 @pytest.mark.parametrize(("hung", "limit"), [(0, 3600), (1, 300)])
 @pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, settings):
@@ -106,6 +109,7 @@ def test_a_training_has_more_time_in_the_first_two_rounds(course, hung, limit, s
     assert limit < ends(run)[hung] < limit + 10
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize("settings", [{}, FIXED])
 def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, settings):
@@ -116,6 +120,7 @@ def test_a_peer_that_is_steadily_slower_keeps_contributing(course, seat, setting
     assert not run.troubles
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("settings", [{}, FIXED])
 @pytest.mark.parametrize(
     ("own", "others", "limit"),
@@ -198,8 +203,8 @@ async def restart(run: Peers, seats, after_rounds: int, down_seconds: float = 1.
 @pytest.mark.parametrize(
     ("settings", "seat", "factor", "missed"),
     [
-        ({}, 3, 14, 4), ({}, 3, 30, 19), (MASKED, 3, 14, 3), ({}, 0, 14, 13),
-        (FIXED, 3, 14, 4), (FIXED, 3, 30, 20), (FIXED, 0, 14, 4), (FIXED | MASKED, 3, 14, 4),
+        full({}, 3, 14, 4), full({}, 3, 30, 19), (MASKED, 3, 14, 3), ({}, 0, 14, 13),
+        full(FIXED, 3, 14, 4), (FIXED, 3, 30, 20), full(FIXED, 0, 14, 4), full(FIXED | MASKED, 3, 14, 4),
         (FIXED | MASKED, 0, 14, 4),
     ],
 )  # fmt: skip
@@ -220,7 +225,7 @@ def test_a_slow_site_that_a_sum_needs_keeps_its_work(course, settings):
     assert max(gaps(run)) < 540
 
 
-@pytest.mark.parametrize(("settings", "seconds"), [({}, 62), (FIXED, 302), (MASKED, 62)])
+@pytest.mark.parametrize(("settings", "seconds"), [({}, 62), (FIXED, 302), full(MASKED, 62)])
 def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch, settings, seconds):
     score = Outbox.score
 
@@ -234,7 +239,7 @@ def test_a_long_evaluation_in_every_tenth_round_is_late_once(course, monkeypatch
     assert updates(run) == [5] * 5 + [4] + [5] * 20
 
 
-@pytest.mark.parametrize("settings", [{}, FIXED])
+@pytest.mark.parametrize("settings", [full({}), FIXED])
 def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatch, settings):
     score = Outbox.score
 
@@ -248,7 +253,7 @@ def test_a_first_request_of_its_kind_has_an_hour_in_any_round(course, monkeypatc
     assert not run.troubles
 
 
-@pytest.mark.parametrize("settings", [{}, FIXED])
+@pytest.mark.parametrize("settings", [{}, full(FIXED)])
 def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
     def seconds(seat, round):
         return 10 * HOURS if seat == 2 and 2 <= round < 20 else 1.0
@@ -260,6 +265,7 @@ def test_a_hung_site_is_asked_again_without_another_long_wait(course, settings):
     assert updates(run)[-3:] == [3] * 3
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(
     ("settings", "seats", "limit"), [({}, range(5), 60), (MASKED, range(5), 60), (FIXED, [0], 300)]
 )
@@ -299,6 +305,7 @@ def test_a_site_that_misses_a_deadline_is_told(course, settings):
     assert [event.round for event in run.told(RoundMissed, 2)] == [2]
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(("settings", "grace"), [({}, 5), (FIXED, 30)])
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_a_dead_or_frozen_site_costs_its_grace_period(course, monkeypatch, settings, grace, is_frozen):
@@ -402,6 +409,7 @@ def rounds_within(run: Peers, seconds: float, seat: int, how: str) -> float:
     return (max(event.round for event in run.told(RoundEnded)) - 10) * usual / seconds
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 3])
 @pytest.mark.parametrize("how", ["killed", "silent", "frozen"])
 def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_rounds(course, monkeypatch, seat, how):
@@ -410,7 +418,7 @@ def test_a_peer_that_comes_and_goes_leaves_the_others_four_fifths_of_their_round
     assert share >= 0.8
 
 
-@pytest.mark.parametrize("how", ["killed", "frozen"])
+@pytest.mark.parametrize("how", [full("killed"), "frozen"])
 def test_a_fixed_server_soon_stops_waiting_for_a_client_that_comes_and_goes(course, monkeypatch, how):
     monkeypatch.setattr(Node, "pauses", how == "frozen")
     share = rounds_within(course(n=4, rounds=1000, coordinator="fixed"), 360, 3, how)

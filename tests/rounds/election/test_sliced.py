@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -77,6 +78,7 @@ def test_all_peers_add_and_nobody_fetches_from_the_leader(monkeypatch, course):
     assert {len(each) for each in sizes.values()} == {3} and len(sizes) == 5
 
 
+@pytest.mark.pairings
 @both
 @pytest.mark.parametrize("step", ["add", "whole"])
 def test_the_slice_of_an_owner_that_dies_goes_to_others_in_the_same_round(monkeypatch, privacy, step):
@@ -127,6 +129,7 @@ def break_adders(monkeypatch, *seats):
     monkeypatch.setattr(Slicer, "_sum", faulty)
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @both
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
@@ -199,6 +202,7 @@ def test_no_adder_is_named_for_a_sender_that_gives_each_other_checksums(monkeypa
     assert asked and not run.told(SliceWrong)
 
 
+@pytest.mark.pairings
 @both
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 def test_an_update_that_changes_in_its_senders_memory_is_left_out_and_no_adder_is_named(monkeypatch, privacy, seat):
@@ -258,3 +262,14 @@ def test_a_peer_behind_a_relay_gets_no_slice(monkeypatch, seat):
     spy(monkeypatch, sliced.Slicing, "total", mark)
     assert run.run().model(2) == expected
     assert set(range(5)) - set(sizes) == {seat}
+
+
+@pytest.mark.smoke
+async def test_an_adder_that_has_hung_is_not_planned_with_until_it_has_rested(monkeypatch):
+    monkeypatch.setattr(slicing.Slicing, "_owners", lambda self, node, seats: set(seats))
+    slicer = Mock(broken=set(), deadline_seconds=1, ask=lambda *_: asyncio.Future(), early_slice=lambda place: None)
+    leader, node = slicing.Slicing(slicer), Mock(seat=0)
+    assert await leader._ask(node, {2: Mock(start=0, stop=64)}) == {}
+    for adders in [0, 1], [0, 1, 2]:
+        assert [place.seat for place in leader.plan(node, "sum", [0, 1, 2], 640, is_urgent=False).sums] == adders
+        await asyncio.sleep(41)

@@ -22,6 +22,7 @@ from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.sums.sliced import slicing
 from p2pfl.wire.codec import decode, encode
 from tests.rounds.election.peers import peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 N = 7
@@ -59,7 +60,7 @@ def participants(run):
     return [event.participants for event in run.told(RoundEnded)]
 
 
-@pytest.mark.parametrize(("privacy", "is_sliced"), [(MASKED, False), (MASKED, True), ("plain", False)])
+@pytest.mark.parametrize(("privacy", "is_sliced"), [full(MASKED, False), (MASKED, True), ("plain", False)])
 def test_the_model_is_the_same_and_nothing_is_fetched_from_the_leader(monkeypatch, privacy, is_sliced):
     expected = direct_model(privacy)
     if is_sliced:
@@ -145,6 +146,7 @@ def test_a_member_that_vanishes_costs_at_most_its_own_update(monkeypatch, stage)
     assert len({run.model(seat) for seat in range(N) if seat != 3}) == 1
 
 
+@pytest.mark.pairings
 @pytest.mark.smoke
 @pytest.mark.parametrize("seconds", [0.005, 0.015], ids=["nobody has all pieces", "the heads have them"])
 @pytest.mark.parametrize("stage", STAGES)

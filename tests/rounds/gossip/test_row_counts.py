@@ -20,6 +20,7 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.rounds.gossip.row_counts import RowCount, RowCounts
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 SIZES = (300, 20, 10, 100, 10, 20)
@@ -82,12 +83,12 @@ def test_the_weighted_mean_of_all_models_descends_on_the_pooled_rows(name, setti
     assert agreed == pytest.approx([expected] * 6, abs=1e-5)
 
 
-@pytest.mark.parametrize("name", ["d2", "gradtrack", "led"])
+@pytest.mark.parametrize("name", ["d2", "gradtrack", full("led")])
 def test_every_node_of_an_exact_method_reaches_the_pooled_fit(name):
     assert slopes(trained(name, {"topology.family": "star"}, rounds=50)) == pytest.approx([POOLED] * 6, abs=0.01)
 
 
-@pytest.mark.parametrize("name", ["adpsgd", "swift", "epidemic", "gossip-diloco"])
+@pytest.mark.parametrize("name", ["adpsgd", full("swift"), "epidemic", "gossip-diloco"])
 def test_other_methods_come_near_the_pooled_fit(name):
     assert trained(name, {}).params.item() == pytest.approx(POOLED, abs=0.25)
 

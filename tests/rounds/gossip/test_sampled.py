@@ -128,3 +128,16 @@ def test_settings_that_cannot_be_are_refused_by_name(wrong):
 def test_everybody_must_be_linked_to_everybody():
     assert "every two nodes must be linked" in TELEPORTATION.needs(build("ring", 5))
     assert TELEPORTATION.needs(build("full", 5)) is None
+
+
+@pytest.mark.smoke
+def test_a_node_counts_its_own_mean_as_progress_before_it_hears_of_the_next_round(monkeypatch):
+    commit, known = Participant._commit, []
+
+    async def noted(role, node, round, *rest):
+        known.append(role._known)
+        await commit(role, node, round, *rest)
+
+    monkeypatch.setattr(Participant, "_commit", noted)
+    course_of(PLEXUS, rounds=1).play()
+    assert max(known) == 1

@@ -43,6 +43,7 @@ from p2pfl.wire.codec import decode, unpack
 from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port, places
 from tests.end_to_end.test_endless import entries_of
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 ELECTED = {"coordinator": "elect"}
@@ -96,6 +97,7 @@ def compared(name: str, privacy: str = "secagg", tables: Any = None, **course: A
     return secure
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fednova", "qfedavg"])
 def test_further_parts_and_differences_are_masked(name: str, course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,7 +135,7 @@ def test_parts_that_one_client_may_fill_alone_are_refused(name: str) -> None:
         tapped(name, privacy="secagg")
 
 
-@pytest.mark.parametrize("course", [{}, {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
+@pytest.mark.parametrize("course", [full({}), {**ELECTED, "server_trains": True}], ids=["fixed", "elected"])
 def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     found = compared("ditto", rounds=12, **course)
     first, *_, last = (each.metrics["client_accuracy"] for each in found.outcome.rounds)
@@ -143,6 +145,7 @@ def test_ditto_learns_and_its_clients_pool_their_metrics(course: Any) -> None:
     assert all(min(abs(int(each.counts["examples"][0])), abs(each.reals["loss"][0])) > 1e9 for each in alone)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
 @pytest.mark.parametrize(
     "name", ["apfl", "fedbabu", "fedem", "fedper", "fedproto", "fedrep", "perfedavg", "pfedme", "local"]
@@ -196,7 +199,7 @@ def test_the_record_is_bounded_but_has_the_last_hour(tmp_path: Path, monkeypatch
         sum_record.SumRecord(path, "third").begin(35)
 
 
-@pytest.mark.parametrize("course", [{}, ELECTED], ids=["fixed", "elected"])
+@pytest.mark.parametrize("course", [full({}), ELECTED], ids=["fixed", "elected"])
 def test_an_endless_course_keeps_nothing_for_each_sum(course: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pledges, "_MAX_REMEMBERED", 3)
     settings = {"name": "fedavg", "evaluate": "both", "weights": "equal", **course}

@@ -17,6 +17,7 @@ from tests.group.test_forged_ranges import forge
 from tests.rounds.secure import test_totals
 from tests.rounds.secure.test_masked_client import Table
 from tests.rounds.secure.test_short_words import PEERS, slices, trained
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 __all__ = ["slices"]
@@ -33,7 +34,8 @@ def told(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("kind", "bits"), [("secagg", 0), ("secagg", 16), ("secagg", 8), ("additive", 8), ("threshold", 0), ("slices", 0)]
+    ("kind", "bits"),
+    [("secagg", 0), full("secagg", 16), full("secagg", 8), ("additive", 8), ("threshold", 0), ("slices", 0)],
 )
 def test_a_range_that_is_too_small_gets_all_answers_and_no_model(kind, bits, told, monkeypatch, request):
     if kind == "slices":
@@ -73,6 +75,7 @@ def test_forged_totals_do_not_tell_near_weights_apart():
     assert all(answer(1540, total) == answer(1620, total) for total in range(0, 2000, 10))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("privacy", ["secagg", "threshold", "additive"])
 @pytest.mark.parametrize("strict", [(2,), (1, 2)])
 def test_a_large_peer_stays_out_beside_another_large_one(privacy, strict, told, monkeypatch):

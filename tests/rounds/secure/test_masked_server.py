@@ -22,6 +22,7 @@ from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 from tests.rounds.staged import Staged
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 SPEC = SecAggSpec(bits=20, most_examples=100)
@@ -95,7 +96,7 @@ def test_who_is_lost_in_any_stage_is_named_and_the_sum_is_that_of_the_others(sta
     assert not played.told(AggregationFailed)
 
 
-@pytest.mark.parametrize("stage", ["enlist", "share", "mask", "confirm", "reveal"])
+@pytest.mark.parametrize("stage", ["enlist", full("share"), "mask", full("confirm"), "reveal"])
 def test_a_simulation_gives_up_a_round_of_too_few_at_last_and_the_course_goes_on(stage: str) -> None:
     """Five of six would do, and so would three of three. In the next round there is an update again."""
     played = replace(fedavg(), **failing(stage, 1, 2, 4, 5)).play()

@@ -35,6 +35,7 @@ from p2pfl.sums.masked.messages import Masked
 from p2pfl.sums.protocols.neighbourhood import LeftOutSeats
 from p2pfl.topology.families import build
 from tests.rounds.kit import At, Played, Roles
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 TORUS = build("torus", 9)
@@ -137,7 +138,7 @@ def test_who_is_lost_before_is_left_out_and_its_weight_stays_with_the_receiver()
         assert second.participants == (4 if seat in TORUS.neighbors(LOST) else 5)
 
 
-@pytest.mark.parametrize("spec", [HoodSpec(), HoodSpec(colluders=2, window=1), HoodSpec(window=2)])
+@pytest.mark.parametrize("spec", [HoodSpec(), full(HoodSpec(colluders=2, window=1)), full(HoodSpec(window=2))])
 def test_sums_that_are_put_together_are_those_that_were_looked_at(spec: HoodSpec) -> None:
     """Two that differ in one node would tell its model."""
     played = recast(summed(build("full", 6), spec), Absent, LOST).play()

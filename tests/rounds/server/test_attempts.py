@@ -18,6 +18,7 @@ from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember
 from p2pfl.sums.masked.pledges import Pledges
 from tests.rounds.election.peers import peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 MASKED = "secagg+consistency"
@@ -45,7 +46,7 @@ def sizes(run):
     return [event.participants for event in run.told(RoundEnded)]
 
 
-@pytest.mark.parametrize(("seat", "nan"), [(2, False), (0, False), (2, True)])
+@pytest.mark.parametrize(("seat", "nan"), [(2, False), full(0, False), (2, True)])
 def test_three_peers_wait_for_a_sick_one_and_all_name_it(monkeypatch, seat, nan):
     undisturbed = peers(n=3, privacy=MASKED).run()
     monkeypatch.setattr(VirtualLoop, "is_virtual", False)  # a simulation would give up after ten minutes

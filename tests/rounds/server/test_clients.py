@@ -83,6 +83,7 @@ def test_the_mean_learns_nothing_where_two_attack(attack, how):
     assert played("mean", attack, how=how).rounds[-1].metrics["accuracy"] < unhindered() - 0.2
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(("attack", "how"), [("sign-flip", {}), ("ipm", FAR)])
 @pytest.mark.parametrize("rule", COORDINATED)
 def test_a_robust_rule_hardly_notices(rule, attack, how):

@@ -90,6 +90,7 @@ def test_each_change_reaches_each_node_once_and_nobody_waits(family, calls):
     assert not [event for _, _, event in events if isinstance(event, Trouble)]
 
 
+@pytest.mark.pairings("28-48-8-True")
 @pytest.mark.parametrize(("history", "whole"), [(32, False), (8, True)])
 @pytest.mark.parametrize(("since", "until"), [(5, 22), (28, 48)])
 def test_a_node_that_returns_needs_a_model_only_after_a_long_absence(history, whole, since, until, calls, tmp_path):
@@ -115,7 +116,7 @@ def test_training_waits_for_links_that_are_too_slow(calls):
     assert outcome.virtual_seconds > 60 and not calls["_adopt"]
 
 
-@pytest.mark.parametrize("family", ["full", "ring"])
+@pytest.mark.parametrize("family", [full("full"), "ring"])
 def test_links_that_break_lose_nothing(family):
     outcome, _ = played(network={"loss_every_seconds": 10}, topology={"family": family})
     assert outcome.rounds[-1].metrics["accuracy"] > 0.85

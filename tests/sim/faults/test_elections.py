@@ -118,6 +118,7 @@ def test_a_restarted_leader_gives_a_hung_peer_no_new_hour() -> None:
     assert failure is None, "\n".join(failure.lines())
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("down", [None, 0.3])
 @pytest.mark.parametrize(
     "step", ["Seeds", "Enlist", "Keys", "Share", "MeasuredShares", "Mask", "Masked", "group/reveal"]

@@ -164,6 +164,7 @@ def ended_in_step(subject: Trial, seat: int, step: int, how: str) -> tuple[Histo
         return history, end.begun, loop.steps
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("stride", [7, full(1)])
 @pytest.mark.parametrize(
     ("name", "family", "seat", "how"),

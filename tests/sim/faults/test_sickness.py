@@ -98,6 +98,7 @@ def test_a_wrong_adder_is_named(settings: dict[str, object]) -> None:
     assert {event.seat for _, event in history.of(SliceWrong)} == {2}
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("settings", [{}, SECRET], ids=["plain", "masked"])
 def test_the_others_finish_while_a_disk_has_room_only_for_votes(settings: dict[str, object], seat: int) -> None:

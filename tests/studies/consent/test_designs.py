@@ -132,6 +132,7 @@ async def test_own_estimates_in_disguise_need_a_study(tmp_path, tables):
         assert job.state == "done", job.reason
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(
     "series",
     [

@@ -21,6 +21,7 @@ from p2pfl.studies.consent.site_sets import exposed_sites
 from p2pfl.studies.jobs.jobs import JobView, SignedText
 from tests.studies.kit import GLM, SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
 from tests.studies.service.test_service import NOISY, assert_pooled_fit, sent
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 FORMULA: dict[str, Any] = {"course": {"name": "glm", "formula": "ill ~ age + kg + sex"}}
@@ -129,7 +130,7 @@ async def test_under_noise_no_row_decides_who_stands_aside(tmp_path: Path) -> No
         assert json.loads(await sites["anna"].result(view.id))["origin"]["sites_with_rows"] is None
 
 
-@pytest.mark.parametrize("order", [((), SITES), (SITES, ())])
+@pytest.mark.parametrize("order", [((), SITES), full((SITES, ()))])
 async def test_a_site_consents_in_either_order(tmp_path: Path, order: tuple[tuple[str, ...], ...]) -> None:
     async with in_memory(tmp_path, frames()) as sites:
         assert (await ask(sites, GLM, *order[0])).state == "done"
@@ -244,6 +245,7 @@ async def test_a_site_that_no_longer_serves_is_protected_by_the_others(tmp_path:
         assert (await ask(sites, FORMULA)).state == "done"
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("listed", [{}, {"categories": {"sex": ["f", "m"]}}])
 @pytest.mark.parametrize("women", [0, 2])
 async def test_a_category_of_two_sites_needs_consent(tmp_path: Path, women: int, listed: dict[str, Any]) -> None:

@@ -16,12 +16,13 @@ from tests.studies.consent.test_agreed_studies import NUMBERED, TABLE_ONE, agree
 from tests.studies.consent.test_subsets import FORMULA, ask, frames, held_at, with_kg_in
 from tests.studies.kit import GLM, SITES, in_memory, patients, signer_of, usual_frames
 from tests.studies.sites.test_succession import remove
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 BY_SEX = {"course": {"name": "statistics", "by": "sex"}, "data": {"use": ["age"]}}
 
 
-@pytest.mark.parametrize("at", [(), SITES])
+@pytest.mark.parametrize("at", [(), full(SITES)])
 async def test_a_job_that_waits_for_a_removed_site_ends_and_can_be_asked_again(tmp_path, at):
     async with in_memory(tmp_path, frames()) as sites:
         study = await agreed(sites)

@@ -11,6 +11,7 @@ import pytest
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.node import Node
 from p2pfl.studies.training.slots import LEASE_SECONDS, SlotLeases
+from tests.sweeps import full, sweep
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +54,7 @@ async def three() -> AsyncIterator[tuple[Sites, asyncio.TaskGroup]]:
             yield sites, group
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sweep(range(3), [0]))
 async def test_jobs_that_arrive_in_any_order_run_in_turn(seed: int) -> None:
     rng = random.Random(seed)
     async with three() as (sites, group):
@@ -77,7 +78,7 @@ async def test_a_job_with_an_absent_site_gives_up_its_slots() -> None:
             task.cancel()
 
 
-@pytest.mark.parametrize("away", [0.1, 3, 7, 11])
+@pytest.mark.parametrize("away", [0.1, full(3), 7, full(11)])
 async def test_a_restart_that_breaks_the_order_blocks_no_job(away: float) -> None:
     async with three() as (sites, group):
         first = [group.create_task(sites.take_part(site, "x")) for site in "abc"]

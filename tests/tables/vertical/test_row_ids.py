@@ -28,6 +28,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.tables.vertical.column_noise import noise_sizes
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 Rows = list[dict[str, Any]]
@@ -88,7 +89,7 @@ class Parties:
         return [party.params.tolist() for (party,) in roles]
 
 
-@pytest.mark.parametrize("name", ["vertical-logistic", "vertical-boost", "vertical-forest"])
+@pytest.mark.parametrize("name", ["vertical-logistic", full("vertical-boost"), "vertical-forest"])
 def test_another_export_gives_the_same_model(tmp_path: Path, name: str) -> None:
     expected = Parties(tmp_path / "plain", name).train(exported)
     parties = Parties(tmp_path / "restarted", name)

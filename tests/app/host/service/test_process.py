@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from p2pfl.app.host.service import process
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.errors import ConfigError, ListenFailed, PeersLost
+from tests.end_to_end.process import free_port
 
 pytestmark = pytest.mark.sockets
 
@@ -55,3 +58,12 @@ def test_others_dial_no_path_that_is_not_ours(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"--advertise is wss://a\.b/fl; .* serve this node at /fl/p2pfl/v1$"):
         NodeProcess(options(tmp_path, advertise=("wss://a.b/fl",)))
     NodeProcess(options(tmp_path, advertise=("wss://a.b/fl/p2pfl/v1",))).close()
+
+
+async def test_a_typed_address_is_expected_to_answer_even_if_it_is_also_stored(tmp_path, monkeypatch) -> None:
+    typed, stored = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    monkeypatch.setattr(process, "remembered", lambda *_: {typed: "", stored: ""})
+    monkeypatch.setattr(process, "Narrator", narrator := Mock(wraps=process.Narrator))
+    async with NodeProcess(options(tmp_path, peers=(typed,))).up():
+        *_, may_be_dead = narrator.call_args.args
+    assert may_be_dead == {stored}

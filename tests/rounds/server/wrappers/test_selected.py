@@ -83,6 +83,7 @@ def test_momentum_moves_an_entry_only_in_its_turn(name):
     assert 0.1 < (after != before).float().mean() <= 0.2 + 1e-6
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("privacy", ["secagg", "plain"])
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 def test_a_tenth_of_the_entries_learns_with_momentum(name, privacy):

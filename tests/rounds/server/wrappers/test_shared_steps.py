@@ -20,6 +20,7 @@ from p2pfl.privacy.gaussian import noise_multiplier
 from p2pfl.privacy.noise import Keyed
 from tests.app.host.kit import Sites, course, patients, played
 from tests.benchmarks.private_heart import accuracy
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
@@ -119,6 +120,6 @@ async def test_hosts_with_tables_of_their_own_end_with_one_model(tmp_path: Path)
     assert all(torch.equal(model, models[0]) for model in models.values())
 
 
-@pytest.mark.parametrize("protection", ["each example, ldp", "each example, ddp"])
+@pytest.mark.parametrize("protection", ["each example, ldp", full("each example, ddp")])
 def test_four_hospitals_reach_0_70_at_epsilon_1(protection: str, tmp_path: Path) -> None:
     assert fmean(accuracy(protection, seed, tmp_path, deterministic_noise=True) for seed in range(6)) >= 0.70

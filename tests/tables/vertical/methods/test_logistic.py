@@ -26,6 +26,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.tables.vertical.comparison import array_of, tensor_of
 from p2pfl.tables.vertical.methods.logistic import GiveScores, LogisticPassiveParty, LogisticSettings, Step
 from tests.rounds.kit import At
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ def joined(setup: Setup) -> tuple[Floats, Floats]:
     return x, shards[0].labels.numpy().astype(np.float64)
 
 
-@pytest.mark.parametrize("n", [2, 3])
+@pytest.mark.parametrize("n", [full(2), 3])
 def test_it_is_the_regression_over_the_joined_columns(n: int) -> None:
     from sklearn.linear_model import LogisticRegression
 

@@ -35,6 +35,7 @@ from p2pfl.tables.vertical.survey import PartyColumns, Survey, SurveyLabels
 from tests.app.host.kit import Sites, played
 from tests.end_to_end.process import free_port, node
 from tests.rounds.kit import At
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 pd = pytest.importorskip("pandas", reason="pip install pandas")
@@ -188,7 +189,7 @@ def test_the_terminal_the_report_and_the_files_show_them(capsys: pytest.CaptureF
     ("name", "course"),
     [
         ("vertical-logistic", {"select": {"correlation": 0.2}}),
-        ("vertical-logistic", {"select": {"iv": 0.25}, "columns_per_score": 0}),
+        full("vertical-logistic", {"select": {"iv": 0.25}, "columns_per_score": 0}),
         ("vertical-boost", {"select": {"iv": 0.25}}),
         ("vertical-forest", {"select": {"iv": 0.25}, "send": "bins"}),
     ],

@@ -53,10 +53,12 @@ def test_the_errors_of_many_sums_cancel():
     assert errors(addends, np.mean(means, axis=0))[0] < np.mean([errors(addends, each)[0] for each in means]) / 2.2
 
 
-def test_tensors_beyond_the_limit_share_their_norms(monkeypatch):
+@pytest.mark.parametrize(("small", "most"), [(1e-3, 0.07), (1e-2, 3 * 0.07)])
+def test_tensors_beyond_the_limit_share_their_norms(monkeypatch, small, most):
+    """The largest sets the range. A small tensor counts with its largest entry, which is three times its norm."""
     monkeypatch.setattr(places, "_MAX_LARGE_RANGES", 1)
-    addends = trained(scales=(1e-2,) * 5)
-    assert max(errors(addends, added(encoding_of(), addends).mean.vector)) < 0.07
+    addends = trained(scales=(1e-2, small, small, 1e-2, small))
+    assert max(errors(addends, added(encoding_of(), addends).mean.vector)) < most
 
 
 def test_a_tensor_that_nobody_has_changed_keeps_its_bits():

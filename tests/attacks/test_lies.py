@@ -17,6 +17,7 @@ from p2pfl.rounds.gossip.own_pace import ForgedNote
 from p2pfl.rounds.streaming.exchange import ModelUnconfirmed
 from tests.benchmarks import liars
 from tests.end_to_end.process import free_port, node
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 LIES = ["rounds", "endings", "models"]
@@ -83,7 +84,7 @@ def accuracy_of_ten(kind, *, liars, rule):
     return accuracy(outcome)
 
 
-@pytest.mark.parametrize("kind", ["dpsgd", "epidemic", "streaming"])
+@pytest.mark.parametrize("kind", ["dpsgd", "epidemic", full("streaming")])
 def test_a_fifth_of_the_peers_lie_in_vain(kind):
     reached = accuracy_of_ten if kind == "streaming" else liars.accuracy
     honest = reached(kind, liars=False, rule="mean")

@@ -66,7 +66,7 @@ def seconds_until_three(count: Callable[[Peer], int], peers: list[Peer]) -> floa
     return time.monotonic() - began
 
 
-@pytest.mark.parametrize(("elected", "ipv6"), [(False, False), (True, True), full(False, True), full(True, False)])
+@pytest.mark.parametrize(("elected", "ipv6"), [full(False, False), (True, True), full(False, True), full(True, False)])
 @pytest.mark.preloaded(*NODE)
 def test_six_peers_behind_four_routers_outlive_a_relay(
     elected: bool, ipv6: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

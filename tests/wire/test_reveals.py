@@ -28,6 +28,7 @@ def test_every_message_type_of_the_package_has_a_declaration():
     assert not undeclared, "write class Name(Message, reveals=Reveals.KIND)"
 
 
+@pytest.mark.slow
 def test_every_kind_of_a_course_but_nothing_is_in_one_row_of_the_table():
     """An edge has no examples. Its row allows nothing at a node that trains. A course bars the kinds of a group."""
     of_a_group = {Reveals.CALL}
@@ -42,6 +43,7 @@ def test_every_kind_has_words_of_its_own():
     assert len(Reveals.__members__) == len(Reveals)
 
 
+@pytest.mark.slow
 def test_messages_that_are_not_recorded_have_no_tensors():
     """The exceptions have random bytes or keys, or the encrypted bytes of a link whose ends record their messages."""
     unrecorded = [kind for kind in message_types() if reveals_of(kind) in (Reveals.NOTHING, Reveals.NODE)]

@@ -13,6 +13,7 @@ from p2pfl.topology.families import build
 from p2pfl.topology.graph import Topology
 from tests.rounds.kit import Played, first_models, last_models, local_training
 from tests.rounds.quadratics import valley
+from tests.sweeps import full
 
 TREES = [build("chain", 5), build("star", 4), build("tree", 7)]
 
@@ -50,7 +51,7 @@ def test_the_mean_delay_is_that_over_all_pairs_of_seats(topology):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "pace"), [("shallow-tree", 1.0), ("tree", 81 / 201)])
+@pytest.mark.parametrize(("family", "pace"), [full("shallow-tree", 1.0), ("tree", 81 / 201)])
 def test_nine_get_as_far_as_with_a_server_where_the_learning_rate_makes_up_for_the_delay(family, pace):
     """Along a slow direction of a quadratic, of which a step of gradient descent leaves 0.999. The binary tree has no
     correction; between its seats lie 120 hops in all, half of them of pairs that are counted twice."""

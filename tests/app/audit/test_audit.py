@@ -25,6 +25,7 @@ from p2pfl.app.course.config import from_mapping
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.loop import run_virtual
+from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::p2pfl.privacy.noise.DeterministicNoise")]
 
@@ -99,7 +100,7 @@ def test_a_digit_is_recovered_from_batches_of_one_and_drawn() -> None:
         torch.testing.assert_close(pixels[..., 0], found.pairs.true[0, 0], atol=0.01, rtol=0)
 
 
-@pytest.mark.parametrize("name", ["fedavg", "dpsgd"])
+@pytest.mark.parametrize("name", ["fedavg", full("dpsgd")])
 def test_no_digit_is_recovered_under_dp_sgd_at_epsilon_three(name: str) -> None:
     privacy = {"mode": "ldp", "unit": "example", "epsilon": 3.0, "deterministic_noise": True}
     tiny = {**privacy, "epsilon": 0.0, "noise_multiplier": 1e-6}  # shows that the noise protects, and not the sampling

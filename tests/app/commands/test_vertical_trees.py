@@ -14,6 +14,7 @@ import torch
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.topology.file import toml_value
+from tests.sweeps import full
 from tests.tables.vertical.methods.test_tree_kinds import tables_of, written
 
 pytestmark = pytest.mark.slow
@@ -35,7 +36,7 @@ def columns(file: Path | str) -> dict[str, list[str]]:
     [
         ("three", {"patience": 1, "lr": 1.0, "rounds": 9}, "torch"),
         ("number", {"loss": "absolute", "rounds": 6}, "torch"),
-        ("two", {"name": "vertical-forest", "depth": 3}, "torch"),
+        full("two", {"name": "vertical-forest", "depth": 3}, "torch"),
         ("three", {"name": "vertical-forest", "rounds": 20, "depth": 3}, "onnx"),
     ],
 )

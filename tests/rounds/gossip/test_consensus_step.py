@@ -10,6 +10,7 @@ from p2pfl.rounds.gossip.consensus_step import carried, step_of_differences, ste
 from p2pfl.topology.families import build
 from p2pfl.topology.mixing import mixing_matrix
 from tests.rounds.kit import Played
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 COMPRESSED = {
@@ -36,13 +37,13 @@ def left(kind, spec, gamma, rounds=150):
     return float((x - x.mean(0)).norm() / (first - first.mean(0)).norm())
 
 
-@pytest.mark.parametrize("name", COMPRESSED)
+@pytest.mark.parametrize("name", sweep(COMPRESSED, ["four bits", "signs", "a random tenth"]))
 def test_nodes_that_send_differences_agree(name):
     spec = COMPRESSED[name]
     assert left(Replicated, spec, step_of_differences(spec)) < 0.5
 
 
-@pytest.mark.parametrize("name", COMPRESSED)
+@pytest.mark.parametrize("name", sweep(COMPRESSED, ["two bits", "three tenths", "a random tenth"]))
 def test_nodes_that_send_whole_models_do_not_drift_apart(name):
     spec = COMPRESSED[name]
     assert left(Squeezing, spec, step_of_models(spec)) < 1

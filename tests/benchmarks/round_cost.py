@@ -15,7 +15,6 @@ import json
 import math
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -26,6 +25,8 @@ from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean, median
+
+from tests.end_to_end.process import free_port
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("average", "course", "fixed", "gloo")
@@ -161,9 +162,7 @@ def _hosts(load: Load) -> Iterator[list[Host]]:
 
 
 def _local_hosts(load: Load) -> list[Host]:
-    with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(load.peers)]
-        return [Host(f"127.0.0.1:{server.getsockname()[1]}") for server in servers]
+    return [Host(f"127.0.0.1:{free_port()}") for _ in range(load.peers)]
 
 
 def _limited_hosts(stack: ExitStack, load: Load) -> list[Host]:

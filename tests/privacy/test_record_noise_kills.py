@@ -15,6 +15,7 @@ from p2pfl.group.loop.program import Program
 from p2pfl.privacy.host_ledgers import HostLedgers
 from tests.group.conftest import one_thread  # noqa: F401 - no thread may write while a kill copies the folder
 from tests.group.members import Hosts, until
+from tests.sweeps import sweep
 
 pytestmark = [
     pytest.mark.slow,
@@ -160,11 +161,7 @@ class Trial:
         self.start(numbers)
 
 
-def seeds(cheap, count):
-    return [pytest.param(seed, marks=() if seed < cheap else pytest.mark.full) for seed in range(count)]
-
-
-@pytest.mark.parametrize("seed", seeds(1, 30))
+@pytest.mark.parametrize("seed", sweep(range(30), [0]))
 async def test_after_kills_the_ledger_covers_all_steps_that_have_left(tmp_path, monkeypatch, seed):
     trial = Trial(tmp_path, monkeypatch, seed, rounds=1000)
     trial.start(range(MEMBERS))
@@ -177,7 +174,7 @@ async def test_after_kills_the_ledger_covers_all_steps_that_have_left(tmp_path, 
         assert site.charged().epsilon(DELTA) >= outside_epsilon(len(site.left))
 
 
-@pytest.mark.parametrize("seed", seeds(2, len(MODES)))
+@pytest.mark.parametrize("seed", sweep(range(len(MODES)), [0, 1]))
 async def test_without_kills_the_ledger_is_within_two_percent(tmp_path, monkeypatch, seed):
     trial = Trial(tmp_path, monkeypatch, seed, rounds=3)
     trial.start(range(MEMBERS))

@@ -80,6 +80,18 @@ def test_the_sum_is_that_in_the_clear_to_the_last_bit(n: int, data: st.DataObjec
     assert list(table.server.added) == list(table.clients)
 
 
+def test_what_the_coordinator_sees_of_one_client_is_random() -> None:
+    """One client's visible shares look random: for a zero vector, their first bytes are uniform."""
+    table = Table(3, size=1 << 14)
+    table.split({peer: np.zeros(table.size, dtype=np.uint64) for peer in table.clients})
+    peer, client = next(iter(table.clients.items()))
+    for _ in client.adding(table.server.sealed_for(peer), table.dealers):
+        pass
+    counts = np.bincount(client.total().view(np.uint8), minlength=256)
+    expected = table.size * 8 / 256
+    assert ((counts - expected) ** 2 / expected).sum() < 360  # 255 degrees of freedom: exceeded once in 10^5 runs
+
+
 def test_two_honest_clients_hide_each_other_from_all_others() -> None:
     """The others take their shares out of a client's sum. What is left of its zero vector is still uniform."""
     table = Table(4, size=1 << 14)

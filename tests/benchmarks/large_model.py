@@ -18,7 +18,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -52,8 +51,10 @@ class Footprint(NamedTuple):
 
 def measure(weights: int, story: str = "rounds", bits: int = 32) -> Footprint:
     """Run one of `STORIES`."""
+    from tests.end_to_end.process import free_port  # members may run with the code of another commit
+
     with tempfile.TemporaryDirectory() as shared, ExitStack() as stack:
-        addresses = _free_addresses()
+        addresses = [f"127.0.0.1:{free_port()}" for _ in range(MEMBERS)]
         folders = [Path(shared, str(seat)) for seat in range(MEMBERS)]
 
         def start(seat: int) -> subprocess.Popen[bytes]:
@@ -73,12 +74,6 @@ def measure(weights: int, story: str = "rounds", bits: int = 32) -> Footprint:
         members = [json.loads((folder / "figures.json").read_text("utf-8")) for folder in folders]
     peaks = [(each["peak"] - each["baseline"]) / each["model"] for each in members]
     return Footprint(peaks, sum(each["peak"] for each in members) / 1e9, fmean(each["cpu"] for each in members))
-
-
-def _free_addresses() -> list[str]:
-    with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(MEMBERS)]
-        return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
 
 
 def _start(stack: ExitStack, job: dict[str, Any], folder: Path) -> subprocess.Popen[bytes]:

@@ -19,6 +19,7 @@ from p2pfl.learn.training.corrected import CorrectedSteps
 from tests.app.client.test_training_loop import COURSE, hub, mine
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.sockets,
     pytest.mark.filterwarnings("ignore::FutureWarning"),  # Lightning uses what torch will remove
     pytest.mark.filterwarnings("ignore:.*does not have many workers:UserWarning"),
@@ -91,7 +92,6 @@ def lightning_trainer(address: str, folder: Path, epochs: int, **more: Any) -> t
     return lambda: trainer.fit(module, DataLoader(data, batch_size=8)), module.net, lambda: trainer.global_step
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 @pytest.mark.parametrize(("every", "steps"), [(None, 9), (2, 6)], ids=["epochs", "steps"])
 async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None, steps: int, tmp_path: Path) -> None:
@@ -110,7 +110,6 @@ async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None,
     assert json.loads((folder / "run.json").read_bytes())["ended"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with hub(tmp_path) as (address, _):
@@ -121,7 +120,6 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
     assert "leaves before the end of the course" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 async def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
     make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -141,13 +139,11 @@ async def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
     assert np.array_equal(load_file(told.path / "model.safetensors")["1.weight"], model[1].weight.detach().numpy())
 
 
-@pytest.mark.slow
 def test_mistakes(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="every_steps is 0; it must be at least 1, or None to exchange after each"):
         transformers_trainer("hub:7700", tmp_path, 2, every_steps=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("averaging", [False, True])
 async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
     """The server moves each update further, so the global weights are not the site's own."""

@@ -10,13 +10,14 @@ import math
 import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Mapping, MutableMapping
-from inspect import isroutine
+from inspect import isroutine, unwrap
 from typing import Any
 
 import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.modules.stateful import access_to
+from p2pfl.sums.trees.walk import is_jax_key, jax_node
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import is_sharded, is_torch
 
@@ -60,6 +61,8 @@ class Packer:
             if isinstance(value, collection):
                 children = [self.pack(child, f"{name}[{place}]") for place, child in enumerate(value)]
                 return ["named tuple" if hasattr(value, "_make") else kind, children, getattr(value, "maxlen", None)]
+        if (node := jax_node(value)) is not None:
+            return ["node", [self.pack(child, f"{name}.{field}") for field, child in node[0]]]
         return self._pack_leaf(value, name)
 
     def _pack_leaf(self, value: Any, name: str) -> list[Any]:
@@ -71,7 +74,7 @@ class Packer:
             facts, raw = facts_of(value)
             return ["tensor", self._keep(raw), facts]
         if jax is not None and isinstance(value, jax.Array):
-            is_key = jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key)
+            is_key = is_jax_key(value)
             return ["jax", self.pack(np.asarray(jax.random.key_data(value) if is_key else value), name), is_key]
         if isinstance(value, np.ndarray | np.generic) and not (value.dtype.hasobject or value.dtype.names):
             raw = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
@@ -79,7 +82,7 @@ class Packer:
             return ["array", self._keep(raw), dtype, value.shape, isinstance(value, np.generic)]
         if isinstance(value, bytes):
             return ["bytes", self._keep(np.frombuffer(value, np.uint8))]
-        if isroutine(value) or (torch is not None and isinstance(value, torch.dtype | torch.device)):
+        if isroutine(unwrap(value)) or (torch is not None and isinstance(value, torch.dtype | torch.device)):
             return ["code"]  # the script gives it again
         raise ConfigError(
             f"{name} is a {type(value).__name__}, which cannot be saved; give it state_dict and load_state_dict, or "
@@ -120,6 +123,8 @@ class Unpacker:
         match packed:
             case ["object", state]:
                 return self._object(state, like)
+            case ["node", children]:
+                return self._node(children, like)
             case [str(kind), list(items), versions] if kind in _MAPPINGS:
                 return self._mapping(kind, items, versions, like, in_place=in_place)
             case [str(kind), list(children), longest] if kind in _COLLECTIONS or kind == "named tuple":
@@ -139,6 +144,12 @@ class Unpacker:
         access.write(self._unpack(state, access.read(), in_place=False))
         return like
 
+    def _node(self, children: list[Any], like: Any) -> Any:
+        if (node := jax_node(like)) is None:
+            raise ValueError("it had a node of JAX, whose class the script must give by a first value in that place")
+        named, make = node
+        return make([self._unpack(each, old, in_place=False) for each, (_, old) in zip(children, named, strict=True)])
+
     def _mapping(self, kind: str, items: list[Any], versions: Any, like: Any, *, in_place: bool) -> Any:
         likes = like if isinstance(like, Mapping) else {}
         mapping = _MAPPINGS[kind]()
@@ -148,7 +159,7 @@ class Unpacker:
         if versions is not None and kind == "OrderedDict":
             mapping._metadata = self._unpack(versions, None, in_place=False)
         if not (in_place and isinstance(like, MutableMapping)):
-            return mapping
+            return mapping if jax_node(likes) is None else type(like)(mapping)
         like.clear()
         like.update(mapping)
         return like

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Hashable, Iterable, MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -215,7 +215,8 @@ class _Tree:
     def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
             if held is None or held is not self._given:
-                self.state = _filled(self._given, form.rebuilt_in(self._given, content))
+                loaded = form.rebuilt_in(self._given, content)
+                self.state = _filled(self._given, _with_leaves(self.state, loaded) if "jax" in sys.modules else loaded)
 
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
@@ -232,12 +233,15 @@ def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
             raise ConfigError(f"local has {name}, which is a leaf of the shared pytree; leave it out of that pytree")
 
 
-def _leaves(tree: Any) -> Iterator[Any]:
-    if isinstance(tree, Mapping | list | tuple):
-        for child in tree.values() if isinstance(tree, Mapping) else tree:
-            yield from _leaves(child)
-    else:
-        yield tree
+def _leaves(tree: Any) -> list[Any]:
+    return [leaf for _, leaf in walk(tree)[0]]
+
+
+def _with_leaves(own: Any, loaded: Any) -> Any:
+    """`own` with the leaves of `loaded`, which has the random keys of the loop's start instead of the present ones."""
+    named, rebuild = walk(own)
+    names, leaves = zip(*walk(loaded)[0], strict=True)
+    return rebuild(leaves) if names == tuple(name for name, _ in named) else loaded
 
 
 def _filled(target: Any, source: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The memory and the CPUs that this process may use.
+"""The memory, the CPUs and the GPUs that this process may use.
 
 On Linux, a container, a service or a job of a cluster may have less than its host. Its control group says how much, and
 the limits of all groups above it apply too.
@@ -7,12 +7,13 @@ the limits of all groups above it apply too.
 from __future__ import annotations
 
 import os
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-__all__ = ["available_cpus", "ram_bytes"]
+__all__ = ["available_cpus", "gpu_share", "ram_bytes", "thread_share"]
 
 _MEMBERSHIPS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
@@ -41,6 +42,30 @@ def available_cpus() -> int:
             case [quota, period] if quota > 0:  # version 1 writes -1 for no limit
                 allowed = min(allowed, max(1, round(quota / period)))
     return allowed
+
+
+def thread_share(processes: int) -> dict[str, str]:
+    """The variable with which so many child processes divide the CPUs, unless the user has set it."""
+    return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(max(1, available_cpus() // processes)))}
+
+
+def gpu_share(index: int) -> dict[str, str]:
+    """The variables with which child processes get the visible GPUs in turn, and leave room for each other there."""
+    variables = {"XLA_PYTHON_CLIENT_PREALLOCATE": os.environ.get("XLA_PYTHON_CLIENT_PREALLOCATE", "false")}
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if devices := _installed_gpus() if visible is None else visible.replace(",", " ").split():
+        variables["CUDA_VISIBLE_DEVICES"] = devices[index % len(devices)]
+    return variables
+
+
+@cache
+def _installed_gpus() -> list[str]:
+    """The numbers of NVIDIA's devices. Asking torch would load it."""
+    try:
+        listed = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, check=True, timeout=30).stdout
+    except (OSError, subprocess.SubprocessError):  # the host has no working driver
+        return []
+    return [str(number) for number in range(sum(line.startswith(b"GPU ") for line in listed.splitlines()))]
 
 
 def _control_groups(controller: str) -> Iterator[Path]:

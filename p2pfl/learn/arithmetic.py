@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from importlib.machinery import ModuleSpec
 from typing import Any, cast
 
-__all__ = ["make_reproducible"]
+__all__ = ["make_reproducible", "when_torch_loads"]
 
 
 def make_reproducible() -> None:
@@ -20,20 +21,31 @@ def make_reproducible() -> None:
     to measure. Programs call this function, not libraries: an application that embeds nodes decides for itself.
     """
     os.environ.setdefault("MKL_CBWR", "AUTO")
+    when_torch_loads(_use_one_thread)  # a host learns only later whether its course needs torch
+
+
+def _use_one_thread(torch: Any) -> None:
+    torch.set_num_threads(1)
+
+
+def when_torch_loads(prepare: Callable[[Any], None]) -> None:
+    """Call a function with torch as soon as that is loaded, which may be now."""
     if (torch := sys.modules.get("torch")) is not None:
-        torch.set_num_threads(1)
-    elif _OneThread not in sys.meta_path:  # a host learns only later whether its course needs torch
-        sys.meta_path.insert(0, _OneThread)
+        prepare(torch)
+    elif (hook := _TorchHook(prepare)) not in sys.meta_path:
+        sys.meta_path.insert(0, hook)
 
 
-class _OneThread:
-    """An import hook that sets torch to one thread as soon as it is loaded."""
+@dataclass(frozen=True, slots=True)
+class _TorchHook:
+    """The import hook of `when_torch_loads`."""
 
-    @classmethod
-    def find_spec(cls, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+    prepare: Callable[[Any], None]
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         if name != "torch":
             return None
-        specs = (finder.find_spec(name, path) for finder in sys.meta_path if finder is not cls)
+        specs = (finder.find_spec(name, path) for finder in sys.meta_path[sys.meta_path.index(self) + 1 :])
         spec: Any = next(filter(None, specs), None)
         if spec is None:
             return None
@@ -41,7 +53,7 @@ class _OneThread:
 
         def exec_module(torch: Any) -> None:
             load(torch)
-            torch.set_num_threads(1)
+            self.prepare(torch)
 
         spec.loader.exec_module = exec_module
         return cast("ModuleSpec", spec)

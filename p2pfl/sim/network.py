@@ -12,11 +12,11 @@ from array import array
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from random import Random
+from typing import Protocol
 from weakref import ref
 
 from p2pfl.errors import require
 from p2pfl.link.memory.delays import Pipe, passing_seconds
-from p2pfl.link.memory.link import MemoryLink
 from p2pfl.sim.draws import lognormal, uniform
 
 __all__ = ["Losses", "Network", "NetworkSpec"]
@@ -79,6 +79,11 @@ class Network:
         """The delay in seconds of a packet of `size` bytes that is sent now."""
         return self.line(source, destination)(size, asyncio.get_running_loop().time())
 
+    def latency(self, one: str, other: str) -> float:
+        """The seconds of a link without jitter, in both directions."""
+        factor = lognormal(self.spec.latency_spread, self.seed, "latency", *sorted((one, other)))
+        return self.spec.latency_ms / 1000 * factor
+
     def forget(self, name: str) -> None:
         """Clear the uplink and the downlink of a node, because all its links have ended."""
         self._pipes.pop(name, None)
@@ -130,10 +135,8 @@ class _LinkDelay:
     __slots__ = ("_down", "_key", "_latency", "_up", "_wire")
 
     def __init__(self, wire: Network, source: str, destination: str) -> None:
-        spec = wire.spec
-        ends = sorted((source, destination))  # both directions of a link have the same latency
         self._wire = wire
-        self._latency = spec.latency_ms / 1000 * lognormal(spec.latency_spread, wire.seed, "latency", *ends)
+        self._latency = wire.latency(source, destination)
         self._key = uniform(source, destination)  # stands for both ends in the trace
         self._up = wire.pipes(source)[0]
         self._down = wire.pipes(destination)[1]
@@ -152,6 +155,11 @@ class _LinkDelay:
         return passing_seconds(self._up, self._down, latency, size, now)
 
 
+class _Breakable(Protocol):
+    @property
+    def cut(self) -> Callable[[str], None]: ...
+
+
 class Losses:
     """Called for each new link. Cuts the link after an exponentially distributed time."""
 
@@ -160,7 +168,7 @@ class Losses:
         self._seed = seed
         self._rng: Random | None = None  # made with the first link
 
-    def __call__(self, link: MemoryLink) -> None:
+    def __call__(self, link: _Breakable) -> None:
         """Schedule the cut of a new link. Call this on the running loop."""
         loop = asyncio.get_running_loop()
         if self._rng is None:
@@ -169,6 +177,6 @@ class Losses:
         loop.call_later(self._rng.expovariate(self._rate), _cut, ref(link))
 
 
-def _cut(link: ref[MemoryLink]) -> None:
+def _cut(link: ref[_Breakable]) -> None:
     if (there := link()) is not None:
         there.cut("a random loss")

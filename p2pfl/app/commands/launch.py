@@ -18,7 +18,7 @@ from p2pfl.app.terminal.labelled_output import LabelledOutput
 from p2pfl.app.terminal.options import Positional, Remainder
 from p2pfl.app.terminal.parser import parse
 from p2pfl.app.terminal.words import command_line
-from p2pfl.capacity import available_cpus
+from p2pfl.capacity import gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import CourseError, require
 from p2pfl.forks import handle_signals
@@ -104,8 +104,8 @@ async def _launch(places: list[Launched], command: list[str]) -> None:
 
 
 async def _script(place: Launched, command: list[str], output: LabelledOutput) -> None:
-    threads = str(max(1, available_cpus() // place.size))
-    variables = {"OMP_NUM_THREADS": threads, "PYTHONUNBUFFERED": "1", **os.environ, **place.environment}
+    shares = thread_share(place.size) | gpu_share(place.rank)
+    variables = {"PYTHONUNBUFFERED": "1", **os.environ, **shares, **place.environment}
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
     )

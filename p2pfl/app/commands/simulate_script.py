@@ -2,45 +2,46 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
-import traceback
-from contextlib import nullcontext, redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.commands.main import loading
 from p2pfl.app.runs.rehearsal_text import duration, summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.run_folder import fresh_folder, name_aside
-from p2pfl.app.simulation.scripts.process_state import is_users_file, load_torch
+from p2pfl.app.simulation.scripts.record import GroupRecord
 from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.simulation import ScriptSimulation
 from p2pfl.app.simulation.scripts.world import ScriptFailed
+from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, ScriptArguments
 from p2pfl.app.terminal.parser import given_options
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line
-from p2pfl.errors import ConfigError, P2pflError, require
+from p2pfl.errors import ConfigError, require
 from p2pfl.text import json_line
 
 __all__ = ["simulate_script_command"]
 
 _PROGRESS_SECONDS = 5.0  # of real time between two lines
 _HELP = HelpPage(
-    "nodes seed train-seconds baselines world.profile network.latency-ms network.uplink-mbps network.downlink-mbps "
-    "devices.spread availability.online-seconds availability.offline-seconds run json"
+    "nodes seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
+    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds run json"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulateScriptOptions(ScriptSettings):
-    """Run a script as all members of a group in one process, with secure aggregation and votes, on virtual time."""
+    """Run a script as all members of a group, each in its own process, on a simulated network and clock."""
 
     script: Positional[Path]
     """The Python file, which enters a p2pfl.Group. Its addresses, keys and folder are replaced."""
@@ -64,12 +65,11 @@ def simulate_script_command(arguments: list[str]) -> int:
     runs = given.pop("runs", Path("runs"))
     name = given.pop("run", "")
     as_json = given.pop("json", False)
-    simulation = ScriptSimulation(script, ScriptSettings.of(given), _Progress().show)
-    with loading():
-        load_torch()
+    progress = _Progress()
+    simulation = ScriptSimulation(script, ScriptSettings.of(given), progress.show)
     folder = _new_folder(runs, name, path)
     try:
-        with redirect_stdout(sys.stderr) if as_json else nullcontext():
+        with redirect_stdout(sys.stderr) if as_json else nullcontext(), progress.on_terminal():
             rehearsal = simulation.run(folder.absolute())
     except ScriptFailed as failure:
         return _tell_of(failure)
@@ -80,8 +80,6 @@ def simulate_script_command(arguments: list[str]) -> int:
         sys.stdout.write(json_line(msgspec.json.encode({**msgspec.structs.asdict(rehearsal), "folder": str(folder)})))
         return Exit.DONE
     lines = summary_lines(rehearsal)
-    if "train_seconds" not in given:
-        lines.append("note: the time of a training is only a guess from its weight; give it with --train-seconds")
     sys.stdout.writelines(f"{line}\n" for line in (*lines, f"next: {command_line('view', folder)}"))
     return Exit.DONE
 
@@ -98,30 +96,50 @@ def _new_folder(runs: Path, name: str, script: Path) -> Path:
 
 
 def _tell_of(failure: ScriptFailed) -> Exit:
-    """Print a member's error as Python would, from the script's first frame on."""
     error = failure.error
     if isinstance(error, SystemExit):
         sys.stderr.write(f"failed: the script of {failure.site} has exited with {error.code}, so all are stopped\n")
         return Exit.FAILED
-    trace = error.__traceback__
-    while trace is not None and not is_users_file(trace.tb_frame.f_code.co_filename):
-        trace = trace.tb_next
-    report = traceback.TracebackException(type(error), error, trace)
-    while isinstance(error, P2pflError) and report.stack and not is_users_file(report.stack[-1].filename):
-        report.stack.pop()  # its sentence says all
-    sys.stderr.writelines(report.format())
+    sys.stderr.write(failure.traceback)
     sys.stderr.write(f"failed: the script of {failure.site} has raised this error, so all are stopped\n")
     return Exit.FAILED
 
 
 class _Progress:
-    """Shows that a long simulation goes on, also if its script prints nothing."""
+    """Shows how far a long simulation is: on one line in a terminal, and otherwise in a new line now and then."""
 
     def __init__(self) -> None:
-        self._stream = sys.stderr  # without the label of the member that calls
         self._shown_at = time.monotonic()
+        self._first_mean_at = 0.0  # of the present run; the time before it is mostly that of loading
+        self._update: Callable[[str], None] = self._write
 
-    def show(self, run: str, seconds: float, means: int) -> None:
+    @contextmanager
+    def on_terminal(self) -> Iterator[None]:
+        """During the block, the members' lines appear above the line of progress."""
+        if not sys.stderr.isatty():
+            yield
+            return
+        from rich.live import Live  # noqa: PLC0415 - only a terminal needs it
+
+        console = plain_console(stderr=True)
+        with Live("starting the members", console=console, transient=True, redirect_stdout=sys.stdout.isatty()) as live:
+            if console.is_interactive:
+                self._update = live.update
+            yield
+
+    def show(self, run: GroupRecord) -> None:
+        now = time.monotonic()
+        if run.means == 1:
+            self._first_mean_at = now
+        left = run.planned_means - run.means
+        planned = f" of {run.planned_means:,}" if left >= 0 else ""
+        text = f"{run.name}: mean {run.means:,}{planned} after {duration(run.progressed_at)} of virtual time"
+        if left > 0 and run.means > 1:
+            seconds = left * (now - self._first_mean_at) / (run.means - 1)
+            text += f"; about {duration(math.ceil(seconds))} to go"
+        self._update(text)
+
+    def _write(self, text: str) -> None:
         if time.monotonic() - self._shown_at >= _PROGRESS_SECONDS:
             self._shown_at = time.monotonic()
-            self._stream.write(f"{run}: mean {means:,} after {duration(seconds)} of virtual time\n")
+            sys.stderr.write(f"{text}\n")

@@ -16,7 +16,8 @@ _MOST_NUMBERS = 20  # `p2pfl report` has all
 
 def summary_lines(rehearsal: Rehearsal) -> list[str]:
     """The time of the run, a row for each site, and the last pooled numbers beside those of the baselines."""
-    return [one_line(line) for line in (*_of_sites(rehearsal), *_of_numbers(rehearsal))]
+    notes = (f"note: {note}" for note in rehearsal.notes)
+    return [one_line(line) for line in (*_of_sites(rehearsal), *_of_numbers(rehearsal), *notes)]
 
 
 def duration(seconds: float) -> str:

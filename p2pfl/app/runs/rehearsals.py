@@ -71,3 +71,5 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """The folder of a member with the last model, within the run's folder; empty if no member has joined a run."""
     has_ended: bool
     """False after an error or Ctrl-C."""
+    notes: list[str] = []
+    """Sentences on what may make the results misleading."""

@@ -5,11 +5,26 @@ from __future__ import annotations
 import sys
 from asyncio import StreamReader
 from collections.abc import AsyncIterator
+from typing import TextIO
 
-__all__ = ["LabelledOutput"]
+__all__ = ["LabelledLines", "LabelledOutput"]
 
 _CHUNK = 1 << 16
 _TRACEBACK = "Traceback (most recent call last):"
+
+
+class LabelledLines:
+    """Writes the text of one process to a stream, line by line. Each state of a progress bar is a line, too."""
+
+    def __init__(self, stream: TextIO, rank: int) -> None:
+        self._stream = stream
+        self._rank = rank
+        self._unfinished = ""
+
+    def write(self, text: str) -> None:
+        *lines, self._unfinished = (self._unfinished + text).replace("\r", "\n").split("\n")
+        self._stream.write("".join(f"[{self._rank}] {line}\n" for line in lines if line))
+        self._stream.flush()
 
 
 class LabelledOutput:

@@ -21,7 +21,7 @@ from p2pfl.link.memory.delays import RECORD_OVERHEAD, Line
 from p2pfl.wire.frame import check_packet, framed_size
 from p2pfl.wire.packet import Packet
 
-__all__ = ["GOODBYE_SECONDS", "MemoryLink", "Watch", "shown_id"]
+__all__ = ["GOODBYE_SECONDS", "MemoryLink", "Watch", "is_keepalive", "shown_id"]
 
 GOODBYE_SECONDS = 2.0  # time that close() waits for the other end
 _SHORT_ID = 16  # characters
@@ -290,7 +290,7 @@ class MemoryLink:
             due += network.lags.get(self.path, 0.0)
         self._due = due = due if due > self._due else self._due  # packets never overtake
         self._wire.append((item, size, now, due))
-        if not _is_keepalive(item):
+        if not is_keepalive(item):
             self._used_at = due
             self.end_rest()
         if due > now:
@@ -381,7 +381,8 @@ def _is_ping(item: object) -> bool:
     return isinstance(item, Packet) and item.said is None and item.head.startswith(b'["ping",')
 
 
-def _is_keepalive(item: object) -> bool:
+def is_keepalive(item: object) -> bool:
+    """Whether this is a ping or a pong."""
     return isinstance(item, Packet) and item.said is None and item.head.startswith((b'["ping",', b'["pong",'))
 
 

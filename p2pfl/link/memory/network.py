@@ -129,6 +129,10 @@ class MemoryNetwork:
             return time.time_ns()
         return _FIRST_START_NS + next(self._starts) * 10**9
 
+    async def dial_outside(self, dialler: MemoryTransport, name: str) -> MemoryLink:
+        """Dial a name that has no listener in this process. Raises PeerUnreachable."""
+        raise PeerUnreachable(f"nobody listens at memory:{name}; listen there first, or correct the name")
+
     def connect(self, dialler: MemoryTransport, door: MemoryListener) -> tuple[MemoryLink, MemoryLink]:
         """Create both ends of a link: first the dialler's, then the listener's."""
         return self.join(dialler, door.transport)
@@ -355,7 +359,7 @@ class MemoryTransport:
             await self.network.wake(name)
             door = self.network.doors.get(name)
         if door is None:
-            raise PeerUnreachable(f"nobody listens at memory:{name}; listen there first, or correct the name")
+            return await self.network.dial_outside(self, name)
         answering = door.transport.peer_id
         if answering == self.peer_id:
             raise LinkToSelf(f"memory:{name} is this node itself")

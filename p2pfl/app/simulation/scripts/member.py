@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
+import random
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
 
 from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
-from p2pfl.app.simulation.scripts.sharing import TensorOwners
-from p2pfl.app.simulation.scripts.turns import Killed, ScriptLoop, ScriptThread, outside_of_script
+from p2pfl.app.simulation.scripts.turns import Killed, ScriptLoop, outside_of_script
+from p2pfl.app.simulation.scripts.wiring import new_node, signer_of
 from p2pfl.errors import UserError
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import Program, TreeCall, read_at_once
@@ -23,19 +24,24 @@ from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import on_trial
-from p2pfl.group.places.simulated import SIMULATED, refuse_in_simulation
+from p2pfl.group.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
+from p2pfl.host.launched import site_name
+from p2pfl.learn.seeded import seed_generators
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.node.naming import known_name
-from p2pfl.node.node import Node
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
+from p2pfl.sums.vectors import vector_hash
 
-__all__ = ["GroupPlan", "ScriptStart", "is_importing"]
+__all__ = ["GroupPlan", "ScriptStart", "StartPlan", "watch_optimizers"]
 
 TreeT = TypeVar("TreeT")
+ResultT = TypeVar("ResultT")
+ArgumentsT = TypeVarTuple("ArgumentsT")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,35 +51,89 @@ class GroupPlan:
     settings: ScriptSettings
     """Its `nodes` is what the script reads as `group.size`."""
     folder: Path
-    record: GroupRecord
-    owners: TensorOwners
+    peers: tuple[str, ...]
     is_baseline: bool = False
     """A baseline has no masks and no policy, and prints nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class StartPlan:
+    """One start of a member's script."""
+
+    group: GroupPlan
+    index: int
+    number: int
+    """Counts the starts of this member, from 1."""
+    time: float
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return {SIMULATING: "1", "P2PFL_RANK": str(self.index), "P2PFL_SIZE": str(self.group.settings.nodes)}
+
+    @property
+    def seed(self) -> int:
+        return int.from_bytes(seeded_bytes(self._seed_text, 8)) >> 1
+
+    @property
+    def _seed_text(self) -> str:
+        return f"{self.group.settings.seed}/{self.index}/{self.number}"
+
+    def seed_generators(self) -> None:
+        seed_generators(self.seed)
+        random.seed(self._seed_text)  # from the same number, it would repeat numpy's draws
+
+
+class ScriptTurns(GroupThread, Protocol):
+    """Lets a script and the event loop of its node take turns."""
+
+    is_killed: bool
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop: ...
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is the script's own blocking code."""
 
 
 class ScriptStart:
     """A member's script from its start until it ends or is killed; see `SimulatedHost`."""
 
-    def __init__(self, plan: GroupPlan, site: SiteRecord, turns: ScriptThread, new_node: Callable[[], Node]) -> None:
+    def __init__(self, plan: StartPlan, turns: ScriptTurns, network: MemoryNetwork, tell: Callable[..., None]) -> None:
+        seed = plan.group.settings.seed
         self.plan = plan
-        self.site = site
         self.turns = turns
-        self.new_node = new_node
-        self.clock = asyncio.get_running_loop().time
+        self.signer = signer_of(seed, plan.index)
+        self.new_node = partial(new_node, network, self.signer, site_name(plan.index))
+        self.clock = turns.loop.time
         self.entries: list[SimulatedEntry] = []
         """The groups that it is in."""
-        self._noise_source = Keyed(seeded_bytes(f"{plan.settings.seed}/noise/{site.index}/{site.starts}", 32))
-        self._key = object()  # stands for it in `plan.owners`, which must not keep its tensors alive
-        self._unfinished_lines: dict[TextIO, str] = {}
+        self._tell = tell
+        self._noise_source = Keyed(seeded_bytes(f"{seed}/noise/{plan.index}/{plan.number}", 32))
+        self._optimizer_steps = 0  # since the last mean
+        self._shown_models = 0
 
-    @staticmethod
-    def current() -> ScriptStart | None:
+    @classmethod
+    def current(cls) -> Self | None:
         """The one that the calling code belongs to."""
         start = SIMULATED.get()
-        return start if isinstance(start, ScriptStart) else None
+        return start if isinstance(start, cls) else None
 
-    def thread(self) -> ScriptThread:
-        if is_importing():  # the next member would wait for Python's lock of that module, and so stop the simulation
+    @property
+    def blocks_others(self) -> bool:
+        """Whether no other member could run while the calling code waits."""
+        return False
+
+    def tell(self, method: Callable[[GroupRecord, SiteRecord, *ArgumentsT], None], *arguments: *ArgumentsT) -> None:
+        """Call a method of the group's record for this member."""
+        self._tell(method, *arguments)
+
+    def run_main(self, main: Awaitable[ResultT]) -> ResultT:
+        """The script's `asyncio.run`."""
+        return self.thread().run(lambda: main)
+
+    def thread(self) -> GroupThread:
+        if self.blocks_others:
             refuse_in_simulation("a Group that is entered while its module is imported")
         if not self.turns.is_current:
             refuse_in_simulation("a plain `with Group` within asyncio or another thread")
@@ -86,51 +146,51 @@ class ScriptStart:
             refuse_in_simulation("an event loop that is not started by asyncio.run")
         if (dist := sys.modules.get("torch.distributed")) is not None and dist.is_available() and dist.is_initialized():
             refuse_in_simulation("a script with torch.distributed")
-        plan = self.plan
-        peers = tuple(site.name for site in plan.record.sites)
-        options = replace(on_trial(options, self.site.index, plan.folder), peers=peers, is_simulated=True)
-        return SimulatedEntry(replace(options, masked=False, policy=Policy()) if plan.is_baseline else options, self)
+        group = self.plan.group
+        options = replace(on_trial(options, self.plan.index, group.folder), peers=group.peers, is_simulated=True)
+        self.measure(0)
+        return SimulatedEntry(replace(options, masked=False, policy=Policy()) if group.is_baseline else options, self)
 
     def noise_home(self) -> tuple[Path, Source]:
-        return self.plan.folder / self.site.name / "privacy", self._noise_source
+        return self.plan.group.folder / site_name(self.plan.index) / "privacy", self._noise_source
+
+    def waits(self) -> list[str]:
+        """A sentence for each of its nodes that waits."""
+        return [f"{entry.node.name} waits for {what}" for entry in self.entries for what, _ in entry.node.waits()[:1]]
+
+    def before_step(self, optimizer: Any) -> None:
+        self._optimizer_steps += 1
+
+    def show_model(self, tree: Callable[[], object]) -> None:
+        """Tell the record of this member's first two models, so that it finds equal updates."""
+        self._shown_models += 1
+        if self._shown_models <= 2 and self.plan.number == 1:
+            with suppress(UserError):  # the mean raises it
+                leaves, _ = FlatTree.form_of(tree())
+                self.tell(GroupRecord.note_model, "".join(vector_hash(leaf.raw()) for leaf in leaves))
 
     async def train(self, weight: float) -> None:
         """Let the time pass in which the script has trained for a mean with this weight."""
-        if self.site.first_weight is None:
-            self.site.first_weight = weight
-        await self.work(self.plan.settings.training_seconds(self.site.index, weight))
+        self.tell(GroupRecord.note_training, weight, self._optimizer_steps)
+        self._optimizer_steps = 0
+        await self.work(self.plan.group.settings.training_seconds(self.plan.index, weight))
 
     async def work(self, seconds: float) -> None:
         """Let so much time pass, and count it as training."""
         if self.turns.is_killed:
             raise Killed
-        record = self.plan.record
-        record.longest_training = max(record.longest_training, seconds)
-        began = self.clock()
+        self.tell(GroupRecord.note_work, float(seconds))
         try:
             await asyncio.sleep(seconds)
-        finally:
-            self.site.training_seconds += self.clock() - began
+        except asyncio.CancelledError:
+            self.tell(GroupRecord.note_work_cut)
+            raise
 
     def claim(self, named: Any, *, may_be_constant: bool = False) -> None:
-        """See `TensorOwners`."""
-        owners = self.plan.owners
-        (owners.claim_if_changing if may_be_constant else owners.claim)(self._key, named)
+        """See `TensorOwners`. Only members that share a process need it."""
 
-    def print_to(self, stream: TextIO, text: str) -> None:
-        """Write the lines that are complete, each with this member's label."""
-        if self.plan.is_baseline or self.turns.is_killed:
-            return
-        unwritten = self._unfinished_lines.get(stream, "") + text
-        *lines, self._unfinished_lines[stream] = unwritten.replace("\r", "\n").split("\n")
-        stream.write("".join(f"[{self.site.index}] {line}\n" for line in lines if line))
-
-    async def clean_up(self) -> None:
-        """Do what the end of a process does: leave its groups without a goodbye, and flush its output."""
-        while self.entries:
-            await self.entries[-1].close(Killed)
-        for stream in self._unfinished_lines:
-            self.print_to(stream, "\n")
+    def measure(self, model_bytes: int) -> None:
+        """See `MemoryNeed`. Only a member with a process of its own can do it."""
 
 
 class SimulatedEntry(GroupEntry):
@@ -143,17 +203,17 @@ class SimulatedEntry(GroupEntry):
 
     @property
     def index(self) -> int:
-        return self._start.site.index
+        return self._start.plan.index
 
     @property
     def size(self) -> int:
-        return self._start.plan.settings.nodes
+        return self._start.plan.group.settings.nodes
 
     def invitation(self) -> str:
         raise UserError("no host can join a simulated group; to try invitations, run the script with `p2pfl launch`")
 
     def checked_bits(self, bits: int) -> int:
-        return WIDE_BITS if self._start.plan.is_baseline else super().checked_bits(bits)
+        return WIDE_BITS if self._start.plan.group.is_baseline else super().checked_bits(bits)
 
     async def open(self) -> None:
         if self._start.turns.is_killed:
@@ -169,10 +229,9 @@ class SimulatedEntry(GroupEntry):
         program = await super()._be_admitted()
         start = self._start
         assert self.site.run.home is not None, "each simulated member has a folder"
-        start.site.folder = str(self.site.run.home.relative_to(start.plan.folder))
-        start.site.weights = {}
+        start.tell(GroupRecord.note_admission, str(self.site.run.home.relative_to(start.plan.group.folder)))
         self.note_step()
-        program.recorder.history.follow(partial(start.plan.record.note_result, self._run))
+        program.recorder.history.follow(partial(start.tell, GroupRecord.note_result, self._run))
         return program
 
     @property
@@ -181,7 +240,7 @@ class SimulatedEntry(GroupEntry):
 
     def note_step(self) -> None:
         """Tell the record how far this member has got."""
-        self._start.plan.record.note_step(self._start.site, self._run, self.step)
+        self._start.tell(GroupRecord.note_step, self._run, self.step)
 
     def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         self._has_loop = True
@@ -196,13 +255,14 @@ class SimulatedEntry(GroupEntry):
         is_model = any(math.prod(getattr(leaf, "shape", ())) > 1 for _, leaf in leaves)
         if is_model:
             start.claim(leaves, may_be_constant=True)
+            start.show_model(lambda: asked.tree)
             await start.train(asked.weight)
         result = await program.call(asked, read)
-        start.site.weights[self.step] = None if asked.operation == "sum" else asked.weight
+        start.tell(GroupRecord.note_weight, self.step, None if asked.operation == "sum" else asked.weight)
         self.note_step()
         if is_model:
             counted = [known_name(each, self.node.members) for each in self.contributors]
-            start.plan.record.note_mean(self._run, self.step, counted)
+            start.tell(GroupRecord.note_mean, self._run, self.step, counted)
         return result
 
 
@@ -216,23 +276,35 @@ class _SimulatedRounds(GroupRounds[TreeT]):
         self._start = start
         self._note_step = note_step
 
+    def _borrowed(self) -> FlatTree[Any]:
+        form = super()._borrowed()
+        if self._round is None:
+            self._start.measure(sum(leaf.nbytes for leaf in form.layout.leaves))
+        return form
+
     async def advance(self) -> GroupRound[TreeT] | None:
         is_first = self._round is None
         round = await super().advance()
         self._note_step()
         if is_first and round is not None:
+            self._start.tell(GroupRecord.note_loop, len(self) - round.number)
+            self._start.show_model(self._model.tree)
             self._start.claim(walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
         return round
 
     async def average(self, round: GroupRound[TreeT], weight: float) -> bool:
+        self._start.show_model(self._model.tree)
         await self._start.train(weight)
         return await super().average(round, weight)
 
 
-def is_importing() -> bool:
-    """Whether the caller runs within an `import`."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "_find_and_load":
-        frame = frame.f_back
-    return frame is not None
+def watch_optimizers() -> AbstractContextManager[object]:
+    """Tell each member of the steps of its torch optimizers, from now until the result is left."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook  # noqa: PLC0415 - optional
+
+    def before_step(optimizer: object, *_: object) -> None:
+        if (start := ScriptStart.current()) is not None:
+            start.before_step(optimizer)
+
+    return register_optimizer_step_pre_hook(before_step)

@@ -104,8 +104,10 @@ def _outcome(simulation: ScriptSimulation, folder: str | Path | None) -> ScriptO
         except ScriptFailed as failure:
             error = failure.error
             if isinstance(error, SystemExit):
-                error = CourseError(f"the script has called sys.exit({error.code!r})")
+                error = CourseError(f"the script has exited with {error.code}")
             error.add_note(f"raised at {failure.site} of the simulation")
+            if failure.traceback:
+                error.add_note(failure.traceback.rstrip())
         else:
             return ScriptOutcome(rehearsal, [site.result for site in simulation.record.sites])
     raise error

@@ -1,24 +1,23 @@
-"""Gives each simulated member its own copy of what Python keeps once for a process."""
+"""Gives each member of a simulated function its own copy of what Python keeps once for a process."""
 
 from __future__ import annotations
 
 import os
-import random
 import sys
 import sysconfig
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from p2pfl.learn.seeded import seed_generators
-from p2pfl.link.memory.secrets import seeded_bytes
+from p2pfl.compute.modes import ParkedModes
 from p2pfl.modules.stateful import access_to, default_generators
 
-__all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "load_torch"]
+__all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "is_users_module", "is_users_spec"]
 
 _PACKAGE = Path(__file__).parents[3]
 _SINGLETONS = ("PartialState", "AcceleratorState", "GradientState")  # of accelerate, and so of Hugging Face's trainer
@@ -34,30 +33,31 @@ class ProcessState:
     environment: dict[str, str]
     modules: dict[str, ModuleType]
     """`__main__`, and the user's own modules that this member has imported."""
-    seed: str = ""
-    """That of the default generators, until the member has run."""
+    seed: Callable[[], None] | None = None
+    """Seeds the default generators; None once the member has run."""
     generators: dict[str, Any] = field(default_factory=dict)
     singletons: dict[str, dict[str, Any]] = field(default_factory=dict)
-    torch_modes: tuple[Any, bool] | None = None
-    """The default dtype, and whether gradients are recorded. Async scripts share the thread that keeps the latter."""
+    torch_modes: ParkedModes | None = None
 
 
 class ProcessSwitch:
     """Puts one member's state into the process. It swaps only when another member runs."""
 
     def __init__(self) -> None:
-        load_torch()
+        _load_torch()
         self._shared = set(sys.modules) - {"__main__"}
         self._caller = ProcessState([], [], "", {}, {})
         self._active = self._caller
         self._park()
+        if self._caller.torch_modes is not None:
+            self._caller.torch_modes.resume()
 
-    def new_state(self, argv: list[str], path: list[str], variables: Mapping[str, str], seed: str) -> ProcessState:
-        """That of a process which the caller has just started. `path`: goes before the caller's `sys.path`."""
+    def new_state(self, argv: list[str], variables: Mapping[str, str], seed: Callable[[], None]) -> ProcessState:
+        """That of a process which the caller has just started."""
         caller = self._caller
         environment = {**caller.environment, **variables}
-        state = ProcessState(argv, [*path, *caller.path], caller.folder, environment, {**caller.modules}, seed)
-        state.torch_modes = caller.torch_modes
+        state = ProcessState(argv, [*caller.path], caller.folder, environment, {**caller.modules}, seed)
+        state.torch_modes = caller.torch_modes and caller.torch_modes.inherited()
         return state
 
     def activate(self, state: ProcessState) -> None:
@@ -77,13 +77,11 @@ class ProcessSwitch:
         for name, shared in _singletons().items():
             shared.clear()
             shared.update(state.singletons.get(name, {}))
-        if state.torch_modes is not None and state.torch_modes != parked.torch_modes:
-            sys.modules["torch"].set_default_dtype(state.torch_modes[0])
-            sys.modules["torch"].set_grad_enabled(state.torch_modes[1])
-        if state.seed:
-            seed_generators(int.from_bytes(seeded_bytes(state.seed, 8)) >> 1)
-            random.seed(state.seed)  # from the same number, it would repeat numpy's draws
-            state.seed = ""
+        if state.torch_modes is not None:
+            state.torch_modes.resume()
+        if state.seed is not None:
+            state.seed()
+            state.seed = None
         for name, generator in default_generators().items():
             if name in state.generators and (access := access_to(generator)) is not None:
                 access.write(state.generators[name])
@@ -100,8 +98,8 @@ class ProcessSwitch:
         state.environment = os.environ.copy()
         state.modules = self._own_modules(state)
         state.singletons = {name: shared.copy() for name, shared in _singletons().items()}
-        if (torch := sys.modules.get("torch")) is not None:
-            state.torch_modes = torch.get_default_dtype(), torch.is_grad_enabled()
+        if "torch" in sys.modules:
+            state.torch_modes = ParkedModes.park()
         accesses = {name: access_to(generator) for name, generator in default_generators().items()}
         state.generators = {name: access.read() for name, access in accesses.items() if access is not None}
         return state
@@ -111,15 +109,18 @@ class ProcessSwitch:
         if len(sys.modules) != len(self._shared) + len(names):
             new = sys.modules.keys() - self._shared - names
             if state is not self._caller:
-                names.update(name for name in new if _is_users_module(sys.modules[name]))
+                names.update(name for name in new if is_users_module(sys.modules[name]))
             self._shared = sys.modules.keys() - names
         return {name: sys.modules[name] for name in names if name in sys.modules}
 
 
-def load_torch() -> None:
+def _load_torch() -> None:
     """Load torch if it is installed. A script that loaded it first would get a generator without our seed."""
     with suppress(ImportError):
-        import torch  # noqa: F401, PLC0415 - optional
+        import torch  # noqa: PLC0415 - optional
+
+        if torch.cuda.is_available():
+            torch.cuda.init()  # type: ignore[no-untyped-call]  # until then, it keeps only the last member's seed
 
 
 @cache
@@ -130,10 +131,14 @@ def is_users_file(name: str) -> bool:
     return not (is_installed or path.is_relative_to(sysconfig.get_path("stdlib")) or path.is_relative_to(_PACKAGE))
 
 
-def _is_users_module(module: object) -> bool:
+def is_users_module(module: object) -> bool:
+    """See `is_users_file`."""
     spec = getattr(module, "__dict__", {}).get("__spec__")  # a lazy module would load itself for any attribute
-    if spec is None:
-        return False
+    return isinstance(spec, ModuleSpec) and is_users_spec(spec)
+
+
+def is_users_spec(spec: ModuleSpec) -> bool:
+    """See `is_users_file`."""
     if spec.origin is None:  # a folder without __init__.py
         return any(map(is_users_file, spec.submodule_search_locations or ()))
     return bool(spec.origin.endswith(".py")) and is_users_file(spec.origin)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -13,14 +16,18 @@ from p2pfl.host.launched import site_name
 
 __all__ = ["GroupRecord", "SiteRecord"]
 
+_ECHO_SECONDS = 60.0  # in which all members notice the same thing
 
-@dataclass(slots=True)
+
+@dataclass(slots=True, eq=False)
 class SiteRecord:
     """One member, over all starts of its script."""
 
     index: int
     sent_bytes: int = 0
     training_seconds: float = 0.0
+    trains_until: float = 0.0
+    optimizer_steps: int = 0
     starts: int = 0
     ended_at: float | None = None
     """The virtual time at which its script has come to its end."""
@@ -34,6 +41,11 @@ class SiteRecord:
     """That of its last run, within the folder of the simulation."""
     reached: tuple[int, int] = (0, 0)
     """The number of that run, and of its last step."""
+    first_models: list[str] = field(default_factory=list)
+    """The hashes of its model before and after a first training."""
+    written_files: set[str] = field(default_factory=set)
+    read_files: dict[str, bool] = field(default_factory=dict)
+    """For each, whether this member had written it before."""
 
     @property
     def name(self) -> str:
@@ -41,15 +53,23 @@ class SiteRecord:
 
 
 class GroupRecord:
-    """All members. A script may make several runs, one after the other."""
+    """All members. A script may make several runs, one after the other.
 
-    def __init__(self, indices: Sequence[int], on_round: Callable[[float, int], object]) -> None:
-        """`on_round`: is called with the virtual time and the number of the means, after each new one."""
+    Members call the methods that take a site through `ScriptStart.tell`, also from other processes.
+    """
+
+    def __init__(self, name: str, indices: Sequence[int], on_mean: Callable[[GroupRecord], object]) -> None:
+        """`name`: "together", or that of a baseline. `on_mean`: is called after each new mean of models."""
+        self.name = name
+        self.is_baseline = name != "together"
         self.sites = [SiteRecord(index) for index in indices]
         self.longest_training = 0.0
         self.progressed_at = 0.0
         """The virtual time at which a member has last got a result."""
-        self._on_round = on_round
+        self.planned_means = 0
+        """The number of the means at the end of the present loop of rounds."""
+        self._on_mean = on_mean
+        self._warned_at: dict[str, float] = {}
         self._histories: defaultdict[str, PooledHistory] = defaultdict(PooledHistory)  # by run, in their order
         self._means: dict[tuple[str, int], Sequence[str]] = {}  # the names in each mean of models, by run and step
 
@@ -68,15 +88,60 @@ class GroupRecord:
         site.reached = (list(self._histories).index(run) + 1, step)
         self.progressed_at = asyncio.get_running_loop().time()
 
-    def note_result(self, run: str, result: PooledResult) -> None:
+    def note_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
         self._histories[run].add(result)
         if MEAN in result.numbers:
-            self.note_mean(run, result.step, result.counted)
+            self.note_mean(site, run, result.step, result.counted)
 
-    def note_mean(self, run: str, step: int, counted: Sequence[str]) -> None:
+    def note_mean(self, site: SiteRecord, run: str, step: int, counted: Sequence[str]) -> None:
         if (run, step) not in self._means:
             self._means[run, step] = counted
-            self._on_round(asyncio.get_running_loop().time(), self.means)
+            self.progressed_at = asyncio.get_running_loop().time()
+            self._on_mean(self)
+
+    def note_admission(self, site: SiteRecord, folder: str) -> None:
+        site.folder = folder
+        site.weights = {}
+
+    def note_weight(self, site: SiteRecord, step: int, weight: float | None) -> None:
+        site.weights[step] = weight
+
+    def note_loop(self, site: SiteRecord, rounds_left: int) -> None:
+        self.planned_means = self.means + rounds_left
+
+    def note_model(self, site: SiteRecord, digest: str) -> None:
+        site.first_models.append(digest)
+
+    def note_training(self, site: SiteRecord, weight: float, optimizer_steps: int) -> None:
+        site.optimizer_steps += optimizer_steps
+        if site.first_weight is None:
+            site.first_weight = weight
+
+    def note_work(self, site: SiteRecord, seconds: float) -> None:
+        """Note that a member begins to train or sleep for so long."""
+        self.longest_training = max(self.longest_training, seconds)
+        site.training_seconds += seconds
+        site.trains_until = asyncio.get_running_loop().time() + seconds
+
+    def note_work_cut(self, site: SiteRecord) -> None:
+        site.training_seconds -= max(0.0, site.trains_until - asyncio.get_running_loop().time())
+        site.trains_until = 0.0
+
+    def note_file(self, site: SiteRecord, path: str, is_written: bool) -> None:
+        if is_written:
+            site.written_files.add(path)
+        else:
+            site.read_files.setdefault(sys.intern(path), path in site.written_files)
+
+    def note_warning(self, site: SiteRecord, level: int, text: str) -> None:
+        if not self.is_baseline and self.is_news(text, asyncio.get_running_loop().time()):
+            logging.getLogger("p2pfl.events").log(level, "[%d] %s", site.index, text)
+
+    def is_news(self, warning: str, now: float) -> bool:
+        """False if another member has just given a warning in the same words."""
+        before = self._warned_at.get(warning, -math.inf)
+        self._warned_at[warning] = now
+        return now - before > _ECHO_SECONDS
 
     def summaries(self) -> list[SimulatedSite]:
         counts = Counter(name for counted in self._means.values() for name in counted)

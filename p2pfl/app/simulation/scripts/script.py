@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import runpy
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,17 +41,15 @@ class UserScript:
 
     @property
     def path(self) -> list[str]:
-        """The folders that Python would put before `sys.path`."""
-        return [str(self.program.resolve().parent)] if isinstance(self.program, Path) else []
+        """The `sys.path` of a file."""
+        return [str(Path(str(self)).resolve().parent), *sys.path]
 
-    def argv(self, index: int) -> list[str]:
-        words = self.arguments if isinstance(self.program, Path) else ()
-        return [str(self), *(str(word).replace("{rank}", str(index)) for word in words)]
+    def argv(self, index: int | str) -> list[str]:
+        """The `sys.argv` of a file."""
+        return [str(Path(str(self)).absolute()), *(str(word).replace("{rank}", str(index)) for word in self.arguments)]
 
-    def run(self, turns: ScriptThread) -> object:
-        """Call it on the member's thread. Returns the result of a function."""
-        if isinstance(self.program, Path):
-            runpy.run_path(str(self.program), run_name="__main__")
-            return None
+    def call(self, turns: ScriptThread) -> object:
+        """Call a function on its member's thread."""
+        assert callable(self.program), "a file has a process of its own"
         result = self.program(*self.arguments)
         return turns.run(lambda: result) if inspect.isawaitable(result) else result

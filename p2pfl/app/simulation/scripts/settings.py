@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pfl.app.course.config import with_profile, with_settings
 from p2pfl.app.course.typed_tables import field_types, readable_tables
+from p2pfl.capacity import available_cpus
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.placing import check_size
 from p2pfl.sim.availability import AvailabilitySpec
@@ -37,6 +38,8 @@ class ScriptSettings:
     """The virtual time of one training on the median device; 0: its weight / devices.examples_per_second."""
     baselines: bool = False
     """Also run each site alone, and one site with all data, to show whether the group is worth it."""
+    parallel: int | None = None
+    """The most members that compute at the same time, as on one GPU; by default one for each CPU."""
     network: NetworkSpec = field(default_factory=NetworkSpec)
     devices: DeviceSpec = field(default_factory=DeviceSpec)
     availability: AvailabilitySpec = field(default_factory=AvailabilitySpec)
@@ -44,6 +47,7 @@ class ScriptSettings:
     def __post_init__(self) -> None:
         require(self.nodes >= 1, f"nodes is {self.nodes}; give the number of members, such as 4")
         check_size("nodes", self.nodes)
+        require(self.parallel is None or self.parallel >= 1, f"parallel is {self.parallel}; give 1 or more")
         is_time = 0 <= self.train_seconds < math.inf
         require(is_time, f"train_seconds is {self.train_seconds}; it must be 0 or more, and finite")
 
@@ -59,6 +63,10 @@ class ScriptSettings:
         if mistakes:
             raise ConfigError("\n".join(mistakes.values()))
         return cls(**tables)
+
+    def at_once(self, members: int) -> int:
+        """The number of processes that may compute at the same time, among so many."""
+        return min(self.parallel or available_cpus(), members)
 
     def training_seconds(self, index: int, weight: float) -> float:
         """The virtual time in which a member trains for a mean with this weight."""

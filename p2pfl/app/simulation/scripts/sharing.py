@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ class TensorOwners:
                 rival.digest = digest
 
     def _rival(self, owner: object, value: Any) -> _Claim | None:
+        if isinstance(value, getattr(sys.modules.get("jax"), "Array", ())):
+            return None  # it cannot change
         if not (_is_tensor(value) or isinstance(value, dict | list) or hasattr(value, "__weakref__")):
             return None  # a number, or another value that cannot change
         key = memory_of(value)

@@ -1,4 +1,4 @@
-"""Runs one script at a time. Each has a thread, and the event loop stands still while that runs.
+"""Runs the members of a function one at a time. Each has a thread, and the event loop stands still while that runs.
 
 So a run repeats exactly, and a script's own code takes no virtual time.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import math
 import os
 import queue
 import threading
@@ -19,11 +20,11 @@ from typing import Any, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.sim.loop import VirtualLoop
 
-__all__ = ["Killed", "ScriptLoop", "ScriptThread", "outside_of_script"]
+__all__ = ["LOOK_SECONDS", "Killed", "ScriptLoop", "ScriptThread", "awaited", "outside_of_script"]
 
 ResultT = TypeVar("ResultT")
 _SCRIPT: ContextVar[ScriptThread | None] = ContextVar("script", default=None)  # None in the tasks of its node
-_LOOK_SECONDS = 0.2  # between two looks for Ctrl-C, while a script computes
+LOOK_SECONDS = 0.2  # between two looks for Ctrl-C, while a script computes
 
 
 class Killed(BaseException):
@@ -33,13 +34,20 @@ class Killed(BaseException):
 class ScriptLoop(VirtualLoop):
     """Gives each step of a script's tasks the state of that script's process."""
 
+    _scheduled: list[asyncio.TimerHandle]  # asyncio's private heap
+
     def __init__(self, stop: threading.Event) -> None:
         """`stop`: any thread may set it, to end the simulation early."""
         super().__init__()
         self.stop_asked = stop
         self.interrupted: asyncio.Future[None] = self.create_future()
         """Done soon after `stop` is set."""
+        self.before_jump: Callable[[float], bool] = lambda _: False
+        """Gets the time of the next timer before the clock moves there. If it returns True, the loop looks again."""
         self.set_task_factory(_new_task)
+
+    def idle(self) -> bool:
+        return super().idle() or self.before_jump(self._scheduled[0].when() if self._scheduled else math.inf)
 
     def take_turn(self) -> bool:
         if self.stop_asked.is_set() and not self.interrupted.done():
@@ -118,6 +126,7 @@ class ScriptThread:
     def __init__(self, name: str, activate: Callable[[], None]) -> None:
         """`activate`: gives the process the state of this script."""
         self.activate = activate
+        self.loop = asyncio.get_running_loop()
         self.is_killed = False
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """Those that the script has begun, in order."""
@@ -148,7 +157,9 @@ class ScriptThread:
         for task in tuple(self.tasks):  # as `asyncio.run` does at its end
             task.cancel()
             await self._through(task)
-        return self._outcome
+        outcome, self._outcome = self._outcome, Future()  # an error holds the script's frames, and so its tensors
+        self._outcome.set_result(None)
+        return outcome
 
     async def _through(self, task: asyncio.Task[Any]) -> None:
         while not task.done():
@@ -170,7 +181,7 @@ class ScriptThread:
         assert isinstance(loop, ScriptLoop), "only that loop activates a script's process"
         while True:
             with suppress(queue.Empty):
-                return self._asked.get(timeout=_LOOK_SECONDS)
+                return self._asked.get(timeout=LOOK_SECONDS)
             if loop.stop_asked.is_set() and not self.is_killed:
                 self.is_killed = True
                 thread = ctypes.c_ulong(self._thread.ident or 0)
@@ -194,7 +205,7 @@ class ScriptThread:
     def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Let the loop and the other scripts run until `work()` has ended. Raises Killed."""
         if self._outcome.done():  # as when a trainer leaves its group at the exit of Python
-            return asyncio.run(_awaited(work))
+            return asyncio.run(awaited(work))
         if not self.is_current:
             raise UserError("a Group cannot be simulated in another thread than the script's; use `p2pfl launch`")
         self._asked.put(work)
@@ -215,5 +226,6 @@ class ScriptThread:
         """The loop belongs to the simulation, and goes on."""
 
 
-async def _awaited(work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def awaited(work: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    """Call `work` on the event loop, and wait for its result."""
     return await work()

@@ -1,0 +1,58 @@
+"""The caveats of a simulated script: mistakes that only show in a comparison of all members."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+
+from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
+from p2pfl.text import joined
+
+__all__ = ["equal_updates", "less_training", "shared_files"]
+
+_MOST_FILES = 3  # a checkpoint may be a folder of hundreds
+_LEAST_STEPS = 0.75  # of the sites' total; at each site, the last batch of an epoch is a step, however small it is
+
+
+def equal_updates(sites: Sequence[SiteRecord]) -> Iterator[str]:
+    """A note if the first training has changed the models of several members in the same way."""
+    trained = {site.name: tuple(site.first_models) for site in sites if len(set(site.first_models)) > 1}
+    counts = Counter(trained.values())
+    if equal := [name for name, models in trained.items() if counts[models] > 1]:
+        yield (
+            f"{joined(equal)} have sent equal updates, so they learn nothing from each other; choose each member's "
+            "data or seed by group.index"
+        )
+
+
+def less_training(pooled: GroupRecord, together: GroupRecord) -> Iterator[str]:
+    """A note unless the pooled baseline has made about as many steps as all sites together."""
+    own, total = (sum(site.optimizer_steps for site in record.sites) for record in (pooled, together))
+    advice = "if the script fixes the steps and the batch size of a round, divide one of them by group.size"
+    if not total:
+        yield f"pooled may have seen fewer examples than the group, as only torch's optimizers are counted; {advice}"
+    elif own < _LEAST_STEPS * total:
+        yield f"pooled has made {own:,} optimizer steps, and the sites {total:,} together; {advice}"
+
+
+def shared_files(runs: Sequence[GroupRecord]) -> Iterator[str]:
+    """A note for each file that a member reads, and another member or an earlier run writes."""
+    found: dict[str, str] = {}
+    earlier: dict[str, str] = {}  # the last writer of each file in the runs before
+    for run in runs:
+        names = {site: run.name if run.is_baseline else site.name for site in run.sites}
+        writers: defaultdict[str, list[str]] = defaultdict(list)
+        for site, name in names.items():
+            for path in site.written_files:
+                writers[path].append(name)
+        for site, name in names.items():
+            for path, was_own in site.read_files.items():
+                others = (each for each in writers.get(path, ()) if each != name)
+                if writer := next(others, None if was_own else earlier.get(path)):
+                    found[path] = f"{name} reads {os.path.relpath(path)}, which {writer} writes"
+        earlier |= {path: each[-1] for path, each in writers.items()}
+    for path in sorted(found)[:_MOST_FILES]:
+        yield f"{found[path]}, but real hosts share no files; if it is a checkpoint, keep that state in local= instead"
+    if len(found) > _MOST_FILES:
+        yield f"in all, {len(found):,} files are shared in this way"

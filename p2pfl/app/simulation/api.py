@@ -102,7 +102,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     roles: SeatRoles | None = None,
     **more: Any,
 ) -> Outcome | ScriptOutcome:
-    """Simulate a course or a script in this process, on virtual time.
+    """Simulate a course or a script on virtual time.
 
         outcome = p2pfl.simulate("train.py", nodes=20, arguments=["--lr", 0.1])
         outcome = p2pfl.simulate(model=Net, data=(x, y), algorithm="fedprox", rounds=5)
@@ -129,8 +129,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     cannot be run, and Diverged if its training has diverged.
 
     A script is a .py file or a function, blocking or async, that enters a `Group`. It gives a `ScriptOutcome`, and
-    raises the first error of a member. It takes `settings` and these keywords: `nodes`, `seed`, `train_seconds` and
-    `baselines`, as on the command line; `arguments` for the script; and `folder`, a new one in which to keep the run.
+    raises the first error of a member. It takes `settings` and these keywords: `nodes`, `seed`, `train_seconds`,
+    `baselines` and `parallel`, as on the command line; `arguments` for the script; and `folder`, a new one in which to
+    keep the run. Each member of a file is a process. A function and a course run in the caller's process.
     """
     if callable(course) or (isinstance(course, str | Path) and str(course).lower().endswith(".py")):
         from p2pfl.app.simulation.scripts.outcome import simulate_script  # noqa: PLC0415 - loads the group's code

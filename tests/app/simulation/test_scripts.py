@@ -4,10 +4,10 @@ import asyncio
 import os
 import random
 import signal
-import socket
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -172,12 +172,13 @@ async def test_in_an_event_loop_it_is_awaited_and_can_be_cancelled():
 
 
 REAL = """
-import asyncio, signal, sys
+import asyncio, signal, socket, sys
 import numpy as np, p2pfl
 from parts.state import w
 
 async def main():
     signal.signal(signal.SIGTERM, print)
+    socket.getaddrinfo = None
     hosts = ["north.invalid:7700", "south.invalid:7700", "west.invalid:7700"]
     async with p2pfl.Group(peers=hosts, network_key="none.key", folder="real", metrics_listen=":9400") as group:
         async for round in group.rounds(w, 2):
@@ -190,10 +191,9 @@ asyncio.run(main())
 """
 
 
-def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(script, tmp_path, capsys, monkeypatch):
+def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(script, tmp_path, capsys):
     (tmp_path / "parts").mkdir()
     script("import numpy as np\nw = np.zeros(2)", "parts/state.py")
-    monkeypatch.setattr(socket, "getaddrinfo", None)
     handler = signal.getsignal(signal.SIGTERM)
     for _ in range(2):
         assert main(["simulate", script(REAL), "--nodes", "3", "--run", "a", "--", "--data", "{rank}.csv"]) == 0
@@ -276,6 +276,52 @@ def test_torchs_modes_belong_to_one_member():
 
     assert p2pfl.simulate(function, nodes=3).results == [(4, True), (8, True), (4, False)]
     assert torch.get_default_dtype() is torch.float32
+
+
+def test_autocast_and_inference_mode_belong_to_one_member():
+    def modes():
+        return (torch.ones(1, 1) @ torch.ones(1, 1)).dtype, torch.is_inference_mode_enabled()
+
+    async def function():
+        async with p2pfl.Group() as group:
+            blocks = torch.autocast("cpu", torch.bfloat16), torch.autocast("cpu", torch.half), torch.inference_mode()
+            with blocks[group.index]:
+                await group.sum(1)
+                within = modes()
+                await group.sum(1)
+            assert modes() == (torch.float32, False)
+            return within
+
+    expected = [(torch.bfloat16, False), (torch.half, False), (torch.float32, True)]
+    assert p2pfl.simulate(function, nodes=3).results == expected and modes() == (torch.float32, False)
+
+
+def test_a_gpu_that_starts_late_has_a_generator_for_each_member(monkeypatch):
+    generator = torch.Generator()
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "init", lambda: monkeypatch.setattr(torch.cuda, "default_generators", (generator,)))
+
+    def function():
+        generator.manual_seed(int(os.environ["P2PFL_RANK"]))  # torch keeps only the last seed until CUDA starts
+        with p2pfl.Group():
+            torch.cuda.init()
+            return generator.initial_seed()
+
+    assert p2pfl.simulate(function, nodes=3).results == [0, 1, 2]
+
+
+def test_a_killed_members_model_is_freed_before_it_starts_again(tmp_path):
+    models = weakref.WeakSet()
+
+    def function():
+        models.add(model := new_model())
+        assert len(models) <= 3
+        with p2pfl.Group() as group:
+            for round in group.rounds(model, 1):
+                round.average()
+
+    outcome = p2pfl.simulate(function, nodes=3, train_seconds=20, settings=outage(tmp_path, "1,10,0", "1,12,1"))
+    assert outcome.sites[1].restarts == 1 and not models
 
 
 def outage(tmp_path, *changes):
@@ -484,6 +530,7 @@ def test_an_error_is_shown_once_with_its_member_and_its_own_frames(script, capsy
     [
         ("--nodes 129", "course"),
         ("--nodes 0", "nodes"),
+        ("--parallel 0", "parallel"),
         ("--lr 0.1", "-- --lr"),
         ("--train-seconds -1", "train_seconds"),
         ("--availability.split 0.5", "availability.split"),

@@ -11,13 +11,13 @@ import signal
 import sys
 import tempfile
 
-from tests.benchmarks.scripts import against_flower, links, week
+from tests.benchmarks.scripts import against_flower, against_threads, links, week
 
 
 def main() -> int:
     parser = argparse.ArgumentParser("python -m tests.benchmarks.scripts", description=__doc__)
     parts = parser.add_subparsers(required=True)
-    for name, module in (("flower", against_flower), ("links", links), ("week", week)):
+    for name, module in (("flower", against_flower), ("threads", against_threads), ("links", links), ("week", week)):
         part = parts.add_parser(name, help=module.__doc__.splitlines()[0], description=module.__doc__)
         module.add_options(part)
         part.set_defaults(run=module.run)

@@ -13,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
@@ -131,6 +132,8 @@ def serve() -> NoReturn:
         os._exit(0)
     orders.close()
     os.setpgid(0, 0)
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]  # there is no public list
+        finalizer.atexit = False  # it is the server's, and may remove a temporary folder that all members use
     for number, output in enumerate(outputs, 1):
         os.dup2(output, number)
         os.close(output)

@@ -9,7 +9,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib import import_module
-from importlib.util import find_spec
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,14 @@ from p2pfl.app.simulation.scripts.process_state import is_users_spec
 
 __all__ = ["preload", "quiet_fork"]
 
+_Import = tuple[str, list[str]]  # a module, and the names that are imported from it
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
 _OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group", "filelock")
 _OF_TORCH = ("p2pfl.modules.kinds", "p2pfl.modules.personal", "torch._dynamo")  # any optimizer loads the last one
+
+
+class _OwnCode(Exception):
+    """The user's code acts here. It may set a variable that a later import reads, so those are left to the members."""
 
 
 def preload(most: int | None) -> int | None:
@@ -50,33 +56,51 @@ def quiet_fork() -> int:
         return os.fork()
 
 
-def _imports(script: Path) -> Iterator[tuple[str, list[str]]]:
+def _imports(script: Path) -> Iterator[_Import]:
     yield from ((module, []) for module in _OF_ANY_GROUP)
-    with suppress(OSError, SyntaxError, ValueError):  # the members raise it
-        yield from _leading_imports(script, {script})
+    with suppress(_OwnCode, ImportError, OSError, SyntaxError, ValueError):  # the members raise such errors
+        yield from _leading_imports(script, "", set())
     if "torch" in sys.modules:
         yield from ((module, []) for module in _OF_TORCH)
 
 
-def _leading_imports(file: Path, seen: set[Path]) -> Iterator[tuple[str, list[str]]]:
-    """The imports before any code of the user's runs. That code may set a variable that a later import reads."""
-    tree = ast.parse(file.read_bytes())
-    for statement in tree.body[ast.get_docstring(tree) is not None :]:
+def _leading_imports(file: Path, package: str, seen: set[str]) -> Iterator[_Import]:
+    """The imports of libraries in a file of the user's, and in the own modules that it imports. Raises _OwnCode."""
+    for statement in ast.parse(file.read_bytes()).body:
         match statement:
             case ast.Import(aliases):
-                imports: dict[str, list[str]] = {each.name: [] for each in aliases}
-            case ast.ImportFrom(str(module), aliases, 0):
-                imports = {module: [each.name for each in aliases if each.name != "*"]}
+                for each in aliases:
+                    yield from _resolved(each.name, [], seen)
+            case ast.ImportFrom(module, aliases, level):
+                names = [each.name for each in aliases if each.name != "*"]
+                yield from _resolved(resolve_name("." * level + (module or ""), package), names, seen)
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef() | ast.Expr(ast.Constant()):
+                pass
+            case ast.Assign([ast.Name()], value) if ast.Call not in map(type, ast.walk(value)):
+                pass
             case _:
-                return
-        for module, names in imports.items():
-            if (spec := find_spec(module.partition(".")[0])) is None:
-                return
-            if is_users_spec(spec):
-                if spec.origin and (own := Path(spec.origin)) not in seen:
-                    yield from _leading_imports(own, seen | {own})
-                return
-            yield module, names
+                raise _OwnCode
+
+
+def _resolved(module: str, names: list[str], seen: set[str]) -> Iterator[_Import]:
+    top, *parts = module.split(".")
+    if (spec := find_spec(top)) is None:
+        raise _OwnCode
+    if not is_users_spec(spec):
+        yield module, names
+        return
+    yield from _of_own_module(spec, top, [[*parts, name] for name in names] or [parts], seen)
+
+
+def _of_own_module(spec: ModuleSpec, name: str, below: list[list[str]], seen: set[str]) -> Iterator[_Import]:
+    """`below`: the paths of what is imported from it. Those that are modules are followed too."""
+    folders = list(spec.submodule_search_locations or ())
+    if spec.origin and name not in seen:
+        seen.add(name)
+        yield from _leading_imports(Path(spec.origin), name if folders else name.rpartition(".")[0], seen)
+    for part, *rest in filter(None, below):
+        if (child := PathFinder.find_spec(part, folders)) is not None:
+            yield from _of_own_module(child, f"{name}.{part}", [rest], seen)
 
 
 def _watch_identity() -> list[object]:

@@ -56,7 +56,7 @@ _GROUPS = {
         "id FILE": "the peer id of an identity file; creates a missing file",
     },
     "your own training code": {
-        "simulate SCRIPT.py --nodes N": "run a script with a Group as N members in one process",
+        "simulate SCRIPT.py --nodes N": "run a script with a Group as N members, on virtual time",
         "launch N SCRIPT.py [ARGUMENTS]": "run it as N processes on this host; also with p2pfl.join",
         "node SCRIPT.py --peers ...": "run it as one member, on each host",
         "client --peers ADDRESS --fit F": "join a course with your own numpy function, without torch",

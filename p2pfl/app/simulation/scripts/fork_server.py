@@ -16,7 +16,7 @@ import threading
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import NoReturn
 
@@ -30,13 +30,13 @@ __all__ = ["MemberServer", "serve", "serving"]
 
 
 class MemberServer:
-    """The simulation's end of a running server. Its methods raise CourseError if that has died."""
+    """The simulation's end of a running server."""
 
     def __init__(self, orders: Connection) -> None:
         self._orders = orders
 
     def fork(self, descriptors: Sequence[int]) -> int:
-        """Start a member with its pipe, its stdout and its stderr. Returns the id of its process."""
+        """Start a member with its pipe, its stdout and its stderr. Returns the id of its process; raises CourseError."""
         with _needing_server(), _as_socket(self._orders) as raw:
             self._orders.send(None)
             socket.send_fds(raw, [b"."], descriptors)
@@ -45,9 +45,11 @@ class MemberServer:
     def end(self, member: int) -> int:
         """Kill a member and its workers, if they still run. Returns its exit code."""
         _kill(member)
-        with _needing_server():
+        try:
             self._orders.send(member)
             return int(self._orders.recv())
+        except (EOFError, ConnectionError):  # the server has died, but the other members must still be ended
+            return -signal.SIGKILL
 
 
 @contextmanager
@@ -57,10 +59,10 @@ def serving(
     """Run a server with the libraries of a script. Raises KeyboardInterrupt if `stop` is set while it loads them."""
     most = None
     while True:
-        near, far = socket.socketpair()
-        keep_from_children(orders := Connection(near.detach()))
+        orders, far = Pipe()
+        keep_from_children(orders)
         with far:
-            server = subprocess.Popen(_python("serve()"), stdin=far, stdout=2, env=environment)
+            server = subprocess.Popen(_python("serve()"), stdin=far.fileno(), stdout=2, env=environment)
         with server, orders:
             with _needing_server():
                 orders.send((argv, path, most, _is_fork_safe()))
@@ -100,7 +102,9 @@ def _python(call: str) -> list[str]:
 
 
 def _as_socket(pipe: Connection) -> socket.socket:
-    return socket.socket(fileno=os.dup(pipe.fileno()))
+    raw = socket.socket(fileno=os.dup(pipe.fileno()))
+    raw.setblocking(True)  # a default timeout would make the pipe non-blocking too
+    return raw
 
 
 def _kill(member: int) -> None:

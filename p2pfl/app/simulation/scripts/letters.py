@@ -10,8 +10,19 @@ from msgspec import Struct
 from p2pfl.errors import LinkError
 
 __all__ = [
-    "BULK_BYTES", "BulkComing", "BulkPassed", "Letter", "LinkEnding", "LinkKey", "LinkOpening", "PacketCopy", "Post",
-    "RecordCall", "ScriptEnding", "Window", "WindowReport",
+    "BULK_BYTES",
+    "BulkComing",
+    "BulkPassed",
+    "LinkEnding",
+    "LinkKey",
+    "LinkLetter",
+    "LinkOpening",
+    "PacketCopy",
+    "Post",
+    "RecordCall",
+    "ScriptEnding",
+    "TimeWindow",
+    "WindowReport",
 ]  # fmt: skip
 
 BULK_BYTES = 16_384  # a smaller packet passes too quickly for either end to follow its progress
@@ -20,13 +31,13 @@ LinkKey = tuple[int, int, int]
 """The index of the member that has dialled, and the numbers of its start and of the dial."""
 
 
-class Letter(Struct):
+class LinkLetter(Struct):
     """News about one link."""
 
     link: LinkKey
 
 
-class LinkOpening(Letter):
+class LinkOpening(LinkLetter):
     """A dial, or its answer, which has no address."""
 
     peer_id: str
@@ -34,7 +45,7 @@ class LinkOpening(Letter):
     address: str | None = None
 
 
-class PacketCopy(Letter):
+class PacketCopy(LinkLetter):
     """A packet, with its size on the wire."""
 
     head: bytes
@@ -43,20 +54,20 @@ class PacketCopy(Letter):
     is_keepalive: bool
 
 
-class BulkComing(Letter):
+class BulkComing(LinkLetter):
     """The first bytes of a large packet reach the receiver."""
 
     size: int
     due: float
 
 
-class BulkPassed(Letter):
+class BulkPassed(LinkLetter):
     """A large packet has arrived, so its sender has room for more."""
 
     size: int
 
 
-class LinkEnding(Letter):
+class LinkEnding(LinkLetter):
     """The end of a link, or the refusal of a dial."""
 
     error: LinkError
@@ -69,15 +80,15 @@ class RecordCall(Struct):
     arguments: tuple[Any, ...]
 
 
-Post = tuple[float, Letter | RecordCall]
+Post = tuple[float, LinkLetter | RecordCall]
 """What a member has sent, with the virtual time."""
 
 
-class Window(Struct):
+class TimeWindow(Struct):
     """Lets a member run until a virtual time. It has all letters that arrive until then, in their order."""
 
     horizon: float
-    mail: list[tuple[float, Letter]]
+    mail: list[tuple[float, LinkLetter]]
 
 
 class ScriptEnding(Struct):

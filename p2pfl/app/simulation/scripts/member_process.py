@@ -23,7 +23,7 @@ from typing import Any, NoReturn, TypeVar
 import psutil
 
 from p2pfl.app.simulation.scripts.file_watch import FileWatch
-from p2pfl.app.simulation.scripts.letters import Letter, Post, RecordCall, ScriptEnding, WindowReport
+from p2pfl.app.simulation.scripts.letters import LinkLetter, Post, RecordCall, ScriptEnding, WindowReport
 from p2pfl.app.simulation.scripts.member import ScriptStart, StartPlan, watch_optimizers
 from p2pfl.app.simulation.scripts.piped_links import PipedNetwork
 from p2pfl.app.simulation.scripts.process_state import is_users_file, is_users_module
@@ -164,7 +164,7 @@ class _MainThread:
         self._pipe = pipe
         self._process = os.getpid()
         self._posts: list[Post] = []
-        self._mail: deque[Letter] = deque()
+        self._mail: deque[LinkLetter] = deque()
         self._horizon = plan.time
         self._take_window()
 
@@ -195,7 +195,7 @@ class _MainThread:
         self._pipe.send(WindowReport(self._posts, self.loop.time(), ending))
         os._exit(0)
 
-    def _post(self, content: Letter | RecordCall) -> None:
+    def _post(self, content: LinkLetter | RecordCall) -> None:
         self._posts.append((self.loop.time(), content))
 
     def _wait_for(self, time: float) -> bool:

@@ -12,9 +12,9 @@ from p2pfl.app.simulation.scripts.letters import (
     BULK_BYTES,
     BulkComing,
     BulkPassed,
-    Letter,
     LinkEnding,
     LinkKey,
+    LinkLetter,
     LinkOpening,
     PacketCopy,
 )
@@ -29,7 +29,7 @@ __all__ = ["PipedNetwork"]
 class PipedNetwork(MemoryNetwork):
     """Posts what its nodes send, and takes the letters that arrive for them."""
 
-    def __init__(self, seed: int, index: int, start: int, post: Callable[[Letter], None]) -> None:
+    def __init__(self, seed: int, index: int, start: int, post: Callable[[LinkLetter], None]) -> None:
         super().__init__(seed=seed)
         self.post = post
         self.ends: dict[LinkKey, _PipedLink] = {}
@@ -51,7 +51,7 @@ class PipedNetwork(MemoryNetwork):
         finally:
             del self._dialling[key]
 
-    def receive(self, letter: Letter) -> None:
+    def receive(self, letter: LinkLetter) -> None:
         """Take a letter at the time of its arrival. Those for a link that has ended are dropped."""
         if (end := self.ends.get(letter.link)) is not None:
             end.receive(letter)
@@ -67,7 +67,7 @@ class PipedNetwork(MemoryNetwork):
         self.post(LinkOpening(dial.link, door.transport.peer_id, door.transport.caps))
         door.admit(_PipedLink(self, door.transport, dial))
 
-    def _end_dial(self, letter: Letter) -> None:
+    def _end_dial(self, letter: LinkLetter) -> None:
         dialler, answer = self._dialling[letter.link]
         if answer.done():
             return
@@ -91,7 +91,7 @@ class _PipedLink(MemoryLink):
         network.ends[self._key] = self
         network.links.setdefault(self.local, {})[self] = None
 
-    def receive(self, letter: Letter) -> None:
+    def receive(self, letter: LinkLetter) -> None:
         if not (isinstance(letter, PacketCopy) and letter.is_keepalive):
             self._note_use()
         match letter:

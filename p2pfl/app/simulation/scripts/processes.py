@@ -23,7 +23,7 @@ from tempfile import TemporaryFile
 from typing import IO, TextIO
 
 from p2pfl.app.simulation.scripts.fork_server import MemberServer
-from p2pfl.app.simulation.scripts.letters import RecordCall, ScriptEnding, Window, WindowReport
+from p2pfl.app.simulation.scripts.letters import RecordCall, ScriptEnding, TimeWindow, WindowReport
 from p2pfl.app.simulation.scripts.member import GroupPlan, StartPlan
 from p2pfl.app.simulation.scripts.memory_need import MemoryNeed
 from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
@@ -103,7 +103,7 @@ class ProcessWorld(ScriptWorld):
         while unprinted and not (self._is_halted or self._loop.stop_asked.is_set()):
             while waiting and len(busy) < self._parallel:
                 member = waiting.popleft()
-                member.send(Window(horizon, member.mail.take(horizon)))
+                member.send(TimeWindow(horizon, member.mail.take(horizon)))
                 busy[member.pipe.fileno()] = member
                 pipes.register(member.pipe, select.POLLIN)
             if ready := pipes.poll(1000 * LOOK_SECONDS):

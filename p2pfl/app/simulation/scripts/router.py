@@ -14,9 +14,9 @@ from p2pfl.app.simulation.scripts.letters import (
     BULK_BYTES,
     BulkComing,
     BulkPassed,
-    Letter,
     LinkEnding,
     LinkKey,
+    LinkLetter,
     LinkOpening,
     PacketCopy,
 )
@@ -34,17 +34,17 @@ class MemberMail:
     """The letters that are on their way to one process."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[float, int, Letter]] = []
+        self._heap: list[tuple[float, int, LinkLetter]] = []
         self._order = count()
 
     @property
     def next_due(self) -> float:
         return self._heap[0][0] if self._heap else math.inf
 
-    def add(self, due: float, letter: Letter) -> None:
+    def add(self, due: float, letter: LinkLetter) -> None:
         heapq.heappush(self._heap, (due, next(self._order), letter))
 
-    def take(self, until: float) -> list[tuple[float, Letter]]:
+    def take(self, until: float) -> list[tuple[float, LinkLetter]]:
         taken = []
         while self._heap and self._heap[0][0] <= until:
             due, _, letter = heapq.heappop(self._heap)
@@ -98,7 +98,7 @@ class LetterRouter:
         del self._mail[site]
         self._wire.forget(site.name)
 
-    def route(self, sender: SiteRecord, letter: Letter) -> None:
+    def route(self, sender: SiteRecord, letter: LinkLetter) -> None:
         if isinstance(letter, LinkOpening) and letter.address is not None:
             self._open(sender, letter.link, letter.address)
         if (link := self._links.get(letter.link)) is None:
@@ -110,7 +110,7 @@ class LetterRouter:
                 del self._links[letter.link]
             link.is_closing = True
 
-    def _carry(self, sender: SiteRecord, direction: _Direction, letter: Letter) -> None:
+    def _carry(self, sender: SiteRecord, direction: _Direction, letter: LinkLetter) -> None:
         now = self._clock()
         size = letter.size if isinstance(letter, PacketCopy) else 0
         due = now + direction.delay(size, now)

@@ -1,0 +1,57 @@
+"""Pytrees with classes that are registered with JAX."""
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.sums.trees.walk import walk
+from tests.app.simulation.test_scripts import outage
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass(frozen=True)
+class Layer:
+    kernel: object
+    activation: object = None
+    key: object = None
+
+    def __call__(self, x):
+        return self.activation(self.kernel * x)
+
+
+@pytest.fixture(scope="module")
+def jax():
+    jax = pytest.importorskip("jax")
+    jax.tree_util.register_dataclass(Layer)
+    return jax
+
+
+def test_leaves_are_named_by_their_fields_and_the_structure_returns(jax):
+    tree = {"net": Layer([Layer(1.0, "relu"), Layer(Layer(2.0), abs)])}
+    named, rebuild = walk(tree)
+    assert named == [("net.kernel[0].kernel", 1.0), ("net.kernel[1].kernel.kernel", 2.0)]
+    assert rebuild([3.0, 4.0]) == {"net": Layer([Layer(3.0, "relu"), Layer(Layer(4.0), abs)])}
+
+
+def test_rounds_average_a_registered_node_and_restore_a_local_one(jax, tmp_path):
+    first = Layer(jax.numpy.zeros(2), jax.nn.relu, jax.random.key(0))
+
+    def function():
+        own = {"count": first}
+        with p2pfl.Group(patience=3600) as group:
+            rounds = group.rounds(first, 3, local=[own])
+            for round in rounds:
+                own["count"] = replace(own["count"], kernel=own["count"].kernel + 1)
+                key = jax.random.key(10 * round.number + group.index)
+                round.state = replace(round.state, kernel=round.state.kernel + group.index**2, key=key)
+                round.average()
+        return rounds.state, own["count"]
+
+    outcome = p2pfl.simulate(function, nodes=3, train_seconds=10, settings=outage(tmp_path, "1,15,0", "1,17,1"))
+    assert outcome.sites[1].restarts == 1
+    for index, (model, count) in enumerate(outcome.results):
+        np.testing.assert_allclose([model(1), count(1)], [[5, 5], [3, 3]], rtol=1e-5)
+        assert model.key == jax.random.key(20 + index)

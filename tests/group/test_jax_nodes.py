@@ -30,10 +30,10 @@ def jax():
 
 
 def test_leaves_are_named_by_their_fields_and_the_structure_returns(jax):
-    tree = {"net": Layer([Layer(1.0, "relu"), Layer(Layer(2.0), abs)])}
+    tree = {"net": Layer([Layer(1.0, "relu"), Layer(Layer(2.0), [abs])])}
     named, rebuild = walk(tree)
     assert named == [("net.kernel[0].kernel", 1.0), ("net.kernel[1].kernel.kernel", 2.0)]
-    assert rebuild([3.0, 4.0]) == {"net": Layer([Layer(3.0, "relu"), Layer(Layer(4.0), abs)])}
+    assert rebuild([3.0, 4.0]) == {"net": Layer([Layer(3.0, "relu"), Layer(Layer(4.0), [abs])])}
 
 
 def test_rounds_average_a_registered_node_and_restore_a_local_one(jax, tmp_path):

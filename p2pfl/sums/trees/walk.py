@@ -18,28 +18,30 @@ Rebuild = Callable[[Sequence[Any]], Any]
 def walk(tree: Any) -> tuple[list[tuple[str, Any]], Rebuild]:
     """The leaves with their names, in an order that does not depend on the order of the dicts."""
     leaves: list[tuple[str, Any]] = []
-    return leaves, _walk(tree, "", leaves)
+    return leaves, _walk(tree, "", leaves, in_node=False)
 
 
-def _walk(part: Any, path: str, leaves: list[tuple[str, Any]]) -> Rebuild:
-    """Append the leaves of a part of a tree."""
+def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:
+    """Append the leaves of a part of a tree. `in_node`: whether it lies within a registered node of JAX."""
     if part is None or is_jax_key(part):  # a mean of keys makes no sense, so each member keeps its own
         return lambda _: part
     if (node := jax_node(part)) is not None:
         return _walk_node(*node, path, leaves)
     if isinstance(part, Mapping):
-        return _walk_mapping(part, path, leaves)
+        return _walk_mapping(part, path, leaves, in_node=in_node)
     if isinstance(part, list | tuple):
-        children = [_walk(child, f"{path}[{place}]", leaves) for place, child in enumerate(part)]
+        children = [_walk(child, f"{path}[{place}]", leaves, in_node=in_node) for place, child in enumerate(part)]
         make: Callable[[Iterator[Any]], Any] = getattr(type(part), "_make", type(part))  # a named tuple has its own
         return lambda values: make(child(values) for child in children)
+    if in_node and (callable(part) or isinstance(part, str)):  # such as an activation, which is a leaf in Equinox
+        return lambda _: part
     number = len(leaves)
     leaves.append((path or _ROOT, part))
     return lambda values: values[number]
 
 
-def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[tuple[str, Any]]) -> Rebuild:
-    children = {key: _walk(part[key], f"{path}.{key}" if path else str(key), leaves) for key in sorted(part, key=str)}
+def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:
+    children = {key: _walk(part[key], _below(path, key), leaves, in_node=in_node) for key in sorted(part, key=str)}
     keys = list(part)
     kind: Any = type(part)
     empty = None
@@ -59,15 +61,13 @@ def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[tuple[str, An
 
 
 def _walk_node(named: list[tuple[str, Any]], make: Rebuild, path: str, leaves: list[tuple[str, Any]]) -> Rebuild:
-    children: dict[int, Rebuild] = {}
-    settings: dict[int, Any] = {}  # such as an activation function, which is a leaf in Equinox
-    for place, (name, child) in sorted(enumerate(named), key=lambda each: each[1][0]):
-        if isinstance(child, str) or (callable(child) and jax_node(child) is None):
-            settings[place] = child
-        else:
-            children[place] = _walk(child, f"{path}.{name}" if path else name, leaves)
-    places = range(len(named))
-    return lambda values: make([settings[at] if at in settings else children[at](values) for at in places])
+    ordered = sorted(enumerate(named), key=lambda each: each[1][0])
+    children = {at: _walk(child, _below(path, name), leaves, in_node=True) for at, (name, child) in ordered}
+    return lambda values: make([children[at](values) for at in range(len(children))])
+
+
+def _below(path: str, key: object) -> str:
+    return f"{path}.{key}" if path else str(key)
 
 
 def is_jax_key(value: Any) -> bool:

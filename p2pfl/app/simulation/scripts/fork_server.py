@@ -36,7 +36,7 @@ class MemberServer:
         self._orders = orders
 
     def fork(self, descriptors: Sequence[int]) -> int:
-        """Start a member with its pipe, its stdout and its stderr. Returns the id of its process; raises CourseError."""
+        """Start a member with its pipe, its stdout and its stderr. Returns its process id; raises CourseError."""
         with _needing_server(), _as_socket(self._orders) as raw:
             self._orders.send(None)
             socket.send_fds(raw, [b"."], descriptors)

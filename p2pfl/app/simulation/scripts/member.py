@@ -231,7 +231,8 @@ class SimulatedEntry(GroupEntry):
         assert self.site.run.home is not None, "each simulated member has a folder"
         start.tell(GroupRecord.note_admission, str(self.site.run.home.relative_to(start.plan.group.folder)))
         self.note_step()
-        program.recorder.history.follow(partial(start.tell, GroupRecord.note_result, self._run))
+        run = self._run
+        program.recorder.history.follow(lambda result: start.tell(GroupRecord.note_result, run, result))
         return program
 
     @property

@@ -54,7 +54,7 @@ def run_member(descriptor: int) -> NoReturn:
     SIMULATED.set(start)
     SKIPS_SYNCS.set(True)
     plan.seed_generators()
-    files = FileWatch(plan.group.folder, partial(start.tell, GroupRecord.note_file))
+    files = FileWatch(plan.group.folder, partial(turns.tell, GroupRecord.note_file))
     when_torch_loads(partial(_prepare_torch, plan, files))
     logging.getLogger("p2pfl.events").addFilter(start.forward_warning)
     preloaded = set(sys.modules)

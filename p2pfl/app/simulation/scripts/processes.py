@@ -179,11 +179,10 @@ class _MemberProcess:
             output.print()
 
     def close(self) -> None:
-        try:
-            self._end()
-        finally:
-            for each in (self.pipe, *self._files):
-                each.close()
+        self._end()
+        self.pipe.close()
+        for file in self._files:
+            file.close()
 
 
 class _MemberOutput:

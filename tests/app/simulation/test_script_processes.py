@@ -94,14 +94,13 @@ def test_launch_deals_the_installed_gpus(monkeypatch, tmp_path, capsys):
     ],
     ids=["own code", "variable", "argument", "thread"],
 )
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks the members")
 def test_leading_imports_are_loaded_once_if_that_is_safe(between, late):
     for name, code in (("early", ""), ("late", late)):
         Path(f"site-packages/{name}.py").write_text(f"import os, sys, threading\nPID = os.getpid()\n{code}")
     Path("own").mkdir()
     Path("own/model.py").write_text(f"SIZE = 1\nfrom . import layers\n{between}\nimport late")
     Path("own/layers.py").write_text("def make(): pass\nimport early")
-    check = "with p2pfl.Group(): assert (early.PID, late.PID) == (os.getppid(), os.getpid())"
+    check = "with p2pfl.Group(): assert (early.PID != os.getpid(), late.PID) == (sys.platform == 'linux', os.getpid())"
     assert simulate(f"import own.model, early, late\n{check}", arguments=["{rank}"]).sites[0].has_ended
 
 

@@ -122,7 +122,12 @@ class _Progress:
         from rich.live import Live  # noqa: PLC0415 - only a terminal needs it
 
         console = plain_console(stderr=True)
-        with Live("starting the members", console=console, transient=True, redirect_stdout=sys.stdout.isatty()) as live:
+        with Live(
+            "the members work towards their first mean",
+            console=console,
+            transient=True,
+            redirect_stdout=sys.stdout.isatty(),
+        ) as live:
             if console.is_interactive:
                 self._update = live.update
             yield
@@ -133,11 +138,11 @@ class _Progress:
             self._first_mean_at = now
         left = run.planned_means - run.means
         planned = f" of {run.planned_means:,}" if left >= 0 else ""
-        text = f"{run.name}: mean {run.means:,}{planned} after {duration(run.progressed_at)} of virtual time"
+        text = f"{run.name}: mean {run.means:,}{planned}"
         if left > 0 and run.means > 1:
             seconds = left * (now - self._first_mean_at) / (run.means - 1)
-            text += f"; about {duration(math.ceil(seconds))} to go"
-        self._update(text)
+            text += f", about {duration(math.ceil(seconds))} to go"
+        self._update(f"{text} ({duration(run.progressed_at)} of virtual time)")
 
     def _write(self, text: str) -> None:
         if time.monotonic() - self._shown_at >= _PROGRESS_SECONDS:

@@ -142,21 +142,25 @@ def test_a_file_has_the_mean_the_time_and_the_bytes_of_a_function(mbps, latency,
 
 MEETING = """
 import glob, threading
-open(mark := f"{os.getpid()}.busy", "w").close()
-while len(glob.glob("*.busy") + glob.glob("*.done")) < 2:
-    pass
-threading.Event().wait(0.3)
-assert len(glob.glob("*.busy")) <= 2
-os.rename(mark, f"{mark}.done")
-with p2pfl.Group():
-    pass
+with p2pfl.Group() as group:
+    for round in group.rounds(np.zeros(50_000), 1):
+        open(mark := f"{group.index}.busy", "w").close()
+        while len(glob.glob("*.busy*")) < 2:
+            pass
+        threading.Event().wait(0.3)
+        assert len(glob.glob("*.busy")) <= 2
+        os.rename(mark, f"{mark}.done")
+        round.average()
 """
 
 
 def test_so_many_members_compute_at_once_as_the_user_allows(request):
     socket.setdefaulttimeout(5)  # which makes new sockets non-blocking
     request.addfinalizer(lambda: socket.setdefaulttimeout(None))
-    assert all(site.has_ended for site in simulate(MEETING, nodes=4, parallel=2).sites)
+    assert all(
+        site.has_ended
+        for site in simulate(MEETING, nodes=4, parallel=2, train_seconds=60, settings={"world.profile": "wan"}).sites
+    )
 
 
 COUNTING = """
@@ -219,7 +223,12 @@ def test_a_terminal_shows_the_progress_on_one_line():
         with os.fdopen(near, "rb", 0) as terminal, suppress(OSError):  # Linux tells the end by an error
             while chunk := terminal.read(4096):
                 shown += chunk
-    assert b"mean 2 of 3" in shown and b"to go\r\x1b[2K" in shown and shown.count(b"\x1b[2K[1] hi\r\n") == 3
+    assert (
+        b"mean 2 of 3" in shown
+        and b"to go" in shown
+        and b"time)\r\x1b[2K" in shown
+        and shown.count(b"\x1b[2K[1] hi\r\n") == 3
+    )
 
 
 @pytest.mark.parametrize("code", ["data = np.ones(2**24)", "model = np.zeros(2**23)"])
@@ -274,10 +283,10 @@ def test_equal_updates_are_named(has_rounds):
         w = np.zeros(2)
         with p2pfl.Group() as group:
             for round in group.rounds(w, 1) if has_rounds else range(2):
-                w += (1, 0, 1, 0, 2)[group.index]
+                w += (1, 0, 1, 0, 2, 2)[group.index]
                 round.average() if has_rounds else group.average(w)
 
-    assert "note: site-0 and site-2 have sent equal updates" in repr(p2pfl.simulate(function, nodes=5))
+    assert "note: site-0 and site-2 have sent equal updates" in repr(p2pfl.simulate(function, nodes=6))
 
 
 @pytest.mark.parametrize(

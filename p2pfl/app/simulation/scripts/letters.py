@@ -89,6 +89,10 @@ class TimeWindow(Struct):
 
     horizon: float
     mail: list[tuple[float, LinkLetter]]
+    calm_until: float
+    """Nothing else happens before this time, so the member may run on until then, as long as it posts nothing."""
+    hosts: frozenset[str]
+    """The names of the members that run."""
 
 
 class ScriptEnding(Struct):

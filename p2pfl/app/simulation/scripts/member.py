@@ -112,6 +112,8 @@ class ScriptStart:
         self._noise_source = Keyed(seeded_bytes(f"{seed}/noise/{plan.index}/{plan.number}", 32))
         self._optimizer_steps = 0  # since the last mean
         self._shown_models = 0
+        self._last_training = 0.0  # its seconds
+        self._trained_seconds = 0.0  # of the present training, before the script has computed it
 
     @classmethod
     def current(cls) -> Self | None:
@@ -173,7 +175,9 @@ class ScriptStart:
         """Let the time pass in which the script has trained for a mean with this weight."""
         self.tell(GroupRecord.note_training, weight, self._optimizer_steps)
         self._optimizer_steps = 0
-        await self.work(self.plan.group.settings.training_seconds(self.plan.index, weight))
+        self._last_training = self.plan.group.settings.training_seconds(self.plan.index, weight)
+        spent, self._trained_seconds = self._trained_seconds, 0.0
+        await self.work(max(0.0, self._last_training - spent))
 
     async def work(self, seconds: float) -> None:
         """Let so much time pass, and count it as training."""
@@ -185,6 +189,9 @@ class ScriptStart:
         except asyncio.CancelledError:
             self.tell(GroupRecord.note_work_cut)
             raise
+
+    async def begin_training(self) -> None:
+        """Is awaited before the script gets a round."""
 
     def claim(self, named: Any, *, may_be_constant: bool = False) -> None:
         """See `TensorOwners`. Only members that share a process need it."""
@@ -292,6 +299,8 @@ class _SimulatedRounds(GroupRounds[TreeT]):
             self._start.show_model(self._model.tree)
             self._start.claim(walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
+        if round is not None:
+            await self._start.begin_training()
         return round
 
     async def average(self, round: GroupRound[TreeT], weight: float) -> bool:

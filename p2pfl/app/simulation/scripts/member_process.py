@@ -7,6 +7,7 @@ import atexit
 import gc
 import io
 import logging
+import math
 import os
 import runpy
 import sys
@@ -40,6 +41,8 @@ from p2pfl.learn.arithmetic import when_torch_loads
 __all__ = ["run_member"]
 
 ResultT = TypeVar("ResultT")
+_LONGEST_TICK_SECONDS = 1.0  # a call to the group before the training is late by up to this time
+_FIRST_TICK_SECONDS = 0.25  # while the length of a training is unknown
 
 
 def run_member(descriptor: int) -> NoReturn:
@@ -133,6 +136,16 @@ class _ProcessStart(ScriptStart):
     def measure(self, model_bytes: int) -> None:
         self.turns.memory = psutil.Process().memory_full_info().uss, model_bytes
 
+    async def begin_training(self) -> None:
+        """Spend a part of its virtual time first, up to a tick of the clock that all members share.
+
+        They get the global model at slightly different times, and would otherwise compute one after the other.
+        """
+        expected_seconds = self._last_training or self.plan.group.settings.train_seconds or _FIRST_TICK_SECONDS
+        tick = 2.0 ** math.floor(math.log2(min(expected_seconds, _LONGEST_TICK_SECONDS)))
+        self._trained_seconds = -self.clock() % tick
+        await self.work(self._trained_seconds)
+
     async def train(self, weight: float) -> None:
         if self.plan.group.settings.parallel and "torch" in sys.modules:
             sys.modules["torch"].cuda.empty_cache()  # or the limit would save no memory on a GPU
@@ -165,7 +178,7 @@ class _MainThread:
         self._process = os.getpid()
         self._posts: list[Post] = []
         self._mail: deque[LinkLetter] = deque()
-        self._horizon = plan.time
+        self._horizon = self._calm_until = plan.time
         self._take_window()
 
     @property
@@ -199,7 +212,7 @@ class _MainThread:
         self._posts.append((self.loop.time(), content))
 
     def _wait_for(self, time: float) -> bool:
-        if time <= self._horizon:
+        if time <= self._horizon or (time < self._calm_until and not self._posts):
             return False
         posts, self._posts = self._posts, []
         self._pipe.send(WindowReport(posts, time, memory=self.memory))
@@ -216,6 +229,8 @@ class _MainThread:
         except (EOFError, ConnectionError):  # the simulation is gone
             os._exit(1)
         self._horizon = window.horizon
+        self._calm_until = window.calm_until
+        self.network.hosts = window.hosts
         for due, letter in window.mail:
             self._mail.append(letter)
             self.loop.call_at(due, self._deliver)

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import os
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
 from p2pfl.text import joined
 
 __all__ = ["equal_updates", "less_training", "shared_files"]
 
-_MOST_FILES = 3  # a checkpoint may be a folder of hundreds
+_MOST_FILES = 5  # more would bury the summary
 _LEAST_STEPS = 0.75  # of the sites' total; at each site, the last batch of an epoch is a step, however small it is
 
 
 def equal_updates(sites: Sequence[SiteRecord]) -> Iterator[str]:
-    """A note if the first training has changed the models of several members in the same way."""
-    trained = {site.name: tuple(site.first_models) for site in sites if len(set(site.first_models)) > 1}
-    counts = Counter(trained.values())
-    if equal := [name for name, models in trained.items() if counts[models] > 1]:
+    """A note for each set of members whose first training has changed the model in the same way."""
+    alike: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+    for site in sites:
+        if len(set(site.first_models)) > 1:
+            alike[tuple(site.first_models)].append(site.name)
+    for equal in (names for names in alike.values() if len(names) > 1):
         yield (
             f"{joined(equal)} have sent equal updates, so they learn nothing from each other; choose each member's "
             "data or seed by group.index"
@@ -37,7 +39,8 @@ def less_training(pooled: GroupRecord, together: GroupRecord) -> Iterator[str]:
 
 
 def shared_files(runs: Sequence[GroupRecord]) -> Iterator[str]:
-    """A note for each file that a member reads, and another member or an earlier run writes."""
+    """Notes on the files that a member reads, and another member or an earlier run writes."""
+    here = f"{Path.cwd()}/"
     found: dict[str, str] = {}
     earlier: dict[str, str] = {}  # the last writer of each file in the runs before
     for run in runs:
@@ -50,9 +53,11 @@ def shared_files(runs: Sequence[GroupRecord]) -> Iterator[str]:
             for path, was_own in site.read_files.items():
                 others = (each for each in writers.get(path, ()) if each != name)
                 if writer := next(others, None if was_own else earlier.get(path)):
-                    found[path] = f"{name} reads {os.path.relpath(path)}, which {writer} writes"
+                    found[path] = f"{name} reads {path.removeprefix(here)}, which {writer} writes"
         earlier |= {path: each[-1] for path, each in writers.items()}
-    for path in sorted(found)[:_MOST_FILES]:
+    kinds = {(Path(path).parent, Path(path).suffix): path for path in sorted(found)}  # a cache must not hide the rest
+    named = [*kinds.values()][:_MOST_FILES]
+    for path in named:
         yield f"{found[path]}, but real hosts share no files; if it is a checkpoint, keep that state in local= instead"
-    if len(found) > _MOST_FILES:
+    if len(found) > len(named):
         yield f"in all, {len(found):,} files are shared in this way"

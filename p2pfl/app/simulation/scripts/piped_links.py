@@ -32,12 +32,15 @@ class PipedNetwork(MemoryNetwork):
     def __init__(self, seed: int, index: int, start: int, post: Callable[[LinkLetter], None]) -> None:
         super().__init__(seed=seed)
         self.post = post
+        self.hosts: frozenset[str] = frozenset()
         self.ends: dict[LinkKey, _PipedLink] = {}
         self._keys = ((index, start, number) for number in count())
         self._dialling: dict[LinkKey, tuple[MemoryTransport, asyncio.Future[MemoryLink]]] = {}
         self._starts = count(start << 16)  # peers keep a member's latest record, so each process begins later
 
     async def dial_outside(self, dialler: MemoryTransport, name: str) -> MemoryLink:
+        if name not in self.hosts:
+            return await super().dial_outside(dialler, name)
         key = next(self._keys)
         answer: asyncio.Future[MemoryLink] = asyncio.get_running_loop().create_future()
         self._dialling[key] = dialler, answer

@@ -76,7 +76,8 @@ class ProcessWorld(ScriptWorld):
             return False
         horizon = min(begin + self._router.least_latency, next_timer)
         awake = [member for member, time in wanted.items() if time <= horizon]
-        reports = self._reports(awake, horizon)
+        _, second, *_ = sorted([*wanted.values(), next_timer])
+        reports = self._reports(awake, horizon, calm_until=second)
         posts = [(*post, member.site) for member in awake if member in reports for post in reports[member].posts]
         for time, content, site in sorted(posts, key=lambda post: post[0]):
             self._advance_to(time)
@@ -94,7 +95,9 @@ class ProcessWorld(ScriptWorld):
     def _advance_to(self, time: float) -> None:
         self._loop.advance(max(0.0, time - self._loop.time()))
 
-    def _reports(self, awake: list[_MemberProcess], horizon: float) -> dict[_MemberProcess, WindowReport]:
+    def _reports(
+        self, awake: list[_MemberProcess], horizon: float, calm_until: float
+    ) -> dict[_MemberProcess, WindowReport]:
         """Run a window, and print its lines member by member. An error or Ctrl-C ends it at once."""
         reports: dict[_MemberProcess, WindowReport] = {}
         waiting, unprinted = deque(awake), deque(awake)
@@ -103,7 +106,8 @@ class ProcessWorld(ScriptWorld):
         while unprinted and not (self._is_halted or self._loop.stop_asked.is_set()):
             while waiting and len(busy) < self._parallel:
                 member = waiting.popleft()
-                member.send(TimeWindow(horizon, member.mail.take(horizon)))
+                mail = member.mail.take(horizon)
+                member.send(TimeWindow(horizon, mail, min(calm_until, member.mail.next_due), self._router.hosts))
                 busy[member.pipe.fileno()] = member
                 pipes.register(member.pipe, select.POLLIN)
             if ready := pipes.poll(1000 * LOOK_SECONDS):
@@ -169,8 +173,8 @@ class _MemberProcess:
     def _sudden_ending(self) -> ScriptEnding:
         if not (code := self._end()):
             return ScriptEnding()
-        hint = "; if memory has run out, simulate fewer members" * (code == -signal.SIGKILL)
-        error = SystemExit(code if code > 0 else f"signal {-code} ({signal.strsignal(-code)}){hint}")
+        hint = ", perhaps for lack of memory" * (code == -signal.SIGKILL)
+        error = SystemExit(code if code > 0 else f"signal {-code} ({signal.strsignal(-code)}{hint})")
         return ScriptEnding("", (bytes(ForkingPickler.dumps(error)),))
 
     def print(self) -> None:

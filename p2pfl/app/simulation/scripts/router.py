@@ -22,7 +22,7 @@ from p2pfl.app.simulation.scripts.letters import (
 )
 from p2pfl.app.simulation.scripts.record import SiteRecord
 from p2pfl.app.simulation.scripts.wiring import SiteNetwork, count_pings
-from p2pfl.errors import LinkClosed, LinkTruncated, PeerUnreachable
+from p2pfl.errors import LinkClosed, LinkTruncated
 from p2pfl.link.memory.delays import Line
 
 __all__ = ["LetterRouter", "MemberMail"]
@@ -81,6 +81,8 @@ class LetterRouter:
         latencies = (wire.latency(one.name, other.name) for one, other in combinations(sites, 2))
         self.least_latency = min(latencies, default=0.0)
         """No letter arrives sooner after it was sent."""
+        self.hosts: frozenset[str] = frozenset()
+        """The names that may be dialled."""
         self._wire = wire
         self._clock = asyncio.get_running_loop().time
         self._sites = {site.name: site for site in sites}
@@ -88,6 +90,7 @@ class LetterRouter:
         self._links: dict[LinkKey, _RoutedLink] = {}
 
     def attach(self, site: SiteRecord) -> MemberMail:
+        self.hosts |= {site.name}
         self._mail[site] = MemberMail()
         return self._mail[site]
 
@@ -95,6 +98,7 @@ class LetterRouter:
         """End the links of a process, as its operating system would."""
         for key in [key for key, link in self._links.items() if site in link.directions]:
             self.route(site, LinkEnding(key, LinkTruncated(f"{site.name} is gone without a goodbye")))
+        self.hosts -= {site.name}
         del self._mail[site]
         self._wire.forget(site.name)
 
@@ -126,10 +130,7 @@ class LetterRouter:
         mail.add(due, letter)
 
     def _open(self, dialler: SiteRecord, key: LinkKey, address: str) -> None:
-        listener = self._sites.get(address)
-        if listener is None or listener not in self._mail:
-            self._mail[dialler].add(self._clock() + self.least_latency, LinkEnding(key, PeerUnreachable(address)))
-            return
+        listener = self._sites[address]
         pairs = (dialler, listener), (listener, dialler)
         directions = {one: _Direction(other, self._wire.counting_line(one, other)) for one, other in pairs}
         self._links[key] = link = _RoutedLink(directions, partial(self._cut, key), self._clock())

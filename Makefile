@@ -62,6 +62,7 @@ ADD := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt
 
 .venv/installed: .venv/quick
 	$(ADD) --editable '.[test]'
+	$(ADD) --no-deps flax optax treescope # without the clients of clouds that its checkpoints bring
 	$(ADD) --no-deps --upgrade uvicorn # flwr pins one that warns, for servers that tests never start
 	touch $@
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-__all__ = ["StateAccess", "access_to", "default_generators"]
+__all__ = ["StateAccess", "access_to", "default_generators", "is_nnx"]
 
 _METHODS = (
     ("state_dict", "load_state_dict"),
@@ -32,11 +32,20 @@ def access_to(value: object) -> StateAccess | None:
     if isinstance(value, np.random.Generator):
         bits = value.bit_generator
         return StateAccess(lambda: bits.state, partial(setattr, bits, "state"))
+    if is_nnx(value):
+        nnx = sys.modules["flax.nnx"]
+        return StateAccess(lambda: nnx.to_pure_dict(nnx.state(value)), partial(nnx.update, value))
     for names in _METHODS:
         read, write = (getattr(value, name, None) for name in names)
         if callable(read) and callable(write) and not isinstance(value, type):
             return StateAccess(read, write)
     return None
+
+
+def is_nnx(value: object) -> bool:
+    """Whether this is a module, an optimizer or another object of Flax NNX. Unlike other pytrees, they change."""
+    nnx = sys.modules.get("flax.nnx")
+    return isinstance(value, getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ()))
 
 
 def default_generators() -> dict[str, object]:

@@ -43,7 +43,8 @@ class LocalObjects:
         """The modules, tensors and arrays among them, also within dicts and lists. None of these may be sent."""
         torch = sys.modules.get("torch")
         kinds = (np.ndarray,) if torch is None else (np.ndarray, torch.Tensor, torch.nn.Module)
-        return [each for each in _members(self._objects, set()) if isinstance(each, kinds)]
+        of_flax = getattr(sys.modules.get("flax.nnx"), "Module", ())
+        return [each for each in _members(self._objects, set()) if isinstance(each, (kinds, of_flax))]
 
     def settings(self) -> dict[str, float]:
         """The learning rates and other such numbers of the optimizers among them, by a name for messages."""

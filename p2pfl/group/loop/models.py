@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Hashable, Iterable, MutableMapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -15,6 +15,7 @@ import numpy as np
 from p2pfl.errors import ConfigError, InvalidTree
 from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.meanings import meanings_of
+from p2pfl.modules.stateful import is_nnx
 from p2pfl.sums.trees.flat import FlatTree, write_leaf
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.trees.walk import walk
@@ -65,7 +66,7 @@ def shared_model(model: object, personal: Sequence[Any] = ()) -> SharedModel:
     kind = getattr(sys.modules.get("torch.nn"), "Module", ())
     if isinstance(model, kind):
         return _Module(model, model, personal)
-    if any(isinstance(leaf, kind) for leaf in _leaves(model)):
+    if any(isinstance(leaf, kind) for leaf in _parts(model)):
         from p2pfl.modules.holders import holder_of  # noqa: PLC0415 - needs torch
 
         return _Module(model, holder_of(model), personal)
@@ -185,7 +186,7 @@ class _Module:
 
 
 class _Tree:
-    """Shares all leaves. The given tree is loaded in place, unless it has JAX's immutable arrays."""
+    """Shares all leaves. The given tree is loaded in place, unless it has JAX's arrays and no module of NNX."""
 
     def __init__(self, tree: Any, personal: Sequence[Any]) -> None:
         _refuse_personal(tree, personal)
@@ -195,7 +196,7 @@ class _Tree:
         self.is_former = False
         jax = sys.modules.get("jax")
         is_immutable = jax is not None and any(isinstance(leaf, jax.Array) for leaf in _leaves(tree))
-        self._given = None if is_immutable else tree
+        self._given = None if is_immutable and not any(map(is_nnx, _parts(tree))) else tree
 
     def tree(self) -> Any:
         return self.state
@@ -221,8 +222,9 @@ class _Tree:
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
     """All leaves of a tree are sent, and `local` promises the opposite."""
-    own: list[Any] = [each for each in personal if isinstance(each, np.ndarray)]
-    if len(own) < len(personal):
+    trees = [each for each in personal if isinstance(each, np.ndarray) or is_nnx(each)]
+    own = _leaves(trees)
+    if len(trees) < len(personal):
         from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
 
         own += personal_tensors(personal)
@@ -231,6 +233,15 @@ def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:
     for name, leaf in walk(tree)[0]:
         if memory_of(leaf) in places:
             raise ConfigError(f"local has {name}, which is a leaf of the shared pytree; leave it out of that pytree")
+
+
+def _parts(tree: Any) -> Iterator[Any]:
+    """The objects within dicts, lists and tuples."""
+    if isinstance(tree, Mapping | list | tuple):
+        for child in tree.values() if isinstance(tree, Mapping) else tree:
+            yield from _parts(child)
+    else:
+        yield tree
 
 
 def _leaves(tree: Any) -> list[Any]:
@@ -246,6 +257,10 @@ def _with_leaves(own: Any, loaded: Any) -> Any:
 
 def _filled(target: Any, source: Any) -> Any:
     """`target` with the numbers of `source`. A part that cannot change is replaced."""
+    if is_nnx(target):
+        nnx = sys.modules["flax.nnx"]
+        nnx.update(target, nnx.state(source))
+        return target
     if isinstance(target, MutableMapping):
         for key, child in source.items():
             target[key] = _filled(target.get(key), child)

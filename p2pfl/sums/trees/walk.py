@@ -22,11 +22,11 @@ def walk(tree: Any) -> tuple[list[tuple[str, Any]], Rebuild]:
 
 
 def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:
-    """Append the leaves of a part of a tree. `in_node`: whether it lies within a registered node of JAX."""
+    """Append the leaves of a part of a tree. `in_node`: whether it lies within a node of JAX that is no mapping."""
     if part is None or is_jax_key(part):  # a mean of keys makes no sense, so each member keeps its own
         return lambda _: part
     if (node := jax_node(part)) is not None:
-        return _walk_node(*node, path, leaves)
+        return _walk_node(*node, path, leaves, in_node=in_node or not isinstance(part, Mapping))
     if isinstance(part, Mapping):
         return _walk_mapping(part, path, leaves, in_node=in_node)
     if isinstance(part, list | tuple):
@@ -36,6 +36,9 @@ def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool)
     if in_node and (callable(part) or isinstance(part, str)):  # such as an activation, which is a leaf in Equinox
         return lambda _: part
     number = len(leaves)
+    if in_node and (kind := type(part)) in (int, float):  # `jit` makes it an array, as the step of Flax's TrainState
+        leaves.append((path, sys.modules["jax"].dtypes.canonicalize_dtype(kind).type(part)))
+        return lambda values: kind(values[number])
     leaves.append((path or _ROOT, part))
     return lambda values: values[number]
 
@@ -60,9 +63,11 @@ def _walk_mapping(part: Mapping[Any, Any], path: str, leaves: list[tuple[str, An
     return rebuild
 
 
-def _walk_node(named: list[tuple[str, Any]], make: Rebuild, path: str, leaves: list[tuple[str, Any]]) -> Rebuild:
+def _walk_node(
+    named: list[tuple[str, Any]], make: Rebuild, path: str, leaves: list[tuple[str, Any]], *, in_node: bool
+) -> Rebuild:
     ordered = sorted(enumerate(named), key=lambda each: each[1][0])
-    children = {at: _walk(child, _below(path, name), leaves, in_node=True) for at, (name, child) in ordered}
+    children = {at: _walk(child, _below(path, name), leaves, in_node=in_node) for at, (name, child) in ordered}
     return lambda values: make([children[at](values) for at in range(len(children))])
 
 

@@ -29,6 +29,7 @@ from p2pfl.host.launched import site_name
 from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
+from p2pfl.modules.stateful import is_nnx
 from p2pfl.node.naming import known_name
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.policy import Policy
@@ -297,7 +298,7 @@ class _SimulatedRounds(GroupRounds[TreeT]):
         if is_first and round is not None:
             self._start.tell(GroupRecord.note_loop, len(self) - round.number)
             self._start.show_model(self._model.tree)
-            self._start.claim(walk(self._model.tree())[0])
+            self._start.claim([("the model", self._given)] if is_nnx(self._given) else walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
         if round is not None:
             await self._start.begin_training()

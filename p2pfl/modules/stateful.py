@@ -45,7 +45,8 @@ def access_to(value: object) -> StateAccess | None:
 def is_nnx(value: object) -> bool:
     """Whether this is a module, an optimizer or another object of Flax NNX. Unlike other pytrees, they change."""
     nnx = sys.modules.get("flax.nnx")
-    return isinstance(value, getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ()))
+    kind: Any = getattr(nnx, "Pytree", None) or getattr(nnx, "Object", ())  # the latter in older versions
+    return isinstance(value, kind)
 
 
 def default_generators() -> dict[str, object]:

@@ -15,7 +15,6 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-import torch
 
 import p2pfl
 from p2pfl import capacity
@@ -140,6 +139,13 @@ def test_a_file_has_the_mean_the_time_and_the_bytes_of_a_function(mbps, latency,
     assert sent[0] == pytest.approx(sent[1], rel=0.03)
 
 
+def test_torch_gets_the_seed_also_if_a_member_loads_it(capsys):
+    simulate("with p2pfl.Group(masked=False):\n    import torch\n    print(torch.initial_seed())", nodes=1)
+    p2pfl.simulate(lambda: runpy.run_path("train.py"), nodes=1)
+    of_file, of_function = capsys.readouterr().out.splitlines()
+    assert of_file == of_function
+
+
 MEETING = """
 import glob, threading
 with p2pfl.Group() as group:
@@ -257,19 +263,14 @@ with p2pfl.Group() as group:
         np.save("new.npy", 1)
         os.replace("new.npy", "last.npy")
         torch.save(1, "best.pt")
-    group.average({"draw": torch.rand(1).item()})
+    group.average({"loss": 1.0})
     if group.index == 2:
         torch.load("best.pt")
 """
 
 
 def test_shared_files_are_named_in_the_summary_and_the_report(capsys):
-    def drawing():
-        with p2pfl.Group() as group:
-            group.average({"draw": torch.rand(1).item()})
-
     outcome = simulate(FILES, baselines=True, folder="run")
-    assert last(outcome.history, "draw") == pytest.approx(last(p2pfl.simulate(drawing, nodes=3).history, "draw"))
     assert main(["report", "run"]) == main(["report", "run", "--html", "report.html"]) == 0
     for text in (repr(outcome), capsys.readouterr().out, Path("report.html").read_text()):
         assert "site-2 reads best.pt, which site-1 writes" in text and "own-" not in text

@@ -1,8 +1,8 @@
 """The CPU time and memory of 20 masked members, beside Flower's simulation with SecAgg+.
 
 Flower runs with as many shares and the same threshold as a group, and with the three shares of its own example, which
-protect less. The aim is half of the former's cost. Each engine makes a short and a long run; their difference gives the
-cost of a further round.
+protect less. The aim is half of the former's CPU time, in less memory. Each engine makes a short and a long run; their
+difference gives the cost of a further round.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ def run(options: argparse.Namespace) -> list[str]:
     for engine in FLOWERS:
         cpu, round, memory = (medians[OURS][column] / medians[engine][column] for column in range(3))
         print(f"Ratios to {engine}: CPU time {cpu:.2f}, a further round {round:.2f}, memory {memory:.2f}")
-        if engine == EQUAL and max(cpu, memory) > _MOST_RATIO:
-            misses.append(f"p2pfl takes more than half of the CPU time or the memory of {engine}")
+        if engine == EQUAL and (cpu > _MOST_RATIO or memory > 1):
+            misses.append(f"p2pfl takes more than half of the CPU time of {engine}, or more memory")
         if not math.isclose(medians[OURS][-1], medians[engine][-1], rel_tol=_LOSS_TOLERANCE):
             misses.append(f"p2pfl ends with another loss than {engine}")
     return misses

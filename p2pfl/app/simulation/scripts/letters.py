@@ -10,7 +10,7 @@ from msgspec import Struct
 from p2pfl.errors import LinkError
 
 __all__ = [
-    "BULK_BYTES",
+    "BULK_BYTES", "REST_SECONDS",
     "BulkComing",
     "BulkPassed",
     "LinkEnding",
@@ -26,6 +26,7 @@ __all__ = [
 ]  # fmt: skip
 
 BULK_BYTES = 16_384  # a smaller packet passes too quickly for either end to follow its progress
+REST_SECONDS = 2.5  # two intervals of pings; a link that has been idle for longer rests
 
 LinkKey = tuple[int, int, int]
 """The index of the member that has dialled, and the numbers of its start and of the dial."""

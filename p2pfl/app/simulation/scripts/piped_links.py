@@ -10,6 +10,7 @@ from itertools import count
 
 from p2pfl.app.simulation.scripts.letters import (
     BULK_BYTES,
+    REST_SECONDS,
     BulkComing,
     BulkPassed,
     LinkEnding,
@@ -134,7 +135,8 @@ class _PipedLink(MemoryLink):
         self.end_rest()
 
     def _is_calm(self, idle_seconds: float) -> bool:
-        return not (self._queued or self._coming) and super()._is_calm(idle_seconds)
+        """It rests sooner than a link within a process, since each ping and each poll until then wakes a process."""
+        return not (self._queued or self._coming) and super()._is_calm(min(idle_seconds, REST_SECONDS))
 
     def _end(self, error: LinkError) -> None:
         self._piped.ends.pop(self._key, None)

@@ -12,6 +12,7 @@ from itertools import combinations, count
 
 from p2pfl.app.simulation.scripts.letters import (
     BULK_BYTES,
+    REST_SECONDS,
     BulkComing,
     BulkPassed,
     LinkEnding,
@@ -26,8 +27,6 @@ from p2pfl.errors import LinkClosed, LinkTruncated
 from p2pfl.link.memory.delays import Line
 
 __all__ = ["LetterRouter", "MemberMail"]
-
-_REST_SECONDS = 2.5  # two intervals of pings; a link that is silent for longer has rested
 
 
 class MemberMail:
@@ -147,6 +146,6 @@ class LetterRouter:
     def _note_use(self, link: _RoutedLink) -> None:
         idle = self._clock() - link.used_at
         link.used_at += idle
-        if idle > _REST_SECONDS:
+        if idle > REST_SECONDS:
             for site in link.directions:
                 count_pings(site, idle)

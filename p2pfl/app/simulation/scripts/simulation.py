@@ -154,7 +154,7 @@ class ScriptSimulation:
     def _notes(self, baselines: list[Baseline]) -> Iterator[str]:
         yield from shared_files(self._runs)
         yield from equal_updates(self.record.sites)
-        if any(each.name == "pooled" and each.history for each in baselines):
+        if baselines and baselines[-1].history:  # pooled is shown
             *_, pooled, together = self._runs
             yield from less_training(pooled, together)
         if not self._settings.train_seconds:

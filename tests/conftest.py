@@ -133,6 +133,18 @@ def unused_models() -> None:
         record.unlink()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def without_threads_of_jax(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Once JAX computes in a worker, each later test that forks fails there. So let the guilty file fail instead."""
+
+    def has_threads() -> bool:
+        return bool(getattr(sys.modules.get("jax._src.xla_bridge"), "_backends", None))
+
+    is_exempt = has_threads() or not request.path.match("test_*.py")
+    yield
+    assert is_exempt or not has_threads(), "this file computes with JAX; do that in a process of its own"
+
+
 @pytest.fixture(autouse=True)
 def enabled_logging() -> None:
     """Programs that tests run in this process may turn logging off. The tests that follow read it."""

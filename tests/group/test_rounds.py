@@ -180,6 +180,12 @@ def test_arrays_of_jax_are_trees():
     subprocess.run([sys.executable, "-m", "tests.group.with_jax"], cwd=Path(__file__).parents[2], check=True)
 
 
+@pytest.mark.slow
+def test_registered_nodes_of_jax_are_trees(tmp_path):
+    tests = Path(__file__).with_name("jax_nodes.py")
+    subprocess.run([sys.executable, "-m", "pytest", tests, "--basetemp", tmp_path / "inner"], check=True)
+
+
 async def test_a_wrong_velocity_is_refused(monkeypatch):
     async def faulty(self, *arguments):
         found = await outcome(self, *arguments)

@@ -1,4 +1,4 @@
-"""Pytrees with classes that are registered with JAX."""
+"""Tests of pytrees with JAX's registered classes. They have a process of their own, for the reason in with_jax.py."""
 
 from dataclasses import dataclass, replace
 
@@ -10,8 +10,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from tests.app.simulation.test_scripts import outage, shares_a_model
-
-pytestmark = pytest.mark.slow
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,11 @@ from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
-from p2pfl.group.loop.entry import GroupEntry, GroupStay
+from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_patience
+from p2pfl.group.loop.stay import GroupStay
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
@@ -376,7 +377,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
         return host.entry(options)
     options = placed(options)
     if options.node is None and has_other_ranks() and (ranks := await ranks_of(options)) is not None:
-        return RankEntry(options, ranks)
+        return RankEntry(options, ranks, GroupEntry(options))
     return GroupEntry(options)
 
 

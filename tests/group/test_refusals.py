@@ -107,7 +107,7 @@ async def test_a_leader_without_the_last_state_makes_no_step():
 
 
 def test_a_loop_that_the_group_has_forgotten_has_no_model():
-    program = Mock(begin_loop=lambda count: 1, member=Mock(state=GroupState()))
+    program = Mock(member=Mock(state=GroupState()))
     with pytest.raises(UserError, match="run="):
         _ = LoopCalls(program, Mock(count=1)).common
 
@@ -361,13 +361,13 @@ def test_a_saved_object_needs_one_of_its_kind_in_the_script(saved, said):
 async def test_only_rank_0_has_the_node_and_the_invitation():
     with pytest.raises(AttributeError, match=r"group\.node\.peers"):
         _ = SpeakersNode("id", "name").peers
-    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False))
+    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False), Mock())
     with pytest.raises(UserError, match="only rank 0"):
         entry.invitation()
 
 
 async def test_a_rank_gets_the_reason_why_its_site_has_no_index():
-    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False))
+    entry = RankEntry(Group(peers="host")._options, SimpleNamespace(speaks=False), Mock())
     entry._voice.facts = SimpleNamespace(place="this host is not in peers")
     with pytest.raises(ConfigError, match="not in peers"):
         _ = entry.index

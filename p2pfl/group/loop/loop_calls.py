@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -17,9 +17,12 @@ from p2pfl.group.calls.call import GroupCall, OutlierTest
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import SKIP, CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
+from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.accidents import AccidentCheck, OwnSample
+from p2pfl.group.loop.backend import GlobalModel, RoundMean, require_same_layout
 from p2pfl.group.loop.first_buffers import FirstBuffers
-from p2pfl.group.loop.program import Program
+from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.loop.program import Program, copy_tree
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.update_checks import UpdateChecks
 from p2pfl.group.status.notices import (
@@ -49,13 +52,14 @@ _LONGEST_CHANGE = 1e29  # a sum refuses twice that as infinite
 
 
 class LoopCalls:
-    """One loop, as the next stage of a member's program."""
+    """The `LoopBackend` among peers: one loop, as the next stage of a member's program."""
 
     def __init__(self, program: Program, settings: LoopSettings) -> None:
         self.program = program
-        self.stage = program.begin_loop(settings.count)
+        self.node = program.member.node
+        self.noise = program.noise
+        self.stage = 0  # until `opening`
         self.form: FlatTree[Any]
-        """The containers and types of the model, once the loop is open."""
         self._settings = settings
         self._member = program.member
         self._history = program.history
@@ -84,6 +88,11 @@ class LoopCalls:
         return loop
 
     @property
+    def place(self) -> LoopPlace:
+        home = self._member.site.run.home
+        return LoopPlace(None if home is None else str(home), self.stage, self._facts.origin)
+
+    @property
     def _end(self) -> int:
         """The number of rounds after which the loop ends."""
         finish = self._history.finish_of(self.common)
@@ -103,14 +112,23 @@ class LoopCalls:
 
     def is_overlapped(self, number: int) -> bool:
         """Whether a round's mean waits for the next round. The last one adds all, and so does one that is late."""
-        if not self._settings.overlap or not self.is_present(number):
+        if not self.is_present(number):
             return False
         return number + 1 < self._settings.count and has_fragments(self.form.layout)
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
+    @asynccontextmanager
+    async def opening(self, model: SharedModel) -> AsyncIterator[None]:
+        await self.program.await_background()
+        with self.program.turn():
+            model.is_former = self.program.resumes_former_loop
+            self.stage = self.program.begin_loop(self._settings.count)
+            yield
+            self._tell_what_is_shared(len(model.frozen()))
+
     async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms) -> None:
-        """Get the global model, which a new loop takes from the lowest seat. Call it within the program's turn."""
+        """Get the global model, which a new loop takes from the lowest seat."""
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
         identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
         first = FirstBuffers(form.layout, addend.content, terms.statistics)
@@ -122,10 +140,10 @@ class LoopCalls:
             common = await self.program.ask(call, form)
         finally:
             if first.exposure is not None and call.given_at is not None and self._member.commits.is_masked:
-                self._member.node.emit(first.exposure)
+                self.node.emit(first.exposure)
         self.form = form
         statistics = self._facts.terms.statistics
-        checking = partial(UpdateChecks, self._member.node, form.layout, first.content, statistics, self._settings)
+        checking = partial(UpdateChecks, self.node, form.layout, first.content, statistics, self._settings)
         self._checks = await offload(form.layout.numel, checking)
         self._meter = ChangeMeter(form.layout, statistics)
         self._accidents = AccidentCheck(form.layout, statistics)
@@ -140,12 +158,12 @@ class LoopCalls:
         if is_discarded and await self._member.site.run.note_discarded(self.stage):
             is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
             buffers = [] if is_resuming else first.replaced_by(common.content)
-            self._member.node.emit(WeightsDiscarded(is_resuming, some(buffers)))
+            self.node.emit(WeightsDiscarded(is_resuming, some(buffers)))
         if averaged := first.averaged_in(common.content):
-            self._member.node.emit(BuffersAveraged(joined(averaged)))
+            self.node.emit(BuffersAveraged(joined(averaged)))
             await self._member.site.run.note_discarded(self.stage)  # a restart needs no second warning
 
-    def tell_what_is_shared(self, frozen_tensors: int) -> None:
+    def _tell_what_is_shared(self, frozen_tensors: int) -> None:
         layout = self.form.layout
         statistics = self._facts.terms.statistics
         buffers = sum(math.prod(leaf.shape) for at, leaf in enumerate(layout.leaves) if at in statistics)
@@ -155,9 +173,14 @@ class LoopCalls:
             size = _WORD_BYTES * encoding.planned().words
         if self._settings.overlap and has_fragments(layout):
             size //= FRAGMENTS
-        self._member.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))
+        self.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))
 
     async def round_after(self, last: int | None) -> int | None:
+        if (number := await self._number_after(last)) is not None:
+            self.begin_round(number, is_repeated=False)
+        return number
+
+    async def _number_after(self, last: int | None) -> int | None:
         """The next round, if any. A member that has had the group's last one goes on; any other asks the leader."""
         if self._is_over:
             return None
@@ -180,6 +203,26 @@ class LoopCalls:
         self._lost_means = self._lost_means + 1 if is_repeated else 0
         self.program.move_to(self.stage, number)
 
+    def note_loaded(self, model: GlobalModel) -> None:
+        assert isinstance(model, StepResult), "this back end has given it"
+        self._history.note_model(model.rounds)
+        self._history.models.note(model)
+
+    def note_training(self, *, is_first: bool) -> None:
+        if is_first:
+            self._tell_late_start()
+        self.program.begin_round()
+
+    @contextmanager
+    def averaging(self) -> Iterator[None]:
+        with self.program.turn(), self.program.taking_place():
+            yield
+
+    async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
+        call = await self.mean_call(read, weight, is_overlapped=False)
+        common = await self.mean(call)
+        return RoundMean(common, common is not None and call.is_in(common, self.node.seat))
+
     def drop_training(self) -> None:
         """Add nothing in this round, since the global model replaces its training. The mean would get only zeros."""
         self._is_training_dropped = True
@@ -188,13 +231,8 @@ class LoopCalls:
         """The call for this round's mean. Raises InvalidTree."""
         position = self.program.position
         skips = self._settings.outliers == "skip"
-        form, addend = await self.program.copy(read, 0 if skips else weight)  # an outlier's numbers are checked below
-        if form.layout.digest != self.form.layout.digest:
-            difference = form.layout.difference(self.form.layout, "at the start of the loop")
-            raise InvalidTree(
-                f"{difference}; give the model its tensors and types before the loop, in a new run; or end the loop "
-                "before you change them, and go on in a second one"
-            )
+        form, addend = await copy_tree(read, 0 if skips else weight)  # an outlier's numbers are checked below
+        require_same_layout(form.layout, self.form.layout)
         # The basis keeps the same update out of a second sum, also after a restart.
         basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
         name = SKIP if skips else ""
@@ -239,7 +277,7 @@ class LoopCalls:
         try:
             common = await self.program.ask(call, self.form)
         except SumLost:
-            self._member.node.emit(MeanLost(call.id.position.round))
+            self.node.emit(MeanLost(call.id.position.round))
             self._history.lose_mean()
             return None
         except TooFewMembers:
@@ -247,7 +285,7 @@ class LoopCalls:
             return self.common
         self._lost_means = 0
         self._checks.check_mean(common.content)
-        is_counted = call.is_in(common, self._member.node.seat)
+        is_counted = call.is_in(common, self.node.seat)
         if is_counted:  # otherwise the last attempt may have had an outlier
             self._peaks.note(call.outlier_test.others)
         if self._member.commits.is_masked and common.rounds == before.rounds + 1 == call.id.position.round + 1:
@@ -261,17 +299,19 @@ class LoopCalls:
             warning = replace(warning, is_skipping=call.id.skips_outliers)
             self._member.caller.episodes.warn_of_mean(warning, call.id.position, before)
 
-    async def finish(self, rounds: int) -> None:
-        """End the loop for all members after so many rounds."""
-        last = LoopEnd(rounds, self._settings.count)
+    async def finish(self, rounds: int | None) -> None:
+        await self.program.await_background()
+        last = LoopEnd(self.common.rounds if rounds is None else rounds, self._settings.count)
         with self.program.turn():
             await self.program.ask(GroupCall(CallId("finish", position=Position(self.stage)), finish=last))
 
-    def close(self) -> None:
-        """Go on to the stage after the loop."""
+    def close(self, *, was_entered: bool) -> None:
+        if not was_entered:
+            self.program.move_to(self.stage - 1)
+            return
         end = LoopEnd(self.common.rounds, self._settings.count)
         if (shortage := self._history.shortage) is not None:
-            self._member.node.emit(RoundsAbandoned(end.rounds, end.count, *SHORTAGE_WORDS[shortage]))
+            self.node.emit(RoundsAbandoned(end.rounds, end.count, *SHORTAGE_WORDS[shortage]))
             self.program.end_loop(self.stage, end, shortage)
         elif end.rounds >= end.count:
             self.program.end_loop(self.stage, end, "count")
@@ -306,21 +346,20 @@ class LoopCalls:
     def _has_later_loop(self) -> bool:
         return any(each.call.position.stage > self.stage for each in self._member.state.loops)
 
-    def tell_late_start(self) -> None:
+    def _tell_late_start(self) -> None:
         """A member that has crashed, or has a larger count, expects the rounds before. Any other may mean a new run."""
         ended = self._former_end
         is_expected = not self._member.is_new and (ended is None or self._settings.count > ended.count)
         if self.common.rounds and not is_expected:
-            self._member.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds}"))
+            self.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds}"))
         if self._has_later_loop:
-            self._member.node.emit(LaterLoopBegun(self._number))
+            self.node.emit(LaterLoopBegun(self._number))
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
-        """Say why the loop has had no round; see RunFinished."""
         if self.common.rounds and self._history.shortage is None and not self._has_later_loop:
             run = str(self._member.site.run)
             run = run if self._number == 1 else f"loop {self._number} of {run}"
-            self._member.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))
+            self.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))
 
 
 def _fragment_of(call: GroupCall) -> int | None:

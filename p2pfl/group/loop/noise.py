@@ -7,22 +7,26 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from p2pfl.errors import ConfigError, JournalError
+from p2pfl.errors import JournalError
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.models import SharedModel
-from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.watching import GROUP_EPSILON
 from p2pfl.host.status.status import PrivacyStatus
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
+from p2pfl.privacy.policy import Policy
+from p2pfl.privacy.record_budget import RecordBudget
 from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
 
-__all__ = ["GroupNoise", "NoiseWarning"]
+__all__ = ["GroupNoise", "NoiseSite", "NoiseWarning"]
 
 ResultT = TypeVar("ResultT")
 
@@ -37,33 +41,38 @@ class NoiseWarning(Trouble):
         return f"WARNING: {self.sentence}"
 
 
+class NoiseSite(NamedTuple):
+    """The site whose records the noise protects."""
+
+    node: Node
+    policy: Policy
+    run: str
+    home: Path | None
+    seat_in_trial: Callable[[], int | None]
+    """Gives None on a real host, where all charges count. That could come back to the run at another place."""
+    is_simulated: bool
+    show_budget: Callable[[RecordBudget], None]
+    on_charge: Callable[[], object] = bool
+
+
 class GroupNoise:
     """Each method comes before something leaves, or is stored. All raise UserError and JournalError."""
 
-    def __init__(self, member: GroupMember) -> None:
-        self._member = member
+    def __init__(self, site: NoiseSite) -> None:
+        self._site = site
         self._warnings: deque[str] = deque()  # from other threads, too
-        self._guard = RecordGuard(member.site.policy, self._warnings.append)
+        self._guard = RecordGuard(site.policy, self._warnings.append)
         self._round = 0
 
     async def adopt(self, noise: NoisyTraining | None) -> None:
         """Guard this training from now on; None: the last one."""
         if noise is None or noise is self._guard.noise:
             return
-        site = self._member.site
-        run = self._member.node.members.own.run
-        seat = self._seat_in_trial()
-        await self._guarded(lambda: self._guard.adopt(noise, run, seat, is_simulated=site.is_simulated), blocks=True)
-        self._member.script.budget = noise.budget
+        site = self._site
+        adopting = partial(self._guard.adopt, noise, site.run, site.seat_in_trial(), is_simulated=site.is_simulated)
+        await self._guarded(adopting, blocks=True)
+        site.show_budget(noise.budget)
         await self._guarded(self._guard.tell_of_start)
-
-    def _seat_in_trial(self) -> int | None:
-        """On a real host, all charges count. It could come back to the run at another place."""
-        network = self._member.site.network
-        if network is not None and network.addresses.are_others_local:
-            with suppress(ConfigError):
-                return self._member.index
-        return None
 
     async def before_loop(self, model: SharedModel, local: Sequence[Any]) -> None:
         """Before the first weights."""
@@ -119,8 +128,8 @@ class GroupNoise:
 
     def _keep_epsilon(self) -> None:
         """A folder has only the status of its latest run, and a user must state the epsilon of each model."""
-        self._member.script.on_charge()
-        if (home := self._member.site.run.home) is not None and (noise := self._guard.noise) is not None:
+        self._site.on_charge()
+        if (home := self._site.home) is not None and (noise := self._guard.noise) is not None:
             spent, budget = noise.budget.status()
             content = msgspec.json.encode(PrivacyStatus(spent=spent, budget=budget))
             with suppress(JournalError):  # the ledger has the steps
@@ -128,4 +137,4 @@ class GroupNoise:
 
     def _tell(self) -> None:
         while self._warnings:
-            self._member.node.emit(NoiseWarning(self._warnings.popleft()))
+            self._site.node.emit(NoiseWarning(self._warnings.popleft()))

@@ -10,6 +10,7 @@ import numpy as np
 
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.results import StepResult
+from p2pfl.group.loop.backend import GlobalModel
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.sums.trees.fragments import FRAGMENTS, TreeFragment
 
@@ -31,7 +32,7 @@ class TravellingMean:
         """The result or the error of `LoopCalls.mean`, once the background has ended."""
         return self._task.result()
 
-    def check_rest(self, before: StepResult, common: StepResult) -> None:
+    def check_rest(self, before: GlobalModel, common: StepResult) -> None:
         """The member loads only this fragment. If the rest has changed too, it has other weights than the group.
 
         A member that is counted has made the result itself. One that is further behind, or at the end, loads all.

@@ -14,19 +14,20 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import numpy as np
 
 from p2pfl.consensus.founding import SETTLE_SECONDS
-from p2pfl.errors import InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
+from p2pfl.errors import ConfigError, InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
-from p2pfl.group.loop.noise import GroupNoise
-from p2pfl.group.loop.recorder import HistoryRecorder
+from p2pfl.group.loop.noise import GroupNoise, NoiseSite
+from p2pfl.group.loop.recorder import HistoryRecorder, NumberNames
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.absences import Excuse
 from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced
+from p2pfl.group.status.pooled import PooledHistory
 from p2pfl.group.status.script import LoopEnding
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
@@ -36,7 +37,16 @@ from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
-__all__ = ["LastResult", "Program", "ReadOnce", "TreeCall", "checked_name", "checked_weight", "read_at_once"]
+__all__ = [
+    "LastResult",
+    "Program",
+    "ReadOnce",
+    "TreeCall",
+    "checked_name",
+    "checked_weight",
+    "copy_tree",
+    "read_at_once",
+]
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
@@ -60,7 +70,7 @@ class LastResult(NamedTuple):
 
     form: FlatTree[Any]
     """Has the containers and types of the call's tree."""
-    result: StepResult
+    content: Vector
     contributors: tuple[str, ...]
     is_counted: bool
 
@@ -84,13 +94,14 @@ class Program:
         self.member = member
         self.history = member.caller.history
         self.recorder = HistoryRecorder(member)
-        self.noise = GroupNoise(member)
+        self.noise = GroupNoise(_noise_site(member))
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
         self._background: set[asyncio.Task[Any]] = set()  # until it ends
         self._round_calls = RoundCalls()
         self._node = member.node
+        self._names = NumberNames(member.node)
         self._caller = member.caller
         self._is_calling = False
         self._was_in_step = False  # whether the value of the present call has gone into a step
@@ -109,11 +120,19 @@ class Program:
         """That of the next call."""
         return self._caller.position
 
+    @property
+    def step(self) -> int:
+        return self.history.step
+
+    @property
+    def results(self) -> PooledHistory:
+        return self.recorder.history
+
     def move_to(self, stage: int, round: int = NO_ROUND) -> None:
         """Begin a stage of the program, or a round."""
         self._caller.position = Position(stage, round)
         self._repeats.clear()
-        self.recorder.begin_round()
+        self._names.begin_round()
         self._node.notify_change()
 
     @property
@@ -150,12 +169,12 @@ class Program:
             await self.await_background()
         is_in_round = self.position.round != NO_ROUND
         with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
-            form, addend = await self.copy(read, weight)
+            form, addend = await copy_tree(read, weight)
             weight = await self.noise.before_call(operation, asked.tree, weight)
             addend = addend._replace(weight=weight)
             identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
-            names = self.recorder.names_in(identity, form.layout)
+            names = self._names.names_in(identity, form.layout)
             variances = await self._watch_variances(call)
             del addend  # the call frees it as soon as it can
             if is_in_round:
@@ -262,14 +281,6 @@ class Program:
         else:
             yield 0
 
-    async def copy(self, read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
-        """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
-        flat = read()  # before the first wait, after which the program may change the tree
-        addend = TreeAddend(flat.lent or flat.content, weight)
-        if weight:
-            await offload(flat.layout.numel, check_values, flat.layout, addend)
-        return flat.without_content(), addend
-
     async def _compare_with_start(self, call: CallId, layout: TreeLayout, result: StepResult) -> None:
         if result.call.is_start and not call.is_in_round:
             self._start_norms[call.key] = await offload(layout.numel, _norm, layout, result.content)
@@ -340,7 +351,7 @@ class Program:
         state = self.member.state
         holders = self._node.members.reserved
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
-        self.last = LastResult(form, result, contributors, call.is_in(result, self._node.seat))
+        self.last = LastResult(form, result.content, contributors, call.is_in(result, self._node.seat))
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
@@ -348,11 +359,41 @@ class Program:
             self._node.emit(ResultsForgotten())
 
 
+async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
+    """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
+    flat = read()  # before the first wait, after which the program may change the tree
+    addend = TreeAddend(flat.lent or flat.content, weight)
+    if weight:
+        await offload(flat.layout.numel, check_values, flat.layout, addend)
+    return flat.without_content(), addend
+
+
 def read_at_once(read: Callable[[], FlatTree[TreeT]]) -> Callable[[], FlatTree[TreeT]]:
     """Copy a tree before its call waits. An invalid one fails again in the call's turn, so the others hear of it."""
     with suppress(InvalidTree):
         return ReadOnce(read())
     return read
+
+
+def _noise_site(member: GroupMember) -> NoiseSite:
+    site = member.site
+
+    def seat_in_trial() -> int | None:
+        if site.network is not None and site.network.addresses.are_others_local:
+            with suppress(ConfigError):
+                return member.index
+        return None
+
+    return NoiseSite(
+        node=member.node,
+        policy=site.policy,
+        run=member.node.members.own.run,
+        home=site.run.home,
+        seat_in_trial=seat_in_trial,
+        is_simulated=site.is_simulated,
+        show_budget=partial(setattr, member.script, "budget"),
+        on_charge=lambda: member.script.on_charge(),
+    )
 
 
 def _norm(layout: TreeLayout, content: Vector) -> float:

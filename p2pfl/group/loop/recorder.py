@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pfl.group.calls.identity import CallId
@@ -14,10 +15,12 @@ from p2pfl.group.status.counts import member_names
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
 from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
 from p2pfl.sums.trees.layout import TreeLayout, values_of
+from p2pfl.sums.vectors import Vector
 from p2pfl.text import plain
 
-__all__ = ["HistoryIncomplete", "HistoryRecorder"]
+__all__ = ["HistoryIncomplete", "HistoryRecorder", "NumberNames", "numbers_in"]
 
 _MOST_NUMBERS = 128  # of one call; enough for a metric of each of 100 classes. More are a model.
 _LONGEST_NAME = 200
@@ -35,33 +38,13 @@ class HistoryIncomplete(Trouble):
         return f"WARNING: the history of this run is incomplete: {plain(self.reason)}"
 
 
-class HistoryRecorder:
-    """Continues the stored history, if there is one."""
+class NumberNames:
+    """Chooses the numbers of a call that get a curve, and their names."""
 
-    def __init__(self, member: GroupMember) -> None:
-        self.history = PooledHistory()
-        self._member = member
-        self._file: HistoryFile | None = None
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._taken = Counter([MEAN])  # the names in this round
         self._has_told_of_size = False
-        if (home := member.site.run.home) is not None:
-            is_resumed = not member.is_new or bool(member.site.run.former_runs())  # else a file is a deleted run's
-            is_equal = is_resumed and self._read(HistoryReader(home))
-            self._file = HistoryFile(home, self.history, is_equal=is_equal)
-        self.history.follow(member.script.curves.add)
-
-    def _read(self, reader: HistoryReader) -> bool:
-        """Take over the stored history. Returns whether all of it could be read."""
-        reader.update()
-        self.history = PooledHistory(reader.history.results)
-        state = self._member.state
-        had_none = state.tally is None or not state.step  # 0.6.0 had no tally either
-        fault = reader.fault
-        if state.loops and self._member.node.seat in (common := state.loops[-1]).seats:  # so it has not missed them
-            fault = reader.lack(common.call.position.stage, common.rounds)
-        if fault and (reader.path.exists() or not had_none):
-            self._member.node.emit(HistoryIncomplete(fault))
-        return not reader.fault and not reader.history.thinnings
 
     def begin_round(self) -> None:
         self._taken = Counter([MEAN])
@@ -86,15 +69,46 @@ class HistoryRecorder:
         if not self._has_told_of_size:
             self._has_told_of_size = True
             cure = f"pool up to {_MOST_NUMBERS} in a call, or put those that need no curve into an array"
-            self._member.node.emit(HistoryIncomplete(f"a call of {call} has {count:,} single numbers; {cure}"))
+            self._node.emit(HistoryIncomplete(f"a call of {call} has {count:,} single numbers; {cure}"))
+
+
+def numbers_in(layout: TreeLayout, content: Vector, names: Mapping[int, str]) -> dict[str, int | float]:
+    """The finite ones among the numbers that `NumberNames` has chosen."""
+    leaves = enumerate(layout.views(content))
+    found = {names[at]: values_of(entries, leaf.dtype).item() for at, (leaf, entries) in leaves if at in names}
+    return {name: value + 0 for name, value in found.items() if math.isfinite(value)}  # True is 1
+
+
+class HistoryRecorder:
+    """Continues the stored history, if there is one."""
+
+    def __init__(self, member: GroupMember) -> None:
+        self.history = PooledHistory()
+        self._member = member
+        self._file: HistoryFile | None = None
+        if (home := member.site.run.home) is not None:
+            is_resumed = not member.is_new or bool(member.site.run.former_runs())  # else a file is a deleted run's
+            is_equal = is_resumed and self._read(HistoryReader(home))
+            self._file = HistoryFile(home, self.history, is_equal=is_equal)
+        self.history.follow(member.script.curves.add)
+
+    def _read(self, reader: HistoryReader) -> bool:
+        """Take over the stored history. Returns whether all of it could be read."""
+        reader.update()
+        self.history = PooledHistory(reader.history.results)
+        state = self._member.state
+        had_none = state.tally is None or not state.step  # 0.6.0 had no tally either
+        fault = reader.fault
+        if state.loops and self._member.node.seat in (common := state.loops[-1]).seats:  # so it has not missed them
+            fault = reader.lack(common.call.position.stage, common.rounds)
+        if fault and (reader.path.exists() or not had_none):
+            self._member.node.emit(HistoryIncomplete(fault))
+        return not reader.fault and not reader.history.thinnings
 
     def note_numbers(self, result: StepResult, layout: TreeLayout, names: dict[int, str]) -> None:
         """Record a result under its own round, which is not the program's if that is late."""
-        if not names:
-            return
-        leaves = enumerate(layout.views(result.content))
-        found = {names[at]: values_of(entries, leaf.dtype).item() for at, (leaf, entries) in leaves if at in names}
-        self._add(result, {name: value + 0 for name, value in found.items() if math.isfinite(value)})  # True is 1
+        if names:
+            self._add(result, numbers_in(layout, result.content, names))
 
     def note_model(self, result: StepResult) -> None:
         """Record the mean that has made a global model."""

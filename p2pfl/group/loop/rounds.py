@@ -1,6 +1,6 @@
 """`Group.rounds`: a loop in which each round begins with the common state of a model, and ends with the mean.
 
-phases.py has the states of the loop, and loop_calls.py its calls to the group.
+phases.py has the states of the loop, and backend.py what it needs from a topology.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from p2pfl.errors import UserError
 from p2pfl.group.calls.results import LoopTerms, StepResult
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.state import LoopPlace
+from p2pfl.group.loop.backend import GlobalModel, LoopBackend
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.loop.noise import GroupNoise
@@ -30,7 +31,7 @@ from p2pfl.group.loop.phases import (
     RoundLost,
     RoundTraining,
 )
-from p2pfl.group.loop.program import Program, ReadOnce, checked_weight
+from p2pfl.group.loop.program import ReadOnce, checked_weight, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
@@ -80,7 +81,7 @@ class GroupRounds(Generic[ModelT]):
 
     def __init__(
         self,
-        begin: Callable[[GroupRounds[Any]], Awaitable[Program]],
+        begin: Callable[[GroupRounds[Any], LoopSettings], Awaitable[LoopBackend]],
         model: ModelT,
         settings: LoopSettings,
         ranks: SiteRanks | None = None,
@@ -95,8 +96,8 @@ class GroupRounds(Generic[ModelT]):
         self._task = _LoopTask()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
-        self._calls: LoopCalls  # from LoopOpening on
-        self._taken: StepResult  # from LoopEntered on: the global model that was loaded last, whole or in a fragment
+        self._backend: LoopBackend  # from LoopOpening on
+        self._taken: GlobalModel  # from LoopEntered on: the one that was loaded last, whole or in a fragment
 
     @property
     def state(self) -> ModelT:
@@ -145,21 +146,16 @@ class GroupRounds(Generic[ModelT]):
             self._script.load(*self._global_model())  # a local object may hold the model, or master weights
 
     async def _place(self) -> LoopPlace:
-        loop = self._calls.common.loop
-        assert loop is not None, "a common state has a loop"
-        home = self._calls.program.member.site.run.home
-        return LoopPlace(None if home is None else str(home), self._calls.stage, loop.origin)
+        return self._backend.place
 
     async def _next_round(self) -> GroupRound[ModelT] | None:
         training = await self._next_training()
         if training is None:
             self.close()
             if self._round is None:
-                self._calls.tell_if_finished(is_in_place=self.state is self._given)
+                self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
-        if self._round is None:
-            self._calls.tell_late_start()
-        self._calls.program.begin_round()
+        self._backend.note_training(is_first=self._round is None)
         self._enter(training)
         self._round = GroupRound(self, training.number)
         return self._round
@@ -195,31 +191,32 @@ class GroupRounds(Generic[ModelT]):
             self._phase = phase
 
     async def _open(self) -> None:
-        program = await self._begin(self)
-        await program.await_background()
-        with program.turn():
-            self._model.is_former = program.resumes_former_loop
-            self._calls = LoopCalls(program, self._settings)
+        backend = await self._begin(self, self._settings)
+        async with backend.opening(self._model):
+            self._backend = backend
             self._enter(LoopOpening())
-            form, addend = await program.copy(self._borrowed, 1.0)
-            self._noise = program.noise
+            form, addend = await copy_tree(self._borrowed, 1.0)
+            self._noise = backend.noise
             await self._noise.adopt(self._settings.noise)
             await self._noise.before_loop(self._model, self._settings.local)
             frozen = await asyncio.to_thread(self._frozen_digest)
             await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
-            await self._calls.open(form, addend, terms)
-            self._calls.tell_what_is_shared(len(self._model.frozen()))
-        self._taken = self._calls.common
+            await backend.open(form, addend, terms)
+        self._taken = backend.common
         self._enter(LoopEntered())
 
     async def _from_global_model(self, last: int | None) -> RoundTraining | None:
-        if (number := await self._calls.round_after(last)) is None:
+        if (number := await self._backend.round_after(last)) is None:
             return None
-        self._load(self._calls.common)
-        self._calls.begin_round(number, is_repeated=False)
+        self._load(self._backend.common)
         return RoundTraining(number)
+
+    @property
+    def _calls(self) -> LoopCalls:
+        assert isinstance(self._backend, LoopCalls), "only peers overlap their rounds, or lose a mean"
+        return self._backend
 
     async def _repeat(self, lost: RoundLost) -> RoundTraining | None:
         if not self._calls.is_present(lost.number):  # the others have made it without this member
@@ -258,7 +255,7 @@ class GroupRounds(Generic[ModelT]):
             raise UserError(f"round {round.number} is over; call round.average() once in each round")
         if warning := self._model.watch.warning():
             self._emit(MeanUndone(warning))
-        weight = await self._calls.program.noise.before_mean(weight)
+        weight = await self._backend.noise.before_mean(weight)
         number = training.number
         travelling = training.travelling
         read = self._flat if self._settings.overlap else self._borrowed
@@ -267,7 +264,7 @@ class GroupRounds(Generic[ModelT]):
                 self._enter(RoundLost(number - 1))
                 return False
             read = ReadOnce(self._load_fragment(common, travelling))
-        if not self._calls.is_overlapped(number):
+        if not (self._settings.overlap and self._calls.is_overlapped(number)):
             return await self._average_now(number, read, weight)
         with self._calls.program.turn():
             self._enter(RoundAveraging(number))
@@ -275,15 +272,14 @@ class GroupRounds(Generic[ModelT]):
         return travelling is not None and travelling.is_counted
 
     async def _average_now(self, number: int, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
-        program = self._calls.program
-        with program.turn(), program.taking_place():
+        with self._backend.averaging():
             self._enter(RoundAveraging(number))
-            call = await self._calls.mean_call(read, weight, is_overlapped=False)
-            if (common := await self._calls.mean(call)) is None:
+            mean = await self._backend.round_mean(read, weight)
+            if mean.model is None:
                 self._enter(RoundLost(number, self._flat().content))
         if not isinstance(self._phase, LoopClosed):
-            self._load(common or self._calls.common)
-        return common is not None and call.is_in(common, program.member.node.seat)
+            self._load(mean.model or self._backend.common)
+        return mean.is_counted
 
     async def _arrival(self, number: int, travelling: TravellingMean) -> StepResult | None:
         """Wait for the mean of the round before; None if it is lost."""
@@ -299,16 +295,15 @@ class GroupRounds(Generic[ModelT]):
         travelling.check_rest(self._taken, common)
         self._taken = common
         own = self._flat()
-        if own.layout.digest == self._calls.form.layout.digest:  # otherwise the next mean names the difference
+        if own.layout.digest == self._backend.form.layout.digest:  # otherwise the next mean names the difference
             own.content[travelling.places] = common.content[travelling.places]
             self._put(own.content)
         return own
 
-    def _load(self, common: StepResult) -> None:
+    def _load(self, common: GlobalModel) -> None:
         self._taken = common
         self._put(common.content)
-        self._calls.program.history.note_model(common.rounds)
-        self._calls.program.history.models.note(common)
+        self._backend.note_loaded(common)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -316,11 +311,10 @@ class GroupRounds(Generic[ModelT]):
         """See `Group.finish`."""
         if self._phase in (LoopUnopened(), LoopOpening(), LoopClosed(was_entered=False)):
             raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
-        await self._calls.program.await_background()
         if self._round is None or isinstance(self._phase, LoopClosed):
-            await self._calls.finish(self._calls.common.rounds)
+            await self._backend.finish(None)
         else:
-            await self._calls.finish(self._round.number + 1)
+            await self._backend.finish(self._round.number + 1)
 
     def close(self) -> None:
         """End the loop, and load the last common state."""
@@ -331,18 +325,18 @@ class GroupRounds(Generic[ModelT]):
         phase = self._phase
         if isinstance(phase, LoopUnopened | LoopClosed):
             return
-        self._enter(LoopClosed(was_entered=not isinstance(phase, LoopOpening)))
+        was_entered = not isinstance(phase, LoopOpening)
+        self._enter(LoopClosed(was_entered=was_entered))
         self._task.note_end()
-        if isinstance(phase, LoopOpening):  # it may be tried again
-            self._calls.program.move_to(self._calls.stage - 1)
+        self._backend.close(was_entered=was_entered)
+        if not was_entered:
             return
-        self._calls.close()
         travelling = phase.travelling if isinstance(phase, RoundTraining | RoundAveraging) else None
         has_fragments = isinstance(phase, FragmentDue | RoundLost) and self._settings.overlap
         if has_fragments or travelling is not None:
             self._emit(FragmentsDropped())
         if travelling is None:
-            self._load(self._calls.common)
+            self._load(self._backend.common)
         else:  # it may have reached some members, and not yet others that leave at the same line
             travelling.cancel()
             self._load(self._taken)
@@ -352,7 +346,7 @@ class GroupRounds(Generic[ModelT]):
         self._script.tell_of_dropped()
 
     def _emit(self, event: Trouble) -> None:
-        self._calls.program.member.node.emit(event)
+        self._backend.node.emit(event)
 
     @property
     def is_open(self) -> bool:
@@ -385,11 +379,11 @@ class GroupRounds(Generic[ModelT]):
         return frozen_digest(self._model.frozen().items())
 
     def _put(self, content: Vector) -> None:
-        self._script.load(self._calls.form, content)
+        self._script.load(self._backend.form, content)
 
     def _global_model(self) -> tuple[FlatTree[Any], Vector]:
         """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""
-        return self._calls.form, self._taken.content
+        return self._backend.form, self._taken.content
 
     def _global_rounds(self) -> int:
         """The number of rounds that have led to that model."""

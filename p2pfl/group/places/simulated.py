@@ -12,7 +12,7 @@ from p2pfl.errors import UserError
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from p2pfl.group.loop.entry import GroupStay
+    from p2pfl.group.loop.stay import GroupStay
     from p2pfl.group.member.site import GroupOptions
     from p2pfl.privacy.noise import Source
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from p2pfl.errors import ConfigError, RankLost, UserError, require
-from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings, checked_bits
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.ranks.rounds import RankRounds
 from p2pfl.group.ranks.trees import SplitTree
@@ -55,10 +55,12 @@ class SpeakersNode:
 class RankEntry:
     """See `GroupStay`."""
 
-    def __init__(self, options: GroupOptions, ranks: Ranks) -> None:
+    def __init__(self, options: GroupOptions, ranks: Ranks, entry: ProcessEntry[Any]) -> None:
+        """`entry`: only the speaker opens it."""
+        self._entry = entry
         self._options = options
         self._ranks = ranks
-        self._speaker = GroupEntry(options) if ranks.speaks else None
+        self._speaker = entry if ranks.speaks else None
         self._voice = SiteVoice(ranks, self._speaker)
         self._copies = self._voice.copies()
         self._loop = LastLoop()
@@ -123,22 +125,22 @@ class RankEntry:
     # -- calls -------------------------------------------------------------------------------------------------------
 
     def checked_bits(self, bits: int) -> int:
-        return checked_bits(bits, self._options)
+        return self._entry.checked_bits(bits)
 
     async def ready(self) -> None:
-        await self._voice.together(lambda: self._voice.spoken("ready", GroupEntry.ready))
+        await self._voice.together(lambda: self._voice.spoken("ready", ProcessEntry.ready))
 
     async def call(self, asked: TreeCall[TreeT]) -> TreeT:
         call = f"{asked.operation} with name={asked.name!r}" if asked.name else asked.operation
         tree = SplitTree(self._ranks, lambda: asked.tree)
         result: Vector | None = None
 
-        async def speak(speaker: GroupEntry) -> None:
+        async def speak(speaker: ProcessEntry[Any]) -> None:
             nonlocal result
             program = await speaker.admitted()
             await program.call(asked, tree.whole)
             assert program.last is not None, "the call has a result"
-            result = program.last.result.content
+            result = program.last.content
 
         async def make() -> Vector:
             await asyncio.to_thread(tree.gather, call)
@@ -165,7 +167,7 @@ class RankEntry:
 
     async def open(self) -> None:
         require(self._options.noise is None, ONE_PROCESS)
-        await self._voice.together(lambda: self._voice.spoken("the start of `with`", GroupEntry.open))
+        await self._voice.together(lambda: self._voice.spoken("the start of `with`", ProcessEntry.open))
 
     async def close(self, error: type[BaseException] | None) -> None:
         """After an error, a rank hangs up at once. Otherwise all wait until the speaker has left."""
@@ -185,5 +187,5 @@ def _known(number: int | str) -> int:
     return number
 
 
-async def _leave(speaker: GroupEntry) -> None:
+async def _leave(speaker: ProcessEntry[Any]) -> None:
     await speaker.close(None)

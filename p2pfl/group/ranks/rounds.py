@@ -10,12 +10,12 @@ from typing import Any, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.state import LoopPlace
-from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.loop.backend import LoopBackend
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.models import frozen_digest
-from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.stay import MemberProgram, ProcessEntry
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice
 from p2pfl.node.events import Trouble
@@ -40,7 +40,7 @@ class RankRounds(GroupRounds[ModelT]):
         super().__init__(self._admitted, model, settings, ranks)
         self._voice = voice
         self._loops = loops
-        self._speaker: GroupEntry
+        self._speaker: ProcessEntry[Any]
         self._tree: SplitTree  # the model as it was read last
         self._frozen = ""
         self._wanted: Vector | None = None  # the speaker's loop has put it into the model, during the present call
@@ -50,8 +50,8 @@ class RankRounds(GroupRounds[ModelT]):
         self._copies = voice.copies()
         self._has_left = False  # on this rank
 
-    async def _admitted(self, _: GroupRounds[Any]) -> Program:
-        return await self._speaker.admitted()
+    async def _admitted(self, _: GroupRounds[Any], settings: LoopSettings) -> LoopBackend:
+        return await self._speaker.backend(settings)
 
     # -- on every rank -----------------------------------------------------------------------------------------------
 
@@ -81,7 +81,7 @@ class RankRounds(GroupRounds[ModelT]):
     async def _place(self) -> LoopPlace:
         work = super()._place
 
-        async def speak(_: GroupEntry) -> list[Any]:
+        async def speak(_: ProcessEntry[Any]) -> list[Any]:
             return [*await work()]
 
         return LoopPlace(*await self._voice.spoken("the next round", speak))
@@ -144,7 +144,7 @@ class RankRounds(GroupRounds[ModelT]):
     async def _spoken(self, call: str, work: Callable[[], Awaitable[Any]], weight: float = 1) -> Any:
         """The result of the speaker's work. Each rank loads its share of what that has put into the model."""
 
-        async def speak(speaker: GroupEntry) -> list[Any]:
+        async def speak(speaker: ProcessEntry[Any]) -> list[Any]:
             self._speaker = speaker
             self._wanted = None
             result = await work()
@@ -192,6 +192,6 @@ class RankRounds(GroupRounds[ModelT]):
         self._wanted = content
 
 
-async def _resumes_former_loop(speaker: GroupEntry) -> bool:
+async def _resumes_former_loop(speaker: ProcessEntry[MemberProgram]) -> bool:
     program = await speaker.admitted()
     return program.resumes_former_loop

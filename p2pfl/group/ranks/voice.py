@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import msgspec
 
 from p2pfl.errors import ConfigError, UserError
-from p2pfl.group.loop.entry import GroupEntry
+from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.sums.trees.flat import FlatTree
@@ -44,7 +44,7 @@ class MemberFacts(NamedTuple):
 class SiteVoice:
     """The ranks talk on other threads, so the speaker's node goes on answering while it waits for them."""
 
-    def __init__(self, ranks: Ranks, speaker: GroupEntry | None) -> None:
+    def __init__(self, ranks: Ranks, speaker: ProcessEntry[Any] | None) -> None:
         """`speaker`: None on the other ranks."""
         self.ranks = ranks
         self.facts = MemberFacts()
@@ -70,7 +70,7 @@ class SiteVoice:
         finally:
             self._cancelled = None
 
-    async def spoken(self, call: str, work: Callable[[GroupEntry], Awaitable[Any]], weight: float = 1) -> Any:
+    async def spoken(self, call: str, work: Callable[[ProcessEntry[Any]], Awaitable[Any]], weight: float = 1) -> Any:
         """Once all ranks have come, the speaker does the work. All get its result as JSON keeps it, or its error."""
         assert self._cancelled is not None, "it is called within `together`"
         self._compare(await asyncio.to_thread(self.ranks.exchange, call, weight))
@@ -88,7 +88,7 @@ class SiteVoice:
             del self._untold[: len(pooled)]
         return result
 
-    async def _work(self, work: Callable[[GroupEntry], Awaitable[Any]], news: Future[Any]) -> None:
+    async def _work(self, work: Callable[[ProcessEntry[Any]], Awaitable[Any]], news: Future[Any]) -> None:
         entry = self._speaker
         assert entry is not None, "only the speaker works"
         try:
@@ -98,7 +98,7 @@ class SiteVoice:
             listed = _or_reason(lambda: entry.index), _or_reason(lambda: entry.size)
             if self._untold is None and entry.program is not None:
                 self._untold = []
-                entry.program.recorder.history.follow(self._untold.append)
+                entry.program.results.follow(self._untold.append)
             news.set_result([result, [node.id, node.name, *known, *listed], msgspec.to_builtins(self._untold or [])])
         except Exception as error:  # noqa: BLE001 - every rank raises it
             news.set_exception(error)

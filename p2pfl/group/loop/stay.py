@@ -1,0 +1,222 @@
+"""The stay of a program in a group, as far as it is the same in every topology."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from abc import abstractmethod
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, Protocol, TypeVar
+
+from p2pfl.errors import UserError
+from p2pfl.group.loop.backend import LoopBackend
+from p2pfl.group.loop.last_loop import LastLoop
+from p2pfl.group.loop.program import LastResult, TreeCall
+from p2pfl.group.loop.rounds import GroupRounds
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.status.pooled import PooledHistory, PooledNumber
+from p2pfl.host.tracker_processes import tracked
+from p2pfl.node.node import Node
+from p2pfl.sums.trees.flat import FlatTree
+
+__all__ = ["GroupStay", "MemberProgram", "ProcessEntry"]
+
+log = logging.getLogger("p2pfl.events")
+TreeT = TypeVar("TreeT")
+
+
+class GroupStay(Protocol):
+    """The work behind `Group`, which describes each part: of a single process, or of one rank among several."""
+
+    @property
+    def node(self) -> Node: ...
+
+    @property
+    def index(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
+
+    @property
+    def members(self) -> tuple[str, ...]: ...
+
+    @property
+    def leader(self) -> str | None: ...
+
+    @property
+    def step(self) -> int: ...
+
+    @property
+    def contributors(self) -> tuple[str, ...]: ...
+
+    @property
+    def counted(self) -> bool: ...
+
+    @property
+    def latest(self) -> Any: ...
+
+    @property
+    def history(self) -> list[PooledNumber]: ...
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this process is a child of the one that has entered."""
+
+    def invitation(self) -> str: ...
+
+    def checked_bits(self, bits: int) -> int:
+        """Raises ConfigError."""
+
+    async def open(self) -> None:
+        """Open the site, and begin the admission. Raises UserError and ListenFailed."""
+
+    async def ready(self) -> None: ...
+
+    async def call(self, asked: TreeCall[TreeT]) -> TreeT: ...
+
+    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]: ...
+
+    async def finish(self) -> None: ...
+
+    async def close(self, error: type[BaseException] | None) -> None:
+        """Leave the group; in good order, unless the program ends with an `error`."""
+
+
+class MemberProgram(Protocol):
+    """The calls of a member that has been admitted. `Program` describes each part."""
+
+    last: LastResult | None
+
+    @property
+    def step(self) -> int: ...
+
+    @property
+    def results(self) -> PooledHistory: ...
+
+    @property
+    def resumes_former_loop(self) -> bool: ...
+
+    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT: ...
+
+
+ProgramT = TypeVar("ProgramT", bound=MemberProgram)
+
+
+class ProcessEntry(GroupStay, Generic[ProgramT]):
+    """The stay of the process with the node. The admission takes as long as the others need, so it has its own task."""
+
+    def __init__(self, options: GroupOptions) -> None:
+        self.program: ProgramT | None = None
+        """Once this node is a member."""
+        self._options = options
+        self._stack = AsyncExitStack()
+        self._trackers = self._stack.enter_context(ExitStack())  # they end last, with the whole history
+        self._admission: asyncio.Task[ProgramT] | None = None
+        self._waiting = 0  # the callers of `admitted`
+        self._loop = LastLoop()
+
+    @abstractmethod
+    async def backend(self, settings: LoopSettings) -> LoopBackend:
+        """That of the next loop. Raises UserError."""
+
+    @abstractmethod
+    async def _open_site(self) -> None: ...
+
+    @abstractmethod
+    async def _be_admitted(self) -> ProgramT:
+        """Wait for the others, and set `program`."""
+
+    @abstractmethod
+    async def _leave(self, program: ProgramT, error: type[BaseException] | None) -> None: ...
+
+    @property
+    def last(self) -> LastResult | None:
+        """The result of this member's last call."""
+        return None if self.program is None else self.program.last
+
+    @property
+    def step(self) -> int:
+        return 0 if self.program is None else self.program.step
+
+    @property
+    def contributors(self) -> tuple[str, ...]:
+        return () if self.last is None else self.last.contributors
+
+    @property
+    def counted(self) -> bool:
+        return self.last is not None and self.last.is_counted
+
+    @property
+    def latest(self) -> Any:
+        last = self.last
+        return None if last is None else last.form.rebuilt(last.content)
+
+    @property
+    def history(self) -> list[PooledNumber]:
+        return [] if self.program is None else self.program.results.numbers()
+
+    @property
+    def is_forked(self) -> bool:
+        return self.node.home.is_forked
+
+    async def ready(self) -> None:
+        await self.admitted()
+
+    async def call(self, asked: TreeCall[TreeT]) -> TreeT:
+        program = await self.admitted()
+        return await program.call(asked, partial(FlatTree.of, asked.tree))
+
+    def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
+        return GroupRounds(self._begin_rounds, model, settings)
+
+    async def _begin_rounds(self, rounds: GroupRounds[Any], settings: LoopSettings) -> LoopBackend:
+        backend = await self.backend(settings)
+        self._loop.begin(rounds)
+        return backend
+
+    async def finish(self) -> None:
+        await self._loop.finish()
+
+    async def open(self) -> None:
+        await self._open_site()
+        self._admission = asyncio.create_task(self._be_admitted())
+        self._admission.add_done_callback(self._report_failure)
+
+    def _track(self, home: Path | None, has_ended: Callable[[], bool]) -> None:
+        if self._options.track:
+            assert home is not None, "a member with trackers has a folder"
+            self._trackers.enter_context(tracked(home, self._options.track, _say, has_ended))
+
+    def _report_failure(self, admission: asyncio.Task[ProgramT]) -> None:
+        if not admission.cancelled() and (error := admission.exception()) is not None and not self._waiting:
+            log.error("this node cannot become a member of the group: %s", error)
+
+    async def admitted(self) -> ProgramT:
+        """Wait until this node is a member. Raises the error that prevents it."""
+        admission = self._admission
+        if admission is not None and not admission.done():
+            self._waiting += 1
+            try:
+                await asyncio.wait([admission])
+            finally:
+                self._waiting -= 1
+        if admission is None or admission.cancelled():
+            raise UserError("the group was left during this call; await the call within `async with`")
+        return admission.result()
+
+    async def close(self, error: type[BaseException] | None) -> None:
+        async with self._stack:
+            error = self._loop.close(error)
+            if self._admission is not None and self._admission.cancel():
+                await asyncio.wait([self._admission])
+            if self.program is not None and self.node.is_running:
+                await self._leave(self.program, error)
+
+
+def _say(line: str) -> None:
+    sys.stderr.write(f"{line}\n")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -16,7 +17,7 @@ from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
 from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_patience
-from p2pfl.group.loop.stay import GroupStay
+from p2pfl.group.loop.stay import GroupStay, ProcessEntry
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
@@ -45,7 +46,8 @@ class Group:
                 round.average(weight=len(data))
 
     `p2pfl node`, `launch` and `simulate` say where it runs, and so do variables such as P2PFL_PEERS. Without them, pass
-    `peers`, `network_key` and `folder`.
+    `peers`, `network_key` and `folder`. With `--topology.family` or `--course`, the same program trains through a
+    coordinator or by gossip.
 
     An asyncio program writes `async with`, `async for` and `await`. A plain `with` gives a `BlockingGroup`.
 
@@ -376,9 +378,16 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
     if (host := simulated_host()) is not None:
         return host.entry(options)
     options = placed(options)
+    entry = _course_entry(options) if options.has_course else GroupEntry(options)
     if options.node is None and has_other_ranks() and (ranks := await ranks_of(options)) is not None:
-        return RankEntry(options, ranks, GroupEntry(options))
-    return GroupEntry(options)
+        return RankEntry(options, ranks, entry)
+    return entry
+
+
+def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
+    """Courses are built on the core, which therefore loads their back end by its name, as a plug-in."""
+    entry: ProcessEntry[Any] = import_module("p2pfl.app.topologies.entry").CourseEntry(options)
+    return entry
 
 
 class BlockingGroup:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfl.errors import ConfigError
 
-__all__ = ["Launched", "site_name"]
+__all__ = ["Launched", "coordinator_name", "site_name"]
 
 _VARIABLE = "P2PFL_LAUNCH"
 
@@ -28,6 +28,8 @@ class Launched:
     hosts: tuple[str, ...] = ()  # the addresses of a group, by rank
     folder: str = ""  # has the folders of its members
     network_key: str = ""  # the file
+    settings: dict[str, Any] = field(default_factory=dict)  # of the course, from options
+    unmasked: bool = False
 
     @classmethod
     def here(cls) -> Launched | None:
@@ -68,3 +70,8 @@ class Launched:
 def site_name(index: int) -> str:
     """The name of a site in a trial."""
     return f"site-{index}"
+
+
+def coordinator_name(seat: int) -> str:
+    """The name of a node without a script in a trial."""
+    return f"edge-{seat}" if seat else "coordinator"

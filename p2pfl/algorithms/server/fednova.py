@@ -57,6 +57,8 @@ def reach(spec: TrainSpec, lr: float, steps: int) -> float:
     >>> reach(TrainSpec(momentum=0.5), 0.1, 3)  # 1, then 1.5, then 1.75
     4.25
     """
+    if not (spec.momentum or spec.proximal):
+        return float(steps)  # which need not be whole; see MeasuredSteps
     velocity = way = 0.0
     for _ in range(steps):
         velocity = spec.momentum * velocity + 1 - lr * spec.proximal * way

@@ -93,6 +93,8 @@ class Script:
     """See `p2pfl.join`."""
     budget: RecordBudget | None = None
     """That of its RecordNoise."""
+    is_embedded: bool = False
+    """Whether it trains in the background of an application, which owns stdout and the default random generators."""
 
 
 class ArrayClient:
@@ -124,7 +126,8 @@ class ArrayClient:
         )
         if script is not None:
             self._code = replace(self._code, roles=script.roles, is_launched=script.nodes > 0)
-        self._process = NodeProcess(options, bar=False)  # the user's functions may print
+        is_embedded = script is not None and script.is_embedded
+        self._process = NodeProcess(options, bar=False, is_embedded=is_embedded)  # the user's functions may print
         self.node, self._display = self._process.node, self._process.display
         self.node.announce_pauses()  # they may hold the GIL
         self._policy = PolicyCheck(self.node, options, self._display, self._process.board.sent)

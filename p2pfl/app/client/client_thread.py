@@ -102,6 +102,7 @@ class ClientThread:
         self.mixed_at: float | None = None
         """For both, see `TrainingNode`. The client's thread sets them."""
         self.options = options
+        self.is_embedded = script.is_embedded
         self._weights = weights
         self._script = replace(script, first=partial(self._from_model, script.first))
         self._sends_errands = False

@@ -15,10 +15,31 @@ from p2pfl.app.host.service.network_access import accept, find_invitation
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.terminal.options import Option, options_of, with_values
 from p2pfl.errors import ConfigError, CourseError, IdentityError, P2pflError, require, unknown
+from p2pfl.group.places.placing import is_same_setting
+from p2pfl.group.places.variables import HostSettings, option_of, variable_of
+from p2pfl.host.launched import Launched
 from p2pfl.node.credentials.invitation import is_invitation
 from p2pfl.privacy.policy_reader import read_policy
 
-__all__ = ["as_keywords", "process_options"]
+__all__ = ["as_commanded", "as_keywords", "process_options"]
+
+
+def as_commanded(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """A script's keywords, with `peers`, and with what its command or its host's variables say. Raises ConfigError."""
+    in_file = (
+        "--unmasked and options such as --course.name are for a Group; for p2pfl.join, write them in --course FILE"
+    )
+    if (launched := Launched.here()) is not None:
+        require(not (launched.settings or launched.unmasked), in_file)
+        return {**keywords, **launched.keywords, "peers": launched.peers}
+    settings = HostSettings.here()
+    require(not (settings.course_settings or settings.unmasked), in_file)
+    for name, value in settings.given.items():
+        where = f"{option_of(name)} or {variable_of(name)}"
+        require(name in ("peers", *NodeKeywords.__annotations__), f"{where} is for a Group, not for join; leave it out")
+        is_free = keywords.get(name) in (None, (), "") or is_same_setting(keywords[name], value)
+        require(is_free, f"the script passes another {name} to p2pfl.join than {where} gives; leave one of the two out")
+    return {**keywords, **settings.given}
 
 
 def process_options(peers: str | Sequence[str], given: Mapping[str, Any]) -> SiteOptions:

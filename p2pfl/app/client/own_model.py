@@ -106,11 +106,8 @@ class OwnModel:
 
     def check_training(self, num_examples: int) -> None:
         """Raise ConfigError if the training has passed the hooks by, or has changed what the course does not send."""
-        require(
-            self._steps is None or self._steps.steps > 0 or num_examples == 0,
-            "the algorithm corrects or counts the steps of your optimizer, but has seen none in this round; update the "
-            "model with a class of torch.optim, or use an algorithm such as fedavg",
-        )
+        if self._steps is not None and num_examples:
+            self._steps.require_steps()
         if self.module is not None:
             self.module.check_unsent()
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import operator
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Self, SupportsIndex, Unpack
 from p2pfl.app.client.array_client import Script
 from p2pfl.app.client.client_thread import ClientThread, ModelToRate, ModelToTrain
 from p2pfl.app.client.course_noise import CourseNoise
-from p2pfl.app.client.keyword_options import process_options
+from p2pfl.app.client.keyword_options import as_commanded, process_options
 from p2pfl.app.client.node_keywords import NodeKeywords
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.client.own_site import CourseEnd, Metrics, News, OwnSite, SiteSeat
@@ -35,7 +36,7 @@ from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
 if TYPE_CHECKING:
     from torch import nn
 
-__all__ = ["Evaluate", "Round", "Rounds", "join"]
+__all__ = ["Evaluate", "Round", "Rounds", "join", "joined_rounds"]
 
 log = logging.getLogger("p2pfl.app")
 
@@ -75,12 +76,24 @@ def join(
     """
     if model is None:
         raise ConfigError("model is missing; give your torch module, as in p2pfl.join(peers, model) or model=model")
+    return joined_rounds(peers, model, evaluate, noise, options, is_embedded=False)
+
+
+def joined_rounds(
+    peers: str | Sequence[str] | None,
+    model: nn.Module | MutableMapping[str, Any],
+    evaluate: Evaluate | None,
+    noise: NoisyTraining | None,
+    options: NodeKeywords,
+    *,
+    is_embedded: bool,
+) -> Rounds:
+    """See `join` and `Script.is_embedded`."""
     check_seat_roles(roles := options.get("roles"))
     refuse_in_simulation("p2pfl.join")
-    own, launched, keywords = OwnModel(model), Launched.here(), dict(options)
-    if launched is not None:
-        peers, keywords = launched.peers, keywords | launched.keywords
-    process, course = process_options(peers or (), keywords), keywords.get("course")
+    own, launched = OwnModel(model), Launched.here()
+    keywords = as_commanded({**options, "peers": peers or ()})
+    process, course = process_options(keywords.pop("peers"), keywords), keywords.get("course")
     require(isinstance(course, (str, Path, NoneType)), f"course is {course!r}; give the path of a course file")
     file = Path(course) if isinstance(course, (str, Path)) else None
     if file is not None and all(_is_own(peer, process) for peer in process.peers):
@@ -95,7 +108,7 @@ def join(
     nodes = 0 if launched is None else launched.size
     script = Script(first=own.first, hooks=own.hooks, has_course=has_course, file=file, nodes=nodes, roles=roles)
     guard = CourseNoise(checked_noise(noise), own, process, evaluates=evaluate is not None)
-    script = replace(script, budget=None if noise is None else noise.budget)
+    script = replace(script, budget=None if noise is None else noise.budget, is_embedded=is_embedded)
     client = ClientThread(process, own.weights, script, evaluates=evaluate is not None)
     return Rounds(client, own, None if evaluate is None else partial(_evaluated, evaluate, model), guard)
 
@@ -125,7 +138,7 @@ class Round:
         """The number of rounds of the course; 10**12 if it is endless."""
         self.seed = training.seed
         """The seed of this round and client. The default generators of Python, numpy and torch have been seeded with
-        it. Other sites cannot compute it, unless the policy has `seeds = "course"`.
+        it, except in a TrainingNode. Other sites cannot compute it, unless the policy has `seeds = "course"`.
         It is the same on all ranks."""
         self.settings = training.spec
         """The training settings of this round and client, such as `lr` and `epochs`. `lr` follows the course's schedule
@@ -405,7 +418,7 @@ class Rounds:
         assert self._evaluate is not None, "see above"
         self._model.load(request.weights)
         self._newest = _CourseWeights(request.weights, f"of round {request.round + 1}")
-        with seeded(request.seed):
+        with nullcontext() if self._client.is_embedded else seeded(request.seed):
             found = self._evaluate(request.round + 1)
         if not self._site.speaks:  # the result may have been gathered on the first rank only
             return 0, {}
@@ -435,7 +448,8 @@ class Rounds:
             self._newest = _CourseWeights(training.weights, f"with which round {training.round + 1} began")
         self._model.begin_training(training.correction)
         self._noise.begin_round()
-        self._site.reseed(training.seed)
+        if not self._client.is_embedded:
+            self._site.reseed(training.seed)
         self._round = Round(training, self._known, done)
         return self._round
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Generic, Self, TypeVar, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack
 
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2pfl.app.client.node_keywords import NodeKeywords
-from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, join
+from p2pfl.app.client.training_loop import Evaluate, Round, Rounds, joined_rounds
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, require
 from p2pfl.modules.launch import has_other_ranks
@@ -39,6 +39,7 @@ class TrainingNode(Generic[ModuleT]):
             prediction = node.model(x)
 
     After a restart with the same folder, it has its identity and its newest model at once, and continues its run.
+    It reports through `logging`, and leaves the default random generators alone.
     """
 
     def __init__(
@@ -72,7 +73,8 @@ class TrainingNode(Generic[ModuleT]):
         self._fresh = options.get("fresh", False)
         usual: NodeKeywords = {"identity": Path(folder) / "identity.key", "runs": Path(folder) / "runs"}
         usual["patience_seconds"] = 0  # an application outlasts its peers
-        self._rounds: Rounds = join(peers, model, evaluate=evaluate, **(usual | options))
+        given: Any = usual | options
+        self._rounds: Rounds = joined_rounds(peers, model, evaluate, given.pop("noise", None), given, is_embedded=True)
         self._outcome: Future[None] | None = None
         self._stopping = Future[None]()
 

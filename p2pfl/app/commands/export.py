@@ -100,7 +100,7 @@ def _export_of_group(options: ExportOptions) -> None:
         raise ConfigError(f"{name} is for a course, but {options.run} has only the weights of a group; leave it out")
     model = stored_model(options.run, options.round, options.loop)
     chosen = (f"-{name}-{number}" for name in ("loop", "round") if (number := getattr(options, name)) is not None)
-    home = options.run if is_of_script(options.run) else model.run.home
+    home = options.run if is_of_script(options.run) else model.home
     path = (options.to or home / EXPORT) / f"model{''.join(chosen)}.safetensors"
     _write(path, *tensors_file(model.tensors, {"format": "pt", "model": model.description}))
     sys.stdout.write(f"It has {model.description}. {_NOT_SHARED}\n")

@@ -15,13 +15,14 @@ from tempfile import TemporaryDirectory
 
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.labelled_output import LabelledOutput
-from p2pfl.app.terminal.options import Positional, Remainder
-from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.options import Positional, Remainder, with_values
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.capacity import gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import CourseError, require
 from p2pfl.forks import handle_signals
+from p2pfl.group.places.variables import TopologyChoice
 from p2pfl.host.launched import Launched
 
 __all__ = ["launch_command"]
@@ -30,7 +31,7 @@ _GRACE_SECONDS = 10.0  # for a script to say goodbye
 
 
 @dataclass(frozen=True, slots=True)
-class LaunchOptions:
+class LaunchOptions(TopologyChoice):
     """Run a script with a Group or p2pfl.join as several local processes. This command's options come before SCRIPT."""
 
     nodes: Positional[int]
@@ -39,15 +40,14 @@ class LaunchOptions:
     """The Python file. Its addresses, keys and folder are replaced."""
     arguments: Remainder = ()
     """For the script; {rank} becomes 0, 1 and so on."""
-    course: str = ""
-    """For p2pfl.join: the course file, instead of the script's; without any: fedavg."""
     fresh: bool = False
     """Begin a new run, even if one is unfinished. Otherwise the same command continues the run."""
 
 
 def launch_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError, and CourseError if a script fails."""
-    options = parse(LaunchOptions, arguments, "p2pfl launch")
+    given, settings = with_course_settings(LaunchOptions, arguments, "p2pfl launch")
+    options: LaunchOptions = with_values(LaunchOptions, given)
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
     folder = _group_folder(options)
@@ -56,10 +56,11 @@ def launch_command(arguments: list[str]) -> int:
     with TemporaryDirectory(prefix="p2pfl-") as secrets:
         key = Path(secrets, "network.key")
         NetworkKey.generate().save(key)
-        first = Launched(
-            0, len(hosts), hosts[0], options.course, options.fresh, hosts, str(folder.absolute()), str(key)
-        )
-        places = [replace(first, rank=rank) for rank in range(options.nodes)]
+        course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
+        first = Launched(0, len(hosts), hosts[0], course, options.fresh, hosts, str(folder.absolute()), str(key))
+        places = [
+            replace(first, rank=rank, settings=settings, unmasked=options.unmasked) for rank in range(options.nodes)
+        ]
         try:
             asyncio.run(_launch(places, [str(options.script), *own_arguments]))
         except asyncio.CancelledError:

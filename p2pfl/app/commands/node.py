@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import logging
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.commands.main import loading
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, written_tables
+from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
 from p2pfl.app.host.options import NODE, NodeOptions, Preset, host_command
 from p2pfl.app.host.service.process import HostProgram, Preview, run_program
 from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.terminal.exit_codes import Exit
+from p2pfl.app.terminal.parser import last_value
 from p2pfl.learn.arithmetic import make_reproducible
 
 if TYPE_CHECKING:
@@ -25,6 +28,11 @@ log = logging.getLogger("p2pfl.app")
 
 def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     """Parse options, run the course or the search, handle signals. Returns the exit code; raises UserError."""
+    file = last_value("--course", arguments) or preset.course
+    if file and CourseShape(written_tables(Path(file))).model_name == SCRIPT_MODEL:
+        with loading():
+            from p2pfl.app.topologies.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
+        return coordinator_command(["--course", file, *arguments], preset)
     death = supervise(arguments)
     if isinstance(death, Exit):
         return death

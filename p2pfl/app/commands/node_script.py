@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from p2pfl.app.terminal.options import Positional, ScriptArguments
-from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.options import Positional, ScriptArguments, with_values
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.errors import require
 from p2pfl.group.places.variables import HostSettings
 
@@ -28,7 +28,8 @@ class ScriptHostOptions(HostSettings):
 
 def node_script_command(arguments: list[str]) -> NoReturn:
     """Become the script's process, so that it gets the signals and gives the exit code. Raises UserError."""
-    options = parse(ScriptHostOptions, arguments, "python -m p2pfl.node")
+    given, settings = with_course_settings(ScriptHostOptions, arguments, "python -m p2pfl.node")
+    options: ScriptHostOptions = with_values(ScriptHostOptions, given | {("course_settings",): settings})
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
     command = [sys.executable, str(options.script), *options.arguments]
     os.execve(sys.executable, command, {**os.environ, **options.environment})

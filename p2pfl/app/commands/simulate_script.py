@@ -24,9 +24,9 @@ from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, ScriptArguments
-from p2pfl.app.terminal.parser import given_options
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import json_line
 
@@ -34,7 +34,7 @@ __all__ = ["simulate_script_command"]
 
 _PROGRESS_SECONDS = 5.0  # of real time between two lines
 _HELP = HelpPage(
-    "nodes seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
+    "nodes course unmasked seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
     "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds run json"
 )
 
@@ -58,7 +58,7 @@ class SimulateScriptOptions(ScriptSettings):
 
 def simulate_script_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
-    parsed = given_options(SimulateScriptOptions, arguments, "p2pfl simulate", page=_HELP)
+    parsed, of_course = with_course_settings(SimulateScriptOptions, arguments, "p2pfl simulate", page=_HELP)
     given = {".".join(path): value for path, value in parsed.items()}
     path = given.pop("script")
     script = UserScript(path, given.pop("arguments", ()))
@@ -66,7 +66,7 @@ def simulate_script_command(arguments: list[str]) -> int:
     name = given.pop("run", "")
     as_json = given.pop("json", False)
     progress = _Progress()
-    simulation = ScriptSimulation(script, ScriptSettings.of(given), progress.show)
+    simulation = ScriptSimulation(script, ScriptSettings.of(given | of_course), progress.show)
     folder = _new_folder(runs, name, path)
     try:
         with redirect_stdout(sys.stderr) if as_json else nullcontext(), progress.on_terminal():

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
 from p2pfl.app.runs.rehearsals import REHEARSAL
-from p2pfl.app.runs.script_folders import is_launched, is_of_script, member_folder, members_in, scripts_in
+from p2pfl.app.runs.script_folders import course_runs, is_launched, is_of_script, member_folder, members_in, scripts_in
 from p2pfl.app.status.stored import read_result, saved_status, status_of, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
@@ -89,7 +89,8 @@ def _statuses(options: StatusOptions) -> Statuses:
     if folder is None:
         return _of_node(options)
     if is_launched(folder):
-        return _of_group(member_folder(folder))
+        member = member_folder(folder)
+        return _of_group(member) if is_in_group(member) else _of_folder(member)
     return _of_simulation(folder, folder.resolve().name) if is_of_script(folder) else _of_folder(folder)
 
 
@@ -116,7 +117,7 @@ def _folder(target: str, runs: Path) -> Path | None:
         files = [*runs.glob(f"*/{STATUS}"), *runs.glob("*/log.txt")]
         written = {file: file.parent for file in files}
         for folder in scripts_in(runs):
-            written |= dict.fromkeys((*folder.glob(REHEARSAL), *members_in(folder)), folder)
+            written |= dict.fromkeys((*folder.glob(REHEARSAL), *members_in(folder), *course_runs(folder)), folder)
         require(bool(written), f"there is no run in {runs}; give a run folder, or an address such as :7700")
         return written[max(written, key=lambda path: path.stat().st_mtime)]
     places = (Path(target), runs / target)

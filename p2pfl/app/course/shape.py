@@ -22,7 +22,7 @@ from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["OWN_MODEL", "CourseShape", "Flow", "Membership"]
+__all__ = ["OWN_MODEL", "SCRIPT_MODEL", "CourseShape", "Flow", "Membership"]
 
 SpecT = TypeVar("SpecT")
 
@@ -31,6 +31,8 @@ Flow = Literal["server", "peers", "columns", "tables"]
 Membership = Literal["fixed", "open", "hubless"]
 """`open`: nodes come and go, and the hub gives them seats. `hubless`: each member admits newcomers."""
 
+SCRIPT_MODEL = "script"
+"""As `model.name` in a file: the sites run a script with a `Group`. The course that runs has OWN_MODEL."""
 OWN_MODEL = "own"
 """The value of `model.name` with which the sites' code brings the model and the data."""
 _USUAL_SEATS = 9  # the default of topology.n

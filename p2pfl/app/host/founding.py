@@ -254,7 +254,8 @@ class Founder:
         else:
             self.display.line(f"note: only node {course.hub[:10]}, which began this run, can give seats to new nodes")
         self.display.lines(topology_notes(config), "note: ")
-        self._tell_others(config)
+        if self.options.shows_command:
+            self._tell_others(config)
         if code := common_code(config):
             words = " ".join(map(shlex.quote, code))
             self.display.line(f"others need copies of this course's code, and allow it with --code {words}")

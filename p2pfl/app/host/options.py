@@ -73,6 +73,8 @@ class NodeOptions(SiteOptions):
     compare_alone: Literal["auto", "always", "never"] = field(default="auto", kw_only=True)
     """After the run, train a model at this site alone, to show whether the site has gained. auto: only if that takes
     a few seconds. The result stays at this site."""
+    shows_command: Hidden[bool] = field(default=True, kw_only=True)
+    """Whether a hub tells how others join. That of a script has done so before its course begins."""
     tuning: Hidden[HubTuning] = field(default_factory=HubTuning, kw_only=True)
     """See Hosting."""
     trial: Hidden[AnnouncedTrial | None] = field(default=None, kw_only=True)

@@ -152,6 +152,8 @@ class TrainerNode:
     def _show_command(self) -> None:
         """Show on the page how others join. A hub may wait for them before its course is complete."""
         board, node, options = self._process.board, self.node, self._options
+        if not options.shows_command:
+            return
         if options.invite:  # the invitation itself contains the network key
             board.command = "p2pfl join INVITATION"
         elif node.addresses and not options.peers:

@@ -5,15 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.app.runs.script_folders import member_folder
+from safetensors import SafetensorError
+from safetensors.numpy import load_file
+
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.script_folders import course_runs, member_folder
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
+from p2pfl.host.status.status_file import is_in_group
+from p2pfl.journal.json_lines import object_of
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
+from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["StoredModel", "stored_model"]
@@ -25,7 +32,7 @@ _OTHER_HOST = "take the model from another host's folder"
 class StoredModel:
     """The tensors that the members of a run have shared."""
 
-    run: StoredGroupRun
+    home: Path
     tensors: Tensors
     description: str
     """Such as "the global model after 12 rounds"."""
@@ -36,7 +43,13 @@ class StoredModel:
 
 def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
     """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError."""
-    run = _only_run(member_folder(path))
+    member = member_folder(path)
+    if course_runs(member) and not is_in_group(member):
+        runs = ", ".join(str(each.parent) for each in course_runs(path))
+        require(len(course_runs(path)) <= 1, f"{path} has several runs; name one of {runs}")
+        require(round is None and loop is None, f"{path} has only the final model; leave out round and loop")
+        return _final_model(member)
+    run = _only_run(member)
     try:
         state = run.state()
     except JournalError as error:
@@ -45,7 +58,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
         result = _only_tree(run, state)
         require(round is None and loop is None, f"{run.path} has not called group.rounds; leave out round and loop")
         description = "the pytree of start_from" if result.call.is_start else f"the mean of step {result.step}"
-        return StoredModel(run, _tensors(result, result.content), description, _warnings(run, state, result), [])
+        return StoredModel(run.home, _tensors(result, result.content), description, _warnings(run, state, result), [])
     loops = {each.call.position.stage // 2 + 1: each for each in state.loops}
     loop = max(loops) if loop is None else loop
     require(loop in loops, f"loop is {loop!r}, but {run.path} has only {_numbers('loop', sorted(loops))}; choose one")
@@ -59,7 +72,25 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
         description += f" of loop {loop} of {max(loops)}"
-    return StoredModel(run, _tensors(common, content), description, _warnings(run, state, common), [*older.values()])
+    return StoredModel(
+        run.home, _tensors(common, content), description, _warnings(run, state, common), [*older.values()]
+    )
+
+
+def _final_model(folder: Path) -> StoredModel:
+    """That of a script's course."""
+    try:
+        arrays = load_file(folder / "model.safetensors")
+    except FileNotFoundError:
+        raise ConfigError(f"{folder} has no model, since its run is unfinished; resume it, or {_OTHER_HOST}") from None
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
+    shape = CourseShape(object_of(folder / "course.json"))
+    is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
+    specs = [spec_of(name, array) for name, array in arrays.items()]
+    tensors = Tensors(specs, [bytes_of(array).data for array in arrays.values()])
+    warnings = [f"each node ends with its own model, and this is the one in {folder}"] * is_own
+    return StoredModel(folder, tensors, "the final model, in float32", warnings, [])
 
 
 def _only_run(path: Path) -> StoredGroupRun:

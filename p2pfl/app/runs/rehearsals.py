@@ -73,3 +73,13 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """False after an error or Ctrl-C."""
     notes: list[str] = []
     """Sentences on what may make the results misleading."""
+    course: str = ""
+    """The algorithm and the topology, unless the members were peers."""
+    coordinator_bytes: int = 0
+    """All that the nodes without a script have sent."""
+    costs: dict[int, tuple[float, int]] = {}
+    """By the rounds of the last loop, from 1: the virtual time and the bytes of all nodes up to their means."""
+
+    @property
+    def sent_bytes(self) -> int:
+        return self.coordinator_bytes + sum(site.sent_bytes for site in self.sites)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
+import re
 from pathlib import Path
 
 import msgspec
@@ -12,27 +14,56 @@ from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.host.status.status_file import is_in_group, is_of_group
 
-__all__ = ["MEMBER_KEY", "is_launched", "is_of_script", "member_folder", "members_in", "read_rehearsal", "scripts_in"]
+__all__ = [
+    "COURSE_RUN",
+    "MEMBER_KEY",
+    "course_home",
+    "course_runs",
+    "is_launched",
+    "is_of_script",
+    "member_folder",
+    "members_in",
+    "read_rehearsal",
+    "scripts_in",
+]
 
 MEMBER_KEY = "identity.key"
 """A launched member has this file. A simulated one has none, since its identity follows from the seed."""
+COURSE_RUN = "course"
+"""The run folder within `course_home`."""
+_COURSES = "courses"
+
+
+def course_home(member: Path, run: str) -> Path:
+    """The folder in which a node keeps a run of a script that is a course."""
+    is_plain = re.fullmatch(r"[a-z0-9][a-z0-9_.-]{0,99}", run)  # some file systems ignore the case
+    return member / _COURSES / (run if is_plain else f"_{run and hashlib.sha256(run.encode()).hexdigest()[:16]}")
+
+
+def course_runs(path: Path) -> list[Path]:
+    """The run folders of a script's courses that a path has or is, the latest first."""
+    found = (*path.glob(f"{_COURSES}/*/{COURSE_RUN}"), path / COURSE_RUN, path)
+    homes = (each for each in found if each.absolute().parent.parent.name == _COURSES and each.name == COURSE_RUN)
+    begun = {each: file.stat().st_mtime for each in homes if (file := each / "metrics.jsonl").is_file()}
+    return sorted(begun, key=begun.__getitem__, reverse=True)
 
 
 def members_in(folder: Path) -> list[Path]:
     """The folders of the members, without those of baselines."""
-    return [path for path in sorted(folder.glob("site-[0-9]*/*")) if is_of_group(path)]
+    return [path for path in sorted(folder.glob("site-[0-9]*/*")) if is_of_group(path) or course_runs(path)]
 
 
 def is_of_script(path: Path) -> bool:
-    """Whether `p2pfl simulate` or `p2pfl launch` has run a script in this folder."""
+    """Whether `p2pfl simulate` or `p2pfl launch` has run a script in this folder, or a node the course of one."""
     has_record = os.path.isfile(path / REHEARSAL)  # noqa: PTH113 - `is_file` fails in a folder of another user
     members = members_in(path) or members_in(path / "alone")  # the baselines run first
-    return (has_record or bool(members)) and not is_in_group(path)
+    return (has_record or bool(members or course_runs(path))) and not is_in_group(path)
 
 
 def is_launched(path: Path) -> bool:
     """Whether this is the folder of a script whose members were processes, on real time."""
-    return is_of_script(path) and any((member / MEMBER_KEY).exists() for member in members_in(path))
+    has_keys = any((member / MEMBER_KEY).exists() for member in members_in(path))
+    return is_of_script(path) and (has_keys or bool(course_runs(path)))
 
 
 def scripts_in(root: Path) -> list[Path]:
@@ -65,13 +96,18 @@ def member_folder(path: Path) -> Path:
     """For a script's folder, that of the member with the last model. Any other path stays. Raises ConfigError."""
     if not is_of_script(path):
         return path
+    for node in (path, *path.glob("coordinator/*")):
+        if runs := course_runs(node):
+            return runs[0]
     rehearsal = read_rehearsal(path)
     if rehearsal is None:
         members = members_in(path)
         require(bool(members), f"{path} has only baselines so far; wait for its simulation, or start it again")
-        return max(members, key=_progress)
+        return member_folder(max(members, key=_progress))
     require(bool(rehearsal.member), f"{path} has no model, since no member has joined a run; simulate the script again")
     member = path / rehearsal.member
+    if runs := course_runs(member):
+        return runs[0]
     require(is_in_group(member), f"{member} is no member's folder; name another one in {path}, or simulate again")
     return member
 

@@ -285,7 +285,7 @@ class _FollowingGroup(_Following):
     def __init__(self, name: str, path: Path) -> None:
         from p2pfl.group.status.history_file import HistoryReader  # noqa: PLC0415 - a course needs none
 
-        super().__init__(name, the_group_run(path).home)
+        super().__init__(name, the_group_run(path).home if is_in_group(path) else path)
         self._reader = HistoryReader(self._folder)
 
     def _take_news(self, *, is_last: bool) -> None:
@@ -304,7 +304,8 @@ class _FollowingGroup(_Following):
 
 def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     """Follow a run until standard input ends. Yields sentences for the user, each with "note" or "warning"."""
-    following = _FollowingGroup(name, folder) if is_in_group(folder) else _FollowingCourse(name, folder)
+    has_history = is_in_group(folder) or (folder / "group.history.jsonl").exists()
+    following = _FollowingGroup(name, folder) if has_history else _FollowingCourse(name, folder)
     ended, told, failing = False, False, False
     while not ended:
         try:

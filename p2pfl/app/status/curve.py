@@ -45,6 +45,11 @@ class MetricCurve:
         self.points: list[CurvePoint] = []
         self._gap = 1  # the fewest rounds between two points
 
+    def add_any(self, round: int, metrics: Mapping[str, object]) -> None:
+        """`add`, for numbers that a script has named."""
+        self._preferred = tuple(dict.fromkeys((*self._preferred, *metrics)))[:_MAX_POINTS]
+        self.add(round, metrics)
+
     def add(self, round: int, metrics: Mapping[str, object]) -> None:
         """Add a round. The curve begins anew if it has a more telling metric than the rounds before."""
         found = {name: value for name, value in metrics.items() if isinstance(value, float) and math.isfinite(value)}

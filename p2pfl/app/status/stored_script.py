@@ -11,10 +11,11 @@ from pathlib import Path
 from p2pfl.app.runs.group_runs import group_runs, rows_of_history
 from p2pfl.app.runs.rehearsal_text import summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
-from p2pfl.app.runs.script_folders import is_launched, member_folder, members_in, read_rehearsal
+from p2pfl.app.runs.script_folders import course_runs, is_launched, member_folder, members_in, read_rehearsal
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.status.stored_group import group_result, group_status
 from p2pfl.group.status.curves import PooledCurves
+from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult
 from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
@@ -40,10 +41,22 @@ def script_result(folder: Path, name: str) -> Result:
     status.detail = f"The numbers are those of {rehearsal.rows}."
     status.ends = (folder / REHEARSAL).stat().st_mtime
     status.verdict = summary_lines(rehearsal)
-    totals = {"virtual_seconds": rehearsal.virtual_seconds, "bytes": sum(site.sent_bytes for site in rehearsal.sites)}
+    totals = {"virtual_seconds": rehearsal.virtual_seconds, "bytes": rehearsal.sent_bytes}
     report = totals if rehearsal.has_ended else {}
     rows = rows_of_history(rehearsal.history)
-    return Result(folder, name, _SIMULATED, rows, report, group=status, rehearsal=rehearsal, measured_on=rehearsal.rows)
+    for row in rows:
+        if (cost := rehearsal.costs.get(row["round"])) is not None:
+            row["virtual_seconds"], row["bytes"] = cost
+    return Result(
+        folder,
+        name,
+        rehearsal.course or _SIMULATED,
+        rows,
+        report,
+        group=status,
+        rehearsal=rehearsal,
+        measured_on=rehearsal.rows,
+    )
 
 
 def with_baselines(result: Result) -> list[Result]:
@@ -69,6 +82,8 @@ def _has_rounds(history: Sequence[PooledNumber]) -> bool:
 
 def _of_furthest_member(folder: Path, name: str) -> Result:
     member = member_folder(folder)
+    if course_runs(member):
+        return _of_course(member, name)
     if group_runs(member):
         result = group_result(member, name)
     else:
@@ -82,6 +97,18 @@ def _of_furthest_member(folder: Path, name: str) -> Result:
     status.sentence = [Phrase(f"Not finished, after {counted(status.round, own.group.unit)}")]
     status.detail = f"The simulation is still running or was killed, so it has no {REHEARSAL} with its summary."
     return dataclasses.replace(result, course=_SIMULATED, report={}, group=status)
+
+
+def _of_course(folder: Path, name: str) -> Result:
+    """The results of a course, whose metrics are the numbers that its script has pooled."""
+    result = Result.read(folder, name, may_be_empty=True)
+    reader = HistoryReader(folder.parent)
+    reader.update()
+    rows = {row["round"]: row for row in result.rows}
+    for row in rows_of_history(reader.history.numbers()):
+        row["metrics"].pop(MEAN, None)
+        rows[row["round"]] = {**rows.get(row["round"], {}), **row}
+    return dataclasses.replace(result, rows=[rows[round] for round in sorted(rows)])
 
 
 def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeStatus:

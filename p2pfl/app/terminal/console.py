@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
     from rich.table import Table
 
-__all__ = ["Display", "plain_console", "spread_table", "table", "writing"]
+__all__ = ["Display", "LoggedDisplay", "plain_console", "spread_table", "table", "writing"]
 
 log = logging.getLogger("p2pfl.app")
 _WIDE = 240
@@ -139,6 +139,17 @@ class Display:
         self._log = None
         if self._live:
             self._progress.stop()
+
+
+class LoggedDisplay(Display):
+    """For a node within another program, which owns stdout."""
+
+    def __init__(self) -> None:
+        super().__init__(as_json=False, total=0, quiet=True)
+
+    def line(self, text: str) -> None:
+        level = logging.WARNING if text.startswith("WARNING") else logging.INFO
+        logging.getLogger("p2pfl.events").log(level, "%s", printable(text))
 
 
 def plain_console(*, stderr: bool = False) -> Console:

@@ -72,6 +72,15 @@ class GroupOptions:
     noise: NoisyTraining | None = None
     is_simulated: bool = False
     """Whether the limits of the policy go by the event loop's clock, and not by the wall clock."""
+    course: Path | None = None
+    course_settings: Mapping[str, Any] = field(default_factory=dict)
+    seat: int | None = None
+    """For these three, see HostSettings."""
+
+    @property
+    def has_course(self) -> bool:
+        """Whether the command has chosen another topology than that among peers."""
+        return self.course is not None or bool(self.course_settings)
 
 
 @dataclass(slots=True)

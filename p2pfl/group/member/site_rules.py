@@ -14,7 +14,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import read_policy
 
-__all__ = ["RowsUncounted", "checked_policy"]
+__all__ = ["RowsUncounted", "checked_policy", "given_policy"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
 
     Raises ConfigError if it cannot be read, and PolicyError if the group cannot keep it.
     """
-    policy = given if isinstance(given, Policy) else _read(given)
+    policy = given_policy(given)
     if not policy.takes_record_noise:
         raise PolicyError(
             "the policy has epsilon_max, but a group has no client-level differential privacy; allow RecordNoise "
@@ -47,13 +47,18 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
             "pass a policy without it"
         )
     if policy.sum_rules and not is_masked:
-        raise PolicyError(f"the policy has {policy.sum_rules[0]}, which needs masked sums; remove masked=False")
+        raise PolicyError(
+            f"the policy has {policy.sum_rules[0]}, which needs masked sums; remove masked=False or --unmasked"
+        )
     if policy.sessions_per_hour and not has_folder:
         raise PolicyError("the policy has sessions_per_hour, whose count must survive a restart; pass a folder")
     return policy
 
 
-def _read(path: object) -> Policy:
+def given_policy(path: object) -> Policy:
+    """`checked_policy` without the checks."""
+    if isinstance(path, Policy):
+        return path
     if not (path is None or isinstance(path, str | Path)):
         raise ConfigError(f"policy is {path!r:.100}; pass a p2pfl.Policy, or the path of a policy.toml")
     rules = read_policy(path)

@@ -11,17 +11,20 @@ from typing import Any
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.loop.program import checked_name
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.variables import HostSettings, option_of, variable_of
+from p2pfl.group.places.variables import HostSettings, TopologyChoice, option_of, variable_of
 from p2pfl.host.launched import Launched, site_name
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
-__all__ = ["check_size", "on_trial", "placed"]
+__all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed"]
 
 _FOLDER = "state"  # of a member whose script and command name none
 _ARGUMENTS = {"relay": "relays", "allow_file": "allow"}  # of `Group`, where the setting has another name
 _SECURING = ("network_key", "allow", "tls_cert", "tls_key", "tls_ca")
+_OF_CHOICE = ("course", "course_settings", "unmasked")
+_OF_HOSTS = (*_OF_CHOICE, "track")  # a trial replaces the variables that are neither here nor in the next line
+_ALSO_ON_TRIAL = ("run", "policy")
 _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
 
 
@@ -30,6 +33,10 @@ def placed(options: GroupOptions) -> GroupOptions:
     launched = Launched.here()
     if launched is None:
         return _on_host(options, HostSettings.here())
+    course = Path(launched.course) if launched.course else None
+    options = chosen(
+        options, TopologyChoice(course=course, course_settings=launched.settings, unmasked=launched.unmasked)
+    )
     if options.node is not None:
         if options.node.addresses and all(is_loopback(parse_address(each).host) for each in options.peers):
             return options
@@ -38,6 +45,12 @@ def placed(options: GroupOptions) -> GroupOptions:
     trial = on_trial(options, launched.rank, Path(launched.folder))
     listen = (launched.hosts[launched.rank],)
     return replace(trial, peers=launched.hosts, listen=listen, securing={"network_key": launched.network_key})
+
+
+def chosen(options: GroupOptions, choice: TopologyChoice) -> GroupOptions:
+    """The options with the topology of a command."""
+    masked = options.masked and not choice.unmasked
+    return replace(options, course=choice.course, course_settings=choice.course_settings, masked=masked)
 
 
 def check_size(field: str, size: int) -> None:
@@ -51,6 +64,12 @@ def check_size(field: str, size: int) -> None:
 
 def on_trial(options: GroupOptions, index: int, home: Path) -> GroupOptions:
     """The options without any address or key of the script, and with a folder in `home`. The policy stays."""
+    for name, value in HostSettings.here().given.items():
+        require(
+            name not in _OF_HOSTS, f"{variable_of(name)} is only for a host; unset it, or use this command's options"
+        )
+        if name in _ALSO_ON_TRIAL:
+            options = _with_setting(options, name, value)
     return replace(
         options,
         name=site_name(index),
@@ -80,10 +99,14 @@ def _stand_in(folder: str | Path | None) -> str:
 
 def _on_host(options: GroupOptions, settings: HostSettings) -> GroupOptions:
     for name, value in settings.given.items():
-        options = _with_setting(options, name, value)
+        if name not in _OF_CHOICE:
+            options = _with_setting(options, name, value)
+    options = chosen(options, settings)
+    is_placed = options.has_course or settings.seat is None
+    require(is_placed, "--seat is for a course; among peers, a host's index is its place in --peers, so leave it out")
     check_size("the number of peers", len(settings.peers))
     checked_name("run", options.run)
-    if options.folder is None and (settings.peers or settings.track):
+    if options.folder is None and (settings.peers or settings.track or options.has_course):
         return replace(options, folder=_FOLDER)
     return options
 
@@ -93,7 +116,7 @@ def _with_setting(options: GroupOptions, name: str, value: Any) -> GroupOptions:
     argument = _ARGUMENTS.get(name, name)
     monitor = asdict(options.monitor)
     own = {**options.securing, **monitor}.get(argument, getattr(options, argument, None))
-    if own and not _is_same(own, value):
+    if own and not is_same_setting(own, value):
         raise ConfigError(
             f"the script passes another {argument}= to its Group than {option_of(name)} or {variable_of(name)} gives, "
             f"which is {' '.join(value) if isinstance(value, tuple) else value}; leave one of the two out"
@@ -105,7 +128,8 @@ def _with_setting(options: GroupOptions, name: str, value: Any) -> GroupOptions:
     return replace(options, **{argument: value})
 
 
-def _is_same(own: Any, given: object) -> bool:
+def is_same_setting(own: Any, given: object) -> bool:
+    """Whether a script's argument says what a setting of its host says."""
     if isinstance(given, Path):
         return isinstance(own, str | Path) and Path(own).expanduser().resolve() == given.resolve()
     if isinstance(given, tuple):

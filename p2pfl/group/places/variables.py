@@ -3,24 +3,46 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, get_args
+from typing import Annotated, Any, get_args
 
-from p2pfl.errors import require
+import msgspec
+
+from p2pfl.errors import ConfigError, require
 from p2pfl.host.tracker_processes import TrackerName, check_trackers
 
-__all__ = ["HostSettings", "option_of", "variable_of"]
+__all__ = ["HostSettings", "TopologyChoice", "option_of", "variable_of"]
 
+_IN_JSON = {"seat": int, "course_settings": dict[str, Any]}
 _SWITCH = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HostSettings:
+class TopologyChoice:
+    """The options with which each command for a script chooses its topology. Without them, it runs among peers."""
+
+    course: Path | None = None
+    """A course file with the topology and the algorithm. Its settings are options too, also without a file:
+    --topology.family star or ring, --topology.file torus-16, --course.name scaffold, --course.fraction 0.5."""
+    course_settings: Annotated[dict[str, Any], "hidden"] = field(default_factory=dict)
+    """Those options, by their dotted names."""
+    unmasked: bool = False
+    """Turn secure aggregation off, as two sites or a ring need. The leader, the coordinator or the neighbours then see
+    each site's update."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostSettings(TopologyChoice):
     """They stand for the arguments of `Group`. An empty one is not given."""
 
     peers: tuple[str, ...] = ()
-    """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index."""
+    """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index.
+    With a coordinator: its address alone."""
+    name: str = ""
+    """The name of this host. A topology file can reserve a seat for a name."""
+    seat: int | None = None
+    """This host's place in the topology of a course; by default a free one. On a star, it is group.index + 1."""
     listen: tuple[str, ...] = ()
     """This host's address, or a port such as :7700; by default its port in --peers."""
     advertise: tuple[str, ...] = ()
@@ -78,7 +100,8 @@ class HostSettings:
     @property
     def given(self) -> dict[str, Any]:
         """The settings that are not empty, by name."""
-        return {each.name: value for each in fields(HostSettings) if (value := getattr(self, each.name))}
+        values = {each.name: getattr(self, each.name) for each in fields(HostSettings)}
+        return {name: value for name, value in values.items() if value != getattr(HostSettings(), name)}
 
     @property
     def environment(self) -> dict[str, str]:
@@ -97,6 +120,11 @@ def option_of(name: str) -> str:
 
 
 def _parsed(name: str, text: str, default: object) -> Any:
+    if name in _IN_JSON:
+        try:
+            return msgspec.json.decode(text, type=_IN_JSON[name])
+        except msgspec.DecodeError as error:
+            raise ConfigError(f"{variable_of(name)} is {text!r:.100} ({error}); correct it, or unset it") from None
     if isinstance(default, tuple):
         return tuple(text.replace(",", " ").split())
     if isinstance(default, bool):
@@ -108,4 +136,6 @@ def _parsed(name: str, text: str, default: object) -> Any:
 def _text_of(value: object) -> str:
     if isinstance(value, Path):
         return str(value.expanduser().absolute())  # the script may change its working folder
+    if isinstance(value, dict):
+        return msgspec.json.encode(value).decode()
     return " ".join(value) if isinstance(value, tuple) else str(value)

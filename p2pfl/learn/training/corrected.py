@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from p2pfl.errors import require
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.own_module import part_for
 from p2pfl.learn.training.step_hooks import StepArguments, StepHook, require_sgd
 from p2pfl.modules.shards import local_part
 
-__all__ = ["CorrectedSteps"]
+__all__ = ["CorrectedSteps", "MeasuredSteps"]
 
 
 class CorrectedSteps:
@@ -52,6 +55,14 @@ class CorrectedSteps:
         """The number of steps so far. Optimizers that each have a part of the module make one step together."""
         return max(self._steps.values(), default=0)
 
+    def require_steps(self) -> None:
+        """Raise ConfigError if a training has passed the hook by."""
+        require(
+            self.steps > 0,
+            "the algorithm corrects or counts the steps of your optimizer, but has seen none in this round; update the "
+            "model with a class of torch.optim, or use an algorithm such as fedavg",
+        )
+
     def remove(self) -> None:
         """Stop correcting. May be called several times."""
         self._hook.remove()
@@ -80,11 +91,14 @@ class CorrectedSteps:
         for group in optimizer.param_groups:
             ours = [weight for weight in group["params"] if id(weight) in self._names]
             if ours and self._lr is not None:
-                require_sgd(optimizer, group, self._lr, self._momentum, "round.settings")
+                self._check_length(optimizer, group, ours, self._lr)
             found += ours
         for weight in found:
             self._steps[self._names[id(weight)]] += 1
         return found
+
+    def _check_length(self, optimizer: Optimizer, group: Mapping[str, Any], weights: list[Tensor], lr: float) -> None:
+        require_sgd(optimizer, group, lr, self._momentum, "round.settings")
 
     def _correct(self, weights: list[Tensor], scale: Tensor | None) -> None:
         """`scale`: by which a fused optimizer has yet to divide the gradients."""
@@ -107,6 +121,39 @@ class CorrectedSteps:
             return self._drifts[name]
         moved = present.to(torch.promote_types(present.dtype, torch.float32)) - self._starts[name]
         return moved.mul_(self._proximal).add_(self._drifts.get(name, 0.0))
+
+
+class MeasuredSteps(CorrectedSteps):
+    """Takes SGD with any learning rate, schedule and momentum, and measures its steps in plain ones of length `lr`.
+
+    The algorithm then infers a weighted mean of this round's gradients. So the momentum of earlier rounds is dropped.
+    """
+
+    @cached_property
+    def _ways(self) -> dict[int, tuple[float, float]]:
+        """By the id of a weight: its speed and its way so far, if all gradients were 1."""
+        return {}
+
+    def plain_steps(self) -> float:
+        """Raises ConfigError."""
+        self.require_steps()
+        ways = [way for _, way in self._ways.values()] or [self.steps]
+        require(
+            math.isclose(min(ways), max(ways), rel_tol=1e-5),
+            "the algorithm calculates with one length of steps, but the model's layers have different ones; give them "
+            "the same learning rate and momentum, or use an algorithm such as fedavg",
+        )
+        return ways[0]
+
+    def _check_length(self, optimizer: Optimizer, group: Mapping[str, Any], weights: list[Tensor], lr: float) -> None:
+        own_lr, momentum = float(group["lr"]), group.get("momentum", 0.0)
+        require_sgd(optimizer, group, own_lr, momentum, "")
+        for weight in weights:
+            if id(weight) not in self._ways:
+                optimizer.state[weight].pop("momentum_buffer", None)
+            speed, way = self._ways.get(id(weight), (0.0, 0.0))
+            speed = momentum * speed + 1
+            self._ways[id(weight)] = speed, way + speed * own_lr / lr
 
 
 def _dense_copy(gradient: Tensor) -> Tensor:

@@ -29,7 +29,7 @@ from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
+from p2pfl.rounds.finish.events import AgreedInPart, ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import MAX_COUNT, Rank, Stance, Wave, WaveTree
 from p2pfl.rounds.gossip.node import awaited_until
@@ -100,6 +100,7 @@ class Agreeing:
         """`parts`: the tensors that nodes share. `neighbors` gives the seats of the present neighbours."""
         self._settings = context.settings
         self._learner = context.learner
+        self._seats = context.topology.n
         self._parts = parts
         self._neighbors = neighbors
         self._durable = RoundStore(context.journal)
@@ -142,6 +143,8 @@ class Agreeing:
         self._announce(node, ended=True)
         if self._result is not None and (rank := self._result[0]).members > 1:
             node.emit(ModelAgreed(rank.members, rank.digest))
+            if rank.members < self._seats and not (problem or node.members.is_open):
+                node.emit(AgreedInPart(rank.members, self._seats))
         elif self._neighbors() or node.members.is_open:
             problem = problem or "it has agreed with no other node, and keeps its own model"
         if problem:

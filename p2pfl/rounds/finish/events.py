@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["FinalModelMeasured", "ModelAgreed", "ModelRefused", "NotAgreed"]
+__all__ = ["AgreedInPart", "FinalModelMeasured", "ModelAgreed", "ModelRefused", "NotAgreed"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +19,20 @@ class ModelAgreed(Event):
 
     def __str__(self) -> str:
         return f"agreed on the mean of {self.members} models, {self.digest}"
+
+
+@dataclass(frozen=True, slots=True)
+class AgreedInPart(Trouble):
+    """The final model lacks some nodes. Nobody can tell whether they are dead, or have agreed on another one."""
+
+    members: int
+    seats: int
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this final model is the mean of only {self.members} of {self.seats} nodes; the others may have "
+            "ended with another one, so compare the hashes"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from p2pfl.rounds.gossip.group_pace import GroupPace
 from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.steering import STEERED_END, run_steered
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -237,7 +238,9 @@ class Gossiping:
             if await self._turn(node) and (lead := await self._rejoin(node)) is not None:
                 self._clock.began = -math.inf  # no round has begun, so no pause is due
                 continue
-            await run_round(node, self._round)
+            if not await run_steered(node, self._round, run_round):
+                self._stopped = STEERED_END
+                self._stop = self._round
             lead = await self._behind(node)
         await self._part(node)
         self._end(node)

@@ -37,6 +37,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.running_statistics import GossipStatistics
 from p2pfl.rounds.server.server import Best
+from p2pfl.rounds.steering import note_mean
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology
@@ -58,6 +59,8 @@ class MixedModel(NamedTuple):
     """The number of models in the mixture."""
     metrics: Mapping[str, float] = {}
     """Metrics to report with the round."""
+    hidden: Collection[int] = ()
+    """The neighbours whose models are in it without being visible."""
 
 
 class Adapt(Remembering):
@@ -251,6 +254,7 @@ class Stepping(Gossiping, ABC):
             self._steer(metrics, due=due, is_deserted=bool(self._ended) and 2 * (mixture.members - 1) < expected)
         final = bool(self._stopped) or self._round == self._settings.rounds
         await self._durable.commit(node, self._round, self.state(), metrics, final=final)
+        note_mean(node, round, (self._learner.seat, *heard, *mixture.hidden), self.params)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
         if self._stopped:
             node.emit(StoppedEarly(self._round))

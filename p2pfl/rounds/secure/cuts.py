@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
+from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.protocols.cover import most_share_beside
 
@@ -93,6 +94,8 @@ class CutWatch:
 
     def loss(self, node: Node, round: int, most: float, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
+        if steering_of(node) is not None:  # such scripts pool their losses themselves
+            return
         if loss is None or math.isnan(loss):
             cause = "this node has no loss, which counts as 0 in train_loss if others have one"
             self._tell(node, round, "most_loss", cause, "report the loss of each round")

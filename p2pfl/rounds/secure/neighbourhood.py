@@ -179,7 +179,8 @@ class SummingMixer(Stepping):
         self._round = round + 1
         own, _ = self._shares(round, found.seats)
         mixed = torch.lerp(found.mean, shared, own)  # equal entries keep their bits
-        return MixedModel(mixed, {}, len(found.seats) + 1, {"clipped": found.clipped} if found.seats else {})
+        metrics = {"clipped": found.clipped} if found.seats else {}
+        return MixedModel(mixed, {}, len(found.seats) + 1, metrics, found.seats)
 
     # -- our own sum -----------------------------------------------------------------------------------------------
 

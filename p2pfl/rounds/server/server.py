@@ -36,6 +36,7 @@ from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, rescale
 from p2pfl.rounds.server.summed_state import ClientsForgotten, restore_summed
+from p2pfl.rounds.steering import STEERED_END, note_mean, run_steered
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
@@ -151,7 +152,8 @@ class Leader(ABC):
         clock = RoundClock(settings.round_seconds)
         while not self._reason and self._round < self._stop:
             await clock.tick()
-            await self._run_round(node, self._round)
+            if not await run_steered(node, self._round, self._run_round):
+                self._end = EndReason("early", STEERED_END)
         return self._reason
 
     async def _round_model(self) -> None:
@@ -258,6 +260,7 @@ class Leader(ABC):
             self._end = EndReason("early", early)
         self._end = self._end or self._ended()
         await self._commit(node, collected, metrics)
+        note_mean(node, round, collected.senders, self.params)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:

@@ -27,6 +27,7 @@ from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["PolicyCheck"]
 
@@ -51,6 +52,8 @@ class PolicyCheck:
     """Whether the program of this host adds roles to the course."""
     has_own_noise: bool = False
     """See `SiteFacts.own_noise`."""
+    own_kinds: frozenset[Reveals] = frozenset()
+    """The kinds of messages that a script's own calls add to those of the course."""
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
         """The rules that a course breaks. Those that only warn count once the seat is known.
@@ -63,7 +66,7 @@ class PolicyCheck:
             self.trial = offered.trial
         found = breaches(self.options, terms.with_train(self.own_train), replace(site, own_noise=self.has_own_noise))
         if not any(breach.binding for breach in found):
-            kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains)
+            kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains) - self.own_kinds
             requires_protection = None in kinds
             # The types of a course's own algorithm could not be told from those of the roles.
             self.node.dispatch.allows_own_types = (

@@ -25,11 +25,12 @@ from p2pfl.app.host.service.site_access import REVISIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
 from p2pfl.app.status.monitor import Monitor
-from p2pfl.app.terminal.console import Display
+from p2pfl.app.terminal.console import Display, LoggedDisplay
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
 from p2pfl.forks import handle_signals
+from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.host.host import open_host
 from p2pfl.host.interruption import interrupted_by
@@ -60,9 +61,11 @@ class NodeProcess:
         data: str = "",
         resumes: bool = True,
         transport_type: TransportType = None,
+        is_embedded: bool = False,
     ) -> None:
         """`bar`: whether to show a progress bar, which takes over the terminal; `data`: the source of its own data;
-        `resumes`: whether the same command continues its work after an interruption.
+        `resumes`: whether the same command continues its work after an interruption; `is_embedded`: whether it logs
+        in place of printing, unless the options ask for output.
 
         Raises UserError for addresses, keys, trust policies and certificates that cannot work.
         """
@@ -73,6 +76,8 @@ class NodeProcess:
         self._resumes = resumes and not self._previews
         quiet = options.logs.log == "json"
         self.display = Display(as_json=options.json, total=0, quiet=quiet, bar=bar, verbose=options.verbose)
+        if is_embedded and not (options.json or options.verbose):
+            self.display = LoggedDisplay()
         security = options.security()
         identity, held = own_identity(options.identity, _key_owner(options, data))
         with held:  # releases the identity if the node cannot be made
@@ -101,7 +106,7 @@ class NodeProcess:
         """Run the node during the block. Raises PeersLost in the block after too long without any peer."""
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
             stored = self._remembered.keys() - set(self._options.peers) | set(self.node.relay.doors)
-            narrator = Narrator(self.node, self.display, lambda: self.board.tracker.facts, stored)
+            narrator = Narrator(self.node, self._display_of_events(), lambda: self.board.tracker.facts, stored)
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:
@@ -123,6 +128,15 @@ class NodeProcess:
                 raise
             finally:
                 watching.cancel()
+
+    def _display_of_events(self) -> Display:
+        """An embedded node logs its events at their own levels, so its narrator only writes log.txt."""
+        if not isinstance(self.display, LoggedDisplay):
+            return self.display
+        self.node.observe(QuietLog(self.node, self._options.peers, lambda: self.node.seat is not None))
+        silent = Display(as_json=False, total=0, quiet=True)
+        silent.log_to(lambda text, _: self.display.log(text))
+        return silent
 
     def _guarded(self, node: Node) -> AbstractAsyncContextManager[None]:
         """End a block if the node is alone for too long, has a twin, or is removed from the course."""

@@ -54,7 +54,7 @@ class MemberServer:
 
 @contextmanager
 def serving(
-    argv: list[str], path: list[str], environment: Mapping[str, str], stop: threading.Event
+    argv: list[str], path: list[str], environment: Mapping[str, str], stop: threading.Event, further: Sequence[str] = ()
 ) -> Iterator[MemberServer]:
     """Run a server with the libraries of a script. Raises KeyboardInterrupt if `stop` is set while it loads them."""
     most = None
@@ -65,7 +65,7 @@ def serving(
             server = subprocess.Popen(_python("serve()"), stdin=far.fileno(), stdout=2, env=environment)
         with server, orders:
             with _needing_server():
-                orders.send((argv, path, most, _is_fork_safe()))
+                orders.send((argv, path, further, most, _is_fork_safe()))
                 _await_answer(server, orders, stop)
                 most = orders.recv()
             if most is None:
@@ -122,9 +122,9 @@ def serve() -> NoReturn:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     members: set[int] = set()
     try:
-        sys.argv, sys.path[:], most, is_fork_safe = orders.recv()
+        sys.argv, sys.path[:], further, most, is_fork_safe = orders.recv()
         gc.disable()
-        orders.send(preload(most) if is_fork_safe else None)
+        orders.send(preload(most, further) if is_fork_safe else None)
         gc.freeze()  # or each member's collector would copy all shared pages
         gc.enable()
         pipe, *outputs = _fork_members(orders, members)

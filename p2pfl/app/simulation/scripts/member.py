@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
 
-from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
+from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteRecord, node_name
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.turns import Killed, ScriptLoop, outside_of_script
 from p2pfl.app.simulation.scripts.wiring import new_node, signer_of
@@ -22,10 +22,10 @@ from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import Program, TreeCall, read_at_once
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.placing import on_trial
+from p2pfl.group.places.placing import chosen, on_trial
 from p2pfl.group.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
-from p2pfl.host.launched import site_name
 from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
@@ -38,7 +38,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import vector_hash
 
-__all__ = ["GroupPlan", "ScriptStart", "StartPlan", "watch_optimizers"]
+__all__ = ["GroupPlan", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
 
 TreeT = TypeVar("TreeT")
 ResultT = TypeVar("ResultT")
@@ -66,6 +66,8 @@ class StartPlan:
     number: int
     """Counts the starts of this member, from 1."""
     time: float
+    coordinates: CourseRun | None = None
+    """The run that a node without a script serves."""
 
     @property
     def variables(self) -> dict[str, str]:
@@ -105,9 +107,9 @@ class ScriptStart:
         self.plan = plan
         self.turns = turns
         self.signer = signer_of(seed, plan.index)
-        self.new_node = partial(new_node, network, self.signer, site_name(plan.index))
+        self.new_node = partial(new_node, network, self.signer, node_name(plan.index))
         self.clock = turns.loop.time
-        self.entries: list[SimulatedEntry] = []
+        self.entries: list[ProcessEntry[Any]] = []
         """The groups that it is in."""
         self._tell = tell
         self._noise_source = Keyed(seeded_bytes(f"{seed}/noise/{plan.index}/{plan.number}", 32))
@@ -142,7 +144,7 @@ class ScriptStart:
             refuse_in_simulation("a plain `with Group` within asyncio or another thread")
         return self.turns
 
-    def entry(self, options: GroupOptions) -> SimulatedEntry:
+    def entry(self, options: GroupOptions) -> ProcessEntry[Any]:
         if options.node is not None:
             raise UserError("a simulation cannot move a node of your own into its network; let the Group make its node")
         if not isinstance(asyncio.get_running_loop(), ScriptLoop):
@@ -152,10 +154,23 @@ class ScriptStart:
         group = self.plan.group
         options = replace(on_trial(options, self.plan.index, group.folder), peers=group.peers, is_simulated=True)
         self.measure(0)
-        return SimulatedEntry(replace(options, masked=False, policy=Policy()) if group.is_baseline else options, self)
+        if group.is_baseline:
+            return SimulatedEntry(replace(options, masked=False, policy=Policy()), self)
+        options = chosen(options, group.settings)
+        if not options.has_course:
+            return SimulatedEntry(options, self)
+        from p2pfl.app.simulation.scripts.course_member import SimulatedCourseEntry  # noqa: PLC0415 - loads torch
+
+        return SimulatedCourseEntry(options, self)
+
+    def coordinate(self) -> None:
+        """Takes the place of the script at a node without one."""
+        from p2pfl.app.simulation.scripts.course_member import coordinate  # noqa: PLC0415 - loads torch
+
+        self.turns.run(partial(coordinate, self))
 
     def noise_home(self) -> tuple[Path, Source]:
-        return self.plan.group.folder / site_name(self.plan.index) / "privacy", self._noise_source
+        return self.plan.group.folder / node_name(self.plan.index) / "privacy", self._noise_source
 
     def waits(self) -> list[str]:
         """A sentence for each of its nodes that waits."""
@@ -253,7 +268,7 @@ class SimulatedEntry(GroupEntry):
 
     def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         self._has_loop = True
-        return _SimulatedRounds(self._begin_rounds, model, settings, self._start, self.note_step)
+        return SimulatedRounds(self._begin_rounds, model, settings, self._start, self.note_step)
 
     async def call(self, asked: TreeCall[TreeT]) -> TreeT:
         """In a script without `rounds`, each `average` of arrays follows a training."""
@@ -271,11 +286,11 @@ class SimulatedEntry(GroupEntry):
         self.note_step()
         if is_model:
             counted = [known_name(each, self.node.members) for each in self.contributors]
-            start.tell(GroupRecord.note_mean, self._run, self.step, counted)
+            start.tell(GroupRecord.note_mean, self._run, self.step, counted, None)
         return result
 
 
-class _SimulatedRounds(GroupRounds[TreeT]):
+class SimulatedRounds(GroupRounds[TreeT]):
     """Each mean follows a training."""
 
     def __init__(

@@ -62,7 +62,7 @@ def run_member(descriptor: int) -> NoReturn:
     logging.getLogger("p2pfl.events").addFilter(start.forward_warning)
     preloaded = set(sys.modules)
     with on_virtual_time():
-        error = _run_script(turns)
+        error = _run_script(turns, start.coordinate if plan.coordinates else _run_file)
         _clean_up(preloaded, waits_for_threads=error is None)
     turns.end(ScriptEnding() if error is None else ScriptEnding(_traceback_of(error), tuple(_pickles_of(error))))
 
@@ -75,10 +75,14 @@ def _prepare_torch(plan: StartPlan, files: FileWatch, torch: Any) -> None:
     watch_optimizers()
 
 
-def _run_script(turns: _MainThread) -> BaseException | None:
+def _run_file() -> None:
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def _run_script(turns: _MainThread, script: Callable[[], None]) -> BaseException | None:
     """Returns the script's error. A child that the script has forked ends as in any Python."""
     try:
-        runpy.run_path(sys.argv[0], run_name="__main__")
+        script()
     except BaseException as error:
         if not turns.is_current:
             raise

@@ -6,7 +6,7 @@ import ast
 import os
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
@@ -28,14 +28,14 @@ class _OwnCode(Exception):
     """The user's code acts here. It may set a variable that a later import reads, so those are left to the members."""
 
 
-def preload(most: int | None) -> int | None:
-    """Make so many of the imports of the script in `sys.argv`.
+def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
+    """Make so many of the imports of the script in `sys.argv`, and of the `further` modules after them.
 
     An import spoils this process if it fails, starts a thread, or asks which member it is for. The result is then the
     number of the imports before it, and otherwise None.
     """
     asked = _watch_identity()
-    for number, (module, names) in enumerate(_imports(Path(sys.argv[0]))):
+    for number, (module, names) in enumerate([*_imports(Path(sys.argv[0])), *((each, []) for each in further)]):
         if number == most:
             break
         try:

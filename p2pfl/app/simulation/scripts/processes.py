@@ -46,7 +46,7 @@ class ProcessWorld(ScriptWorld):
         self._script = script
         self._server = server
         self._memory = MemoryNeed(len(record.sites))
-        self._router = LetterRouter(self._wire, record.sites)
+        self._router = LetterRouter(self._wire, [*record.sites, *record.coordinators])
         self._parallel = plan.settings.at_once(len(record.sites))
         self._running: dict[SiteRecord, _MemberProcess] = {}  # in the order of their starts, which decides ties
         self._loop.before_jump = self._run_window

@@ -9,14 +9,30 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from p2pfl.app.runs.rehearsals import SimulatedSite
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
-from p2pfl.host.launched import site_name
+from p2pfl.host.launched import coordinator_name, site_name
 
-__all__ = ["GroupRecord", "SiteRecord"]
+__all__ = ["CourseRun", "GroupRecord", "SiteRecord", "node_name"]
 
 _ECHO_SECONDS = 60.0  # in which all members notice the same thing
+
+
+def node_name(index: int) -> str:
+    """A node without a script has the index -1 - its seat."""
+    return site_name(index) if index >= 0 else coordinator_name(-1 - index)
+
+
+class CourseRun(NamedTuple):
+    """What a coordinator must know of the `Group` of its scripts."""
+
+    name: str
+    folder: str
+    masked: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +65,7 @@ class SiteRecord:
 
     @property
     def name(self) -> str:
-        return site_name(self.index)
+        return node_name(self.index)
 
 
 class GroupRecord:
@@ -63,6 +79,10 @@ class GroupRecord:
         self.name = name
         self.is_baseline = name != "together"
         self.sites = [SiteRecord(index) for index in indices]
+        self.coordinators: list[SiteRecord] = []
+        self.on_course: Callable[[CourseRun], None] = lambda run: None
+        self.costs: dict[int, tuple[float, int]] = {}
+        """See `Rehearsal.costs`."""
         self.longest_training = 0.0
         self.progressed_at = 0.0
         """The virtual time at which a member has last got a result."""
@@ -72,6 +92,7 @@ class GroupRecord:
         self._warned_at: dict[str, float] = {}
         self._histories: defaultdict[str, PooledHistory] = defaultdict(PooledHistory)  # by run, in their order
         self._means: dict[tuple[str, int], Sequence[str]] = {}  # the names in each mean of models, by run and step
+        self._shared: dict[tuple[object, ...], PooledResult] = {}  # see `note_own_result`
 
     @property
     def means(self) -> int:
@@ -80,6 +101,9 @@ class GroupRecord:
     @property
     def history(self) -> list[PooledNumber]:
         """That of the last run, from all members."""
+        if self._shared:
+            last = next(reversed(self._histories))
+            return PooledHistory(result for (run, *_), result in self._shared.items() if run == last).numbers()
         return next(reversed(self._histories.values()), PooledHistory()).numbers()
 
     def note_step(self, site: SiteRecord, run: str, step: int) -> None:
@@ -91,12 +115,27 @@ class GroupRecord:
     def note_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
         self._histories[run].add(result)
         if MEAN in result.numbers:
-            self.note_mean(site, run, result.step, result.counted)
+            self.note_mean(site, run, result.step, result.counted, result.round)
 
-    def note_mean(self, site: SiteRecord, run: str, step: int, counted: Sequence[str]) -> None:
+    def note_course(self, site: SiteRecord, run: CourseRun) -> None:
+        self.on_course(run)
+
+    def note_own_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
+        """In a course, each member counts its own steps, and may know only a part of the sites in a round."""
+        key = (run, result.stage, result.round, *result.numbers)
+        known = self._shared.setdefault(key, replace(result, step=len(self._shared) + 1))
+        if MEAN in result.numbers:
+            counted = tuple(sorted({*known.counted, *result.counted}))
+            self._shared[key] = replace(known, counted=counted, numbers={MEAN: len(counted)})
+            self.note_mean(site, run, known.step, counted, result.round)
+            self._means[run, known.step] = counted
+
+    def note_mean(self, site: SiteRecord, run: str, step: int, counted: Sequence[str], round: int | None) -> None:
         if (run, step) not in self._means:
             self._means[run, step] = counted
             self.progressed_at = asyncio.get_running_loop().time()
+            sent = sum(each.sent_bytes for each in (*self.sites, *self.coordinators))
+            self.costs[round or step] = self.progressed_at, sent
             self._on_mean(self)
 
     def note_admission(self, site: SiteRecord, folder: str) -> None:
@@ -135,7 +174,7 @@ class GroupRecord:
 
     def note_warning(self, site: SiteRecord, level: int, text: str) -> None:
         if not self.is_baseline and self.is_news(text, asyncio.get_running_loop().time()):
-            logging.getLogger("p2pfl.events").log(level, "[%d] %s", site.index, text)
+            logging.getLogger("p2pfl.events").log(level, "[%s] %s", site.index if site.index >= 0 else site.name, text)
 
     def is_news(self, warning: str, now: float) -> bool:
         """False if another member has just given a warning in the same words."""

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from statistics import median
 from typing import Any
 
 from p2pfl.app.course.config import with_profile, with_settings
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.course.typed_tables import field_types, readable_tables
+from p2pfl.app.topologies.options import COURSE_TABLES
 from p2pfl.capacity import available_cpus
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.placing import check_size
+from p2pfl.group.places.variables import TopologyChoice
 from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec, speed_of
 from p2pfl.sim.network import NetworkSpec
@@ -20,14 +24,13 @@ from p2pfl.sim.network import NetworkSpec
 __all__ = ["ScriptSettings"]
 
 _OF_COURSES = {
-    "network": ("coordinator_mbps",),
     "devices": ("coordinator_examples_per_second",),
     "availability": ("replaced", "split"),
 }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptSettings:
+class ScriptSettings(TopologyChoice):
     """The members of a simulated group, and their world."""
 
     nodes: int = 4
@@ -54,7 +57,10 @@ class ScriptSettings:
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> ScriptSettings:
         """`settings`: named as on the command line, such as "network.latency_ms". Raises ConfigError."""
-        given = with_settings({}, settings)
+        own = dict(settings)
+        file = own.pop("course") if isinstance(own.get("course"), str | Path) else None
+        of_course = {name: own.pop(name) for name in [*own] if name.partition(".")[0] in COURSE_TABLES}
+        given = with_settings({}, own)
         for table, names in _OF_COURSES.items():
             for name in names:
                 is_given = isinstance(given.get(table), Mapping) and name in given[table]
@@ -62,7 +68,30 @@ class ScriptSettings:
         tables, mistakes = readable_tables(with_profile(given), field_types(ScriptSettings))
         if mistakes:
             raise ConfigError("\n".join(mistakes.values()))
-        return cls(**tables)
+        found = cls(**tables, course=None if file is None else Path(file), course_settings=of_course)
+        if file is not None or of_course:
+            found = found._with_course(has_nodes="nodes" in given)
+        is_used = bool(found.coordinators) or "coordinator_mbps" not in given.get("network", {})
+        require(is_used, "network.coordinator_mbps is for courses with a coordinator; leave it out")
+        return found
+
+    def _with_course(self, *, has_nodes: bool) -> ScriptSettings:
+        """The settings with the whole course in `course_settings`, so that no member reads a file."""
+        from p2pfl.app.topologies.course import chosen_tables, sites_of, with_sites  # noqa: PLC0415 - loads much
+
+        tables = chosen_tables(self.course, self.course_settings)
+        is_sized = bool(tables["topology"].keys() & {"n", "file"})
+        tables = with_sites(tables, None if is_sized and not has_nodes else self.nodes)
+        return replace(self, course=None, course_settings=tables, nodes=len(sites_of(tables)))
+
+    @property
+    def coordinators(self) -> list[int]:
+        """The seats without a script."""
+        if not self.course_settings:
+            return []
+        from p2pfl.app.topologies.course import sites_of  # noqa: PLC0415 - as above
+
+        return sorted(set(range(CourseShape(self.course_settings).seats)) - set(sites_of(self.course_settings)))
 
     def at_once(self, members: int) -> int:
         """The number of processes that may compute at the same time, among so many."""

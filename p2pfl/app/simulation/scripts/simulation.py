@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.rehearsals import REHEARSAL, Baseline, Rehearsal
 from p2pfl.app.simulation.scripts.baselines import ROWS_TOGETHER, alone_baseline, pooled_baseline
 from p2pfl.app.simulation.scripts.fork_server import serving
@@ -81,7 +82,7 @@ class ScriptSimulation:
         require_posix("a simulation of a script")
         defaults = {"PYTHONHASHSEED": str(settings.seed % 2**32), **thread_share(settings.at_once(settings.nodes))}
         environment = {**defaults, **os.environ, SIMULATING: "1"}
-        with serving(script.argv("{rank}"), script.path, environment, self.stop) as server:
+        with serving(script.argv("{rank}"), script.path, environment, self.stop, _modules_of(settings)) as server:
             yield partial(ProcessWorld, script=script, server=server)
 
     @contextmanager
@@ -149,7 +150,14 @@ class ScriptSimulation:
             member=max(record.sites, key=lambda site: (site.reached, site.ended_at is not None)).folder,
             has_ended=has_ended,
             notes=list(self._notes(baselines)),
+            course=self._course_words(),
+            coordinator_bytes=sum(node.sent_bytes for node in record.coordinators),
+            costs=record.costs,
         )
+
+    def _course_words(self) -> str:
+        shape = CourseShape(self._settings.course_settings)
+        return " on ".join(filter(None, (shape.algorithm, shape.topology_file or shape.topology_family)))
 
     def _notes(self, baselines: list[Baseline]) -> Iterator[str]:
         yield from shared_files(self._runs)
@@ -159,3 +167,10 @@ class ScriptSimulation:
             yield from less_training(pooled, together)
         if not self._settings.train_seconds:
             yield "the time of a training is only a guess from its weight; give it with --train-seconds"
+
+
+def _modules_of(settings: ScriptSettings) -> list[str]:
+    """Those that each node of a course would otherwise load for itself."""
+    shape = CourseShape(settings.course_settings)
+    common = ["p2pfl.app.simulation.scripts.course_member", "p2pfl.app.host.model_run"]
+    return [*common, shape.entry.path] if shape.is_built_in else []

@@ -59,7 +59,7 @@ class _ThreadWorld(ScriptWorld):
     ) -> None:
         super().__init__(plan, record)
         seed = plan.settings.seed
-        sites = {signer_of(seed, site.index).peer_id: site for site in record.sites}
+        sites = {signer_of(seed, site.index).peer_id: site for site in (*record.sites, *record.coordinators)}
         self._script = script
         self._switch = switch
         self._owners = owners
@@ -85,7 +85,7 @@ class _ThreadWorld(ScriptWorld):
     async def _live(self, site: SiteRecord, start: _ThreadStart, turns: ScriptThread) -> object:
         if self._is_halted:
             raise asyncio.CancelledError
-        outcome = await turns.serve(partial(self._script.call, turns))
+        outcome = await turns.serve(start.coordinate if start.plan.coordinates else partial(self._script.call, turns))
         error = outcome.exception()
         is_clean_exit = isinstance(error, SystemExit) and not error.code
         if error is not None and not (is_clean_exit or turns.is_killed):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pfl.app.simulation.scripts.record import SiteRecord
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.host.launched import coordinator_name
 from p2pfl.link.memory.delays import SEGMENT_BYTES, Line
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
@@ -26,7 +28,7 @@ class SiteNetwork(Network):
     """The network between the sites of one group."""
 
     def __init__(self, settings: ScriptSettings) -> None:
-        super().__init__(settings.network, settings.seed)
+        super().__init__(settings.network, settings.seed, [*map(coordinator_name, settings.coordinators)])
         breaks_every = settings.network.loss_every_seconds
         self.losses = Losses(breaks_every, settings.seed) if breaks_every else None
 
@@ -52,9 +54,9 @@ def signer_of(seed: int, index: int) -> IdentitySigner:
     return IdentitySigner(Identity.from_seed(seeded_bytes(f"{seed}/identity/{index}", 32)))
 
 
-def new_node(network: MemoryNetwork, signer: IdentitySigner, name: str) -> Node:
+def new_node(network: MemoryNetwork, signer: IdentitySigner, name: str, peers: Sequence[str] = ()) -> Node:
     """A node with the settings of a host, which listens under its name."""
     settings = replace(OF_HOSTS, report_seconds=math.inf)  # nobody can act on a wait, and the world finds stalls
-    node = Node(transport=network.transport(signer=signer), listen=name, name=name, settings=settings)
+    node = Node(transport=network.transport(signer=signer), listen=name, peers=peers, name=name, settings=settings)
     node.announce_pauses()
     return node

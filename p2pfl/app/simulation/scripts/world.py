@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import ABC, abstractmethod
+from contextvars import copy_context
 from typing import Any
 
 from p2pfl.app.simulation.scripts.member import GroupPlan, StartPlan
-from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
+from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteRecord
 from p2pfl.app.simulation.scripts.turns import ScriptLoop
 from p2pfl.app.simulation.scripts.wiring import SiteNetwork
 from p2pfl.host.status.words import span
@@ -48,7 +49,11 @@ class ScriptWorld(ABC):
         self._availability = Availability(settings.availability, settings.seed, settings.nodes)
         self._wire = SiteNetwork(settings)
         self._is_halted = False
+        self._context = copy_context()  # that of no member
         self._failure: asyncio.Future[ScriptFailed] = loop.create_future()
+        self._coordinating: dict[CourseRun, list[asyncio.Task[None]]] = {}
+        record.coordinators = [] if plan.is_baseline else [SiteRecord(-1 - seat) for seat in settings.coordinators]
+        record.on_course = self._start_coordinators
 
     @abstractmethod
     def _start(self, site: SiteRecord, plan: StartPlan) -> asyncio.Future[object]:
@@ -77,13 +82,39 @@ class ScriptWorld(ABC):
                 await asyncio.wait(awaited, timeout=deadline - loop.time(), return_when=asyncio.FIRST_COMPLETED)
                 for host in filter(asyncio.Task.done, living):
                     host.result()
+            await self._await_coordinators()
         finally:
             self._halt()
+            hosts += self._coordinators
             for host in hosts:
                 host.cancel()
             await asyncio.wait(hosts)
         if self._failure.done():
             raise self._failure.result()
+
+    @property
+    def _coordinators(self) -> list[asyncio.Task[None]]:
+        return [task for tasks in self._coordinating.values() for task in tasks if not task.done()]
+
+    def _start_coordinators(self, run: CourseRun) -> None:
+        """They have no outages. Those of a script's next run follow when they have ended."""
+
+        async def coordinate(node: SiteRecord, earlier: list[asyncio.Task[None]]) -> None:
+            if earlier:
+                await asyncio.wait(earlier)
+            await self._run_script(node, math.inf, run)
+
+        if run not in self._coordinating:
+            nodes = self._record.coordinators
+            self._coordinating[run] = [
+                self._loop.create_task(coordinate(node, self._coordinators), context=self._context.copy())
+                for node in nodes
+            ]
+
+    async def _await_coordinators(self) -> None:
+        """They store the final model after the sites have got it."""
+        if self._coordinators and not (self._is_halted or self._loop.interrupted.done()):
+            await asyncio.wait(self._coordinators, timeout=_PARTING_SECONDS)
 
     def _fail(self, failure: ScriptFailed) -> None:
         self._failure.set_result(failure)
@@ -126,11 +157,11 @@ class ScriptWorld(ABC):
             if is_too_late or await self._run_script(site, until) or self._is_halted:
                 return
 
-    async def _run_script(self, site: SiteRecord, until: float) -> bool:
+    async def _run_script(self, site: SiteRecord, until: float, coordinates: CourseRun | None = None) -> bool:
         """Start a script, and kill it at a virtual time. Returns whether it has ended before."""
         now = self._loop.time()
         site.starts += 1
-        life = self._start(site, StartPlan(self._plan, site.index, site.starts, now))
+        life = self._start(site, StartPlan(self._plan, site.index, site.starts, now, coordinates))
         try:
             await asyncio.wait([life], timeout=None if until == math.inf else until - now)
         finally:

@@ -1,0 +1,228 @@
+"""Pools the calls of the scripts by exact sums. The hub adds, or in gossip the lowest seat that a site can reach."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+
+from p2pfl.app.topologies.meeting import ScriptMeeting
+from p2pfl.app.topologies.messages import CallAnswered, CallOutcome, PlaceTold, PooledCall, ScriptPlace, ScriptStage
+from p2pfl.app.topologies.results import ScriptResults
+from p2pfl.errors import CourseError
+from p2pfl.host.interruption import interrupted_by
+from p2pfl.node.connection import Connection
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.sums.exact.messages import bulk
+from p2pfl.sums.protocols.exact import Total
+from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.sums.trees.layout import FLOATS, stored
+
+__all__ = ["TOPIC", "WEIGHT", "CallAdder", "sum_name"]
+
+TOPIC = "script"
+WEIGHT = "weight"
+"""The name of a call's weight in its sum. The leaves have their numbers."""
+_DIAL_SECONDS = 5.0  # for a link to a lower seat, before the next one adds
+_SAMPLE_SECONDS = 0.5  # for a site outside of this round, which may just have been asked
+_SUM_SECONDS = 60.0  # all sites of a sum wait in their call, so only a hung one takes longer
+_LEAST_SECONDS = 300.0  # for a site that is at work, as in a round of a course
+_PATIENT_GAPS = 10  # the same, in the longest time between two calls
+
+
+def sum_name(run: str, place: ScriptPlace) -> str:
+    """Each call is a run of exact sums, so a site answers it for one set of sites only."""
+    return f"{run} {place.stage} {place.round} {place.is_after_mean} {place.calls}"
+
+
+class _HeardPlace(NamedTuple):
+    told: PlaceTold
+    peer: Peer | None = None  # None for this node's own script
+    link: Connection | None = None
+
+    @property
+    def holds(self) -> bool:
+        return self.peer is None or self.link is self.peer.active or self.told.place.stage is ScriptStage.LEFT
+
+    def has_reached(self, place: ScriptPlace) -> bool:
+        """Whether the script waits in the call at this place, or will never make it."""
+        own = self.told.place
+        return own > place or own.stage is ScriptStage.LEFT or (own == place and self.told.call is not None)
+
+
+class CallAdder:
+    """The role that knows where the scripts are, while this node is the one that adds."""
+
+    def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:
+        self.own: PlaceTold | None = None
+        """The place of this node's script, if it has one."""
+        self.answer: CallOutcome | None = None
+        """The last one for that script."""
+        self._meeting = meeting
+        self._results = results
+        self._node = meeting.node
+        self._course = meeting.course
+        self._clock = asyncio.get_running_loop().time
+        self._heard: dict[Peer, _HeardPlace] = {}
+        self._answered: dict[int, _HeardPlace] = {}  # by seat, like the next two
+        self._late: dict[int, _HeardPlace | None] = {}  # not awaited again until they move
+        self._missed_since: dict[int, float] = {}
+        self._opened: dict[ScriptPlace, float] = {}
+        self._last_closed = self._clock()
+        self._longest_gap = 0.0
+
+    def chosen(self) -> str | None:
+        """The id of the node that adds for this one; None while there is no link to it."""
+        node = self._node
+        facts = self._meeting.home.facts
+        for seat in range(facts.seat):
+            peer = node.at(seat) if seat else node.peer(facts.hub)
+            if peer is not None and peer.connected:
+                self._missed_since.pop(seat, None)
+                return peer.id
+            if self._course.has_server or node.seat is None:
+                return None
+            node.want([seat])
+            if seat not in self._missed_since:
+                self._missed_since[seat] = self._clock()
+                asyncio.get_running_loop().call_later(_DIAL_SECONDS + _SAMPLE_SECONDS, node.notify_change)
+            if self._clock() < self._missed_since[seat] + _DIAL_SECONDS:
+                return None
+        return node.id
+
+    @PlaceTold.handler
+    def place(self, told: PlaceTold, peer: Peer) -> None:
+        if told.run == self._meeting.home.facts.run:
+            self._heard[peer] = _HeardPlace(told, peer, peer.active)
+            self._node.notify_change()
+
+    def _places(self) -> dict[int, _HeardPlace]:
+        found = {self._meeting.seat_of(peer): heard for peer, heard in self._heard.items() if heard.holds}
+        if self.own is not None:
+            found[self._meeting.seat] = _HeardPlace(self.own)
+        return {seat: found[seat] for seat in self._course.sites if seat in found}
+
+    async def serve(self) -> None:
+        """Begin the loop and answer calls, whenever the sites are ready."""
+        while True:
+            looked = self._node.changes
+            places = self._places() if self.chosen() == self._node.id else {}
+            self._begin_loop(places)
+            waiting = {
+                seat: each for seat, each in places.items() if each.told.call and self._answered.get(seat) != each
+            }
+            wake = math.inf
+            for place in sorted({each.told.place for each in waiting.values()}):
+                callers = {seat: each for seat, each in waiting.items() if each.told.place == place}
+                wake = min(wake, await self._serve_call(place, callers))
+            await change_by(self._node, looked, wake)
+
+    def _begin_loop(self, places: dict[int, _HeardPlace]) -> None:
+        counts = Counter(each.told.rounds for each in places.values() if each.told.rounds is not None)
+        if self._meeting.home.facts.rounds is None and counts.total() >= self._needed:
+            self._meeting.begin(counts.most_common(1)[0][0])
+
+    def awaited_for_loop(self) -> str:
+        if self._meeting.seat:
+            return "all sites to reach group.rounds"
+        places = self._places()
+        ready = sum(each.told.rounds is not None for each in places.values())
+        return f"{self._needed} sites to reach group.rounds; {len(places)} are linked, and {ready} have reached it"
+
+    @property
+    def _needed(self) -> int:
+        """The sites without which a run does not begin."""
+        return self._course.shape.settings.min_clients or len(self._course.sites)
+
+    async def outlast(self) -> None:
+        """Wait until no script needs this node to add."""
+        with self._node.waiting("the end of the other sites' scripts"):
+            while self.chosen() == self._node.id:
+                if (deadline := self._deadline(ScriptPlace(ScriptStage.LEFT))) <= self._clock():
+                    return
+                await change_by(self._node, self._node.changes, deadline)
+
+    async def _serve_call(self, place: ScriptPlace, callers: dict[int, _HeardPlace]) -> float:
+        """Returns the time at which to try again."""
+        [(call, _)] = Counter(each.told.call for each in callers.values() if each.told.call).most_common(1)
+        if (outcome := self._results.at(place, call)) is None:
+            if (deadline := self._deadline(place)) > self._clock():
+                return deadline
+            adding = {seat: each for seat, each in callers.items() if each.told.call == call and each.told.adds}
+            outcome = await self._added(CallOutcome(place, call), adding)
+            await self._results.keep(outcome)
+            self._longest_gap = max(self._longest_gap, self._opened.pop(place) - self._last_closed)
+            self._last_closed = self._clock()
+        self._answered |= callers
+        answer = CallAnswered(replace(outcome, content=b""), bulk(outcome.content))
+        self._node.spawn(self._node.tell_all([each.peer for each in callers.values() if each.peer], answer))
+        if self._meeting.seat in callers:
+            self.answer = outcome
+            self._node.notify_change()
+        return math.inf
+
+    def _deadline(self, place: ScriptPlace) -> float:
+        """The time until which some site may still come to this place."""
+        places = self._places()
+        if self._meeting.home.facts.rounds is None:
+            self._opened[place] = self._clock()
+            return math.inf if sum(each.has_reached(place) for each in places.values()) < self._needed else 0.0
+        opened = self._opened.setdefault(place, self._clock())
+        deadline = 0.0
+        for seat in self._course.sites:
+            heard = places.get(seat)
+            if (heard is not None and heard.has_reached(place)) or (seat, heard) in self._late.items():
+                continue
+            seconds = self._patience(heard and heard.told.place, place, gap=opened - self._last_closed)
+            if opened + seconds <= self._clock() and seconds > _SAMPLE_SECONDS:
+                self._late[seat] = heard
+            deadline = max(deadline, opened + seconds)
+        return deadline
+
+    def _patience(self, theirs: ScriptPlace | None, place: ScriptPlace, gap: float) -> float:
+        """The seconds for a site that is behind a call, or has no link."""
+        is_near = theirs is not None and replace(theirs, calls=place.calls) == place
+        if place.is_in_round and not (is_near or self._course.is_in_step):
+            return _SAMPLE_SECONDS
+        if theirs is None or (place.is_in_round and not theirs.is_in_round):  # its next round may need this call
+            return self._course.shape.settings.rejoin_seconds
+        return max(_LEAST_SECONDS, _PATIENT_GAPS * max(gap, self._longest_gap))
+
+    async def _added(self, blank: CallOutcome, adding: dict[int, _HeardPlace]) -> CallOutcome:
+        node = self._node
+        is_masked = self._course.is_masked
+        if len(adding) < (fewest := FEWEST_MASKED if is_masked else 1):
+            return replace(blank, failure=f"it needs {fewest} sites with a weight, and has {len(adding)}")
+
+        async def loss() -> CourseError:
+            await wait_while(node, lambda: all(each.holds for each in adding.values()), _SUM_SECONDS)
+            return CourseError("a site was lost during the sum")
+
+        ids = tuple(node.id if each.peer is None else each.peer.id for each in adding.values())
+        adder = SumAdder(node, sum_name(self._meeting.home.facts.run, blank.place), TOPIC, ids, masked=is_masked)
+        try:
+            async with interrupted_by(loss):
+                total = await adder.total(b"")
+            return replace(blank, seats=tuple(adding), ids=ids, content=_content(blank.call, total))
+        except CourseError as error:
+            return replace(blank, failure=str(error))
+
+
+def _content(call: PooledCall, total: Total) -> bytes:
+    """The result as a flat tree. Raises CourseError."""
+    content = call.layout.blank()
+    try:
+        [divisor] = total.reals[WEIGHT] if call.operation == "average" else [1]
+        for number, (leaf, entries) in enumerate(call.layout.views(content)):
+            values = [each / divisor for each in total.reals[str(number)]]
+            is_float = leaf.dtype in FLOATS
+            entries[:] = stored(np.array(values, np.float64), leaf.dtype) if is_float else [*map(round, values)]
+    except (ArithmeticError, KeyError, ValueError):
+        raise CourseError("the sum does not fit the types of the pytree") from None
+    return content.tobytes()

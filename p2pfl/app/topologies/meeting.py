@@ -1,0 +1,192 @@
+"""Gives a script its seat before there is a course, and spreads the number of rounds and an early end.
+
+A script reads `group.index` and pools numbers before it has a model. The course can begin only at `group.rounds`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from p2pfl.app.host.joining.listed_seats import users_host_list
+from p2pfl.app.host.joining.seats import Join, SeatAllocator
+from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.app.topologies.messages import RunNews, ScriptSeated, SeatScript
+from p2pfl.app.topologies.record import RunHome
+from p2pfl.consensus.founding import SETTLE_SECONDS
+from p2pfl.consensus.settings import disagreement
+from p2pfl.errors import ConfigError, LinkError, RemoteError, require
+from p2pfl.journal.journal import Journal
+from p2pfl.node.connection import Connection
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.text import plain
+from p2pfl.wire.message import Message
+
+__all__ = ["ScriptMeeting", "keep_told"]
+
+_ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
+_RUN_BYTES = 12
+_ANEW = "give all sites another name in run=, and start a coordinator with --fresh"
+
+
+async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:
+    """Send each peer its message whenever that has changed, and again over a new link. It looks after each change."""
+    told: dict[Peer, tuple[Connection | None, Message]] = {}
+    while True:
+        looked = node.changes
+        before, told = told, {peer: (peer.active, message) for peer, message in letters()}
+        for peer, (link, message) in told.items():
+            if before.get(peer) != (link, message):
+                node.spawn(node.tell_all([peer], message))
+        await node.change(looked)
+
+
+class ScriptMeeting:
+    """The role that knows the facts of a run. The node in seat 0, the hub, decides them."""
+
+    def __init__(self, node: Node, course: ScriptCourse, home: RunHome, options: NodeOptions) -> None:
+        """Raises ConfigError if the folder has this run with another course."""
+        self.node = node
+        self.course = course
+        self.home = home
+        self.is_over = False
+        """Whether the course has ended at this node."""
+        self._options = options
+        self._seats: SeatAllocator | None = None  # at the hub
+        self._heard: dict[Peer, RunNews] = {}  # until `spread` takes it, which needs a seat
+        facts = home.facts
+        if facts.run and (said := disagreement(course.settings, facts.settings)):
+            raise ConfigError(f"{home.path} has this run with other settings ({said}); restore them, or {_ANEW}")
+        is_same = not facts.run or options.seat in (None, facts.seat)
+        require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
+
+    @property
+    def seat(self) -> int:
+        return self.home.facts.seat
+
+    def seat_of(self, peer: Peer) -> int | None:
+        """Until the course has begun, only the hub knows the seats."""
+        return peer.seat if self._seats is None else self._seats.seat_of(peer.id)
+
+    async def take_seat(self, name: str | None) -> None:
+        """`name`: that of the run in this node's script; None at a coordinator. Raises ConfigError."""
+        node = self.node
+        if not self.home.facts.run:
+            wanted = await self._wanted_seat()
+            if wanted == 0:
+                self._found(name)
+            else:
+                await self._ask_hub(SeatScript(self.course.settings, name, self._options.name, wanted))
+        if self.seat == 0:
+            journal = Journal(self.home.disk, self.home.facts.run)
+            self._seats = SeatAllocator("", self.course.shape.seats, 0, {}, node.members, journal, self._options.gone)
+            self._seats.linked = lambda peer_id: node.peer(peer_id).connected
+        node.notify_change()
+
+    async def _wanted_seat(self) -> int | None:
+        options = self._options
+        named = [seat for seat, name in self.course.names.items() if name == options.name]
+        if options.seat is not None or named:
+            return named[0] if options.seat is None else options.seat
+        if not options.peers:
+            return None if options.is_invited else 0
+        if self.course.coordinators or not self.node.addresses:
+            return None
+        hosts = users_host_list(self.node, options)
+        await wait_while(  # it finds itself by dialling
+            self.node, lambda: hosts.position is None and not all(map(hosts.id_at, hosts.addresses)), SETTLE_SECONDS
+        )
+        return hosts.position
+
+    def _found(self, name: str | None) -> None:
+        if name is None:
+            require(0 not in self.course.sites, "this course has no coordinator; start the script on every host")
+        else:
+            require(0 in self.course.sites, "seat 0 is the coordinator's; give this script its address with --peers")
+        signer = self.node.transport.signer
+        assert signer is not None, "a host has a key"
+        self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings, name=name)
+
+    async def _ask_hub(self, request: SeatScript) -> None:
+        node = self.node
+        hub = 'a coordinator whose course has model.name = "script"' if self.course.coordinators else "the first host"
+        with node.waiting(f"a seat from {hub}"):
+            while True:
+                looked = node.changes
+                for peer in node.peers:
+                    with suppress(LinkError, RemoteError):
+                        answer = await peer.ask(request)
+                        require(not answer.refusal, plain(answer.refusal))
+                        if answer.run and answer.seat in self._seats_for(request):
+                            self.home.update(run=answer.run, hub=peer.id, seat=answer.seat, settings=request.settings)
+                            return
+                await change_by(node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
+
+    def _seats_for(self, request: SeatScript) -> list[int]:
+        seats = self.course.coordinators if request.run is None else self.course.sites
+        return [seat for seat in seats if seat and request.seat in (None, seat)]
+
+    @SeatScript.handler
+    async def seat_script(self, request: SeatScript, peer: Peer) -> ScriptSeated:
+        facts = self.home.facts
+        is_other_run = None not in (request.run, facts.name) and request.run != facts.name
+        if self._seats is None or (is_other_run and self.is_over):  # the hub of the script's next run follows
+            return ScriptSeated()
+        if said := disagreement(request.settings, facts.settings):
+            return ScriptSeated(refusal=f"the hub has another course ({said}); give all nodes the same options")
+        if is_other_run:
+            return ScriptSeated(
+                refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {_ANEW}"
+            )
+        refusal = "the course has no such seat for this kind of node; leave --seat out, and give a site its script"
+        for seat in self._seats_for(request):
+            answer = await self._seats.join(Join("", request.name, seat), peer)
+            if answer.seat is not None:
+                self.home.update(name=self.home.facts.name if request.run is None else request.run)
+                return ScriptSeated(facts.run, answer.seat)
+            refusal = answer.refusal if request.seat is not None else "all seats are taken; raise topology.n"
+        return ScriptSeated(refusal=refusal)
+
+    # -- news --------------------------------------------------------------------------------------------------------
+
+    def begin(self, rounds: int) -> None:
+        self.home.update(rounds=self.home.facts.rounds or rounds)
+        self.node.notify_change()
+
+    def end_after(self, rounds: int) -> None:
+        """Let the loop end for all. The earliest end counts."""
+        if (end := self.home.facts.end) is None or rounds < end:
+            self.home.update(end=rounds)
+            self.node.notify_change()
+
+    async def spread(self) -> None:
+        """Take news, and keep all peers informed. Raises ConfigError if the hub has left this run."""
+
+        def letters() -> list[tuple[Peer, Message]]:
+            while self._heard:
+                self._take(*self._heard.popitem())
+            facts = self.home.facts
+            news = RunNews(facts.run, facts.rounds, facts.end)
+            return [(peer, news) for peer in self.node.peers]
+
+        await keep_told(self.node, letters)
+
+    def _take(self, peer: Peer, news: RunNews) -> None:
+        facts = self.home.facts
+        if news.run != facts.run:
+            is_needed = peer.id == facts.hub and not (self.is_over or facts.has_left)
+            require(not is_needed, f"the hub has begun another run than that in {self.home.path}; {_ANEW}")
+            return
+        if news.rounds is not None and peer.id == facts.hub:
+            self.begin(news.rounds)
+        if news.end is not None and (peer.id == facts.hub or self.seat_of(peer) is not None):
+            self.end_after(max(0, news.end))
+
+    @RunNews.handler
+    def news(self, news: RunNews, peer: Peer) -> None:
+        self._heard[peer] = news
+        self.node.notify_change()

@@ -1,0 +1,69 @@
+"""What a node stores about the run of a script, beside the run folder of its course."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from p2pfl.errors import JournalError
+from p2pfl.journal.disk import Folder
+
+__all__ = ["RunHome", "ScriptFacts", "digest_of"]
+
+KeptT = TypeVar("KeptT")
+_FACTS = "script.json"
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptFacts:
+    """A node's knowledge of its run."""
+
+    run: str = ""
+    """Its id; empty until this node has a seat."""
+    hub: str = ""
+    """The id of the node in seat 0."""
+    seat: int = 0
+    settings: dict[str, str] = field(default_factory=dict)
+    """See `ScriptCourse.settings`."""
+    name: str | None = None
+    """At the hub: the name that the first script has given to the run."""
+    rounds: int | None = None
+    """Those of the course, once the scripts have reached their loops."""
+    end: int | None = None
+    """The rounds after which a script has ended the loop."""
+    has_left: bool = False
+    """Whether this node has done its part to the end."""
+
+
+class RunHome:
+    """The folder of one run. Its files are small, and each is written before anything depends on it."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises JournalError, as all methods do."""
+        self.path = path
+        self.disk = Folder(path)
+        self.facts = self.read(_FACTS, ScriptFacts) or ScriptFacts()
+
+    def update(self, **changes: Any) -> None:
+        if (facts := replace(self.facts, **changes)) != self.facts:
+            self.disk.store(_FACTS, msgspec.json.encode(facts))
+            self.facts = facts
+
+    def read(self, name: str, kind: type[KeptT]) -> KeptT | None:
+        content = self.disk.read(name)
+        try:
+            return None if content is None else msgspec.json.decode(content, type=kind)
+        except ValueError as error:
+            cure = "restore it from a backup, or give all sites another name in run="
+            raise JournalError(f"{self.path / name} is damaged ({error}); {cure}") from error
+
+    async def write(self, name: str, value: object) -> None:
+        await self.disk.write(name, msgspec.json.encode(value))
+
+
+def digest_of(*values: object) -> str:
+    return hashlib.blake2b(msgspec.json.encode(values), digest_size=12).hexdigest()

@@ -1,0 +1,71 @@
+"""The results that a node of a script's course knows: for `group.history`, for late sites, and for a restart."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import numpy as np
+
+from p2pfl.app.topologies.messages import CallOutcome, PooledCall, ScriptPlace, ScriptStage
+from p2pfl.app.topologies.record import RunHome, digest_of
+from p2pfl.group.loop.recorder import numbers_in
+from p2pfl.group.status.history_file import HistoryFile, HistoryReader
+from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
+from p2pfl.host.launched import site_name
+
+__all__ = ["ScriptResults"]
+
+_RECENT = 64  # outcomes for sites that are some calls behind
+
+
+class ScriptResults:
+    """The folder has each result outside of rounds, and the latest one of each call within them."""
+
+    def __init__(self, home: RunHome, sites: Sequence[int]) -> None:
+        reader = HistoryReader(home.path)
+        reader.update()
+        self.history = PooledHistory(reader.history.results)
+        self.step = max((each.step for each in self.history.results), default=0)
+        self._home = home
+        self._sites = sites
+        self._file = HistoryFile(home.path, self.history, is_equal=not reader.fault)
+        self._recent: dict[ScriptPlace, CallOutcome] = {}
+
+    def latest(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
+        """The stored result of a call, which may be that of another round."""
+        return self._home.read(_file_of(place, call), CallOutcome)
+
+    def at(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
+        found = self._recent.get(place) or self.latest(place, call)
+        return found if found is not None and found.place == place else None
+
+    async def keep(self, outcome: CallOutcome) -> None:
+        place, call = outcome.place, outcome.call
+        if not outcome.seats or self.at(place, call) is not None:
+            return
+        await self._home.write(_file_of(place, call), outcome)
+        self._recent = dict([*self._recent.items(), (place, outcome)][-_RECENT:])
+        content = np.frombuffer(outcome.content, np.uint8)
+        self._add(place, numbers_in(call.layout, content, dict(call.curves)), outcome.seats)
+
+    def note_mean(self, round: int, seats: Collection[int]) -> None:
+        self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats)
+
+    def _add(self, place: ScriptPlace, numbers: dict[str, int | float], seats: Collection[int]) -> None:
+        self.step += 1
+        if numbers:
+            counted = tuple(site_name(index) for index, seat in enumerate(self._sites) if seat in seats)
+            round = place.round + 1 if place.is_in_round else None
+            result = PooledResult(self.step, int(place.stage), round, numbers, counted)
+            self.history.add(result)
+            self._file.add(result)
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def _file_of(place: ScriptPlace, call: PooledCall) -> str:
+    """Within rounds, a site cannot make the node that adds write ever more files by naming its calls."""
+    return (
+        f"result-{digest_of(place.stage, place.is_after_mean, place.calls, None if place.is_in_round else call)}.json"
+    )

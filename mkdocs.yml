@@ -24,6 +24,7 @@ nav:
       - Installing: how-to/install.md
       - Your PyTorch model among peers: tutorials/model.md
       - Simulate, launch and deploy a script: how-to/one-script.md
+      - Choose the topology of a script: how-to/topologies.md
       - Train in rounds (FedAvg, DiLoCo): how-to/rounds.md
       - Optimizers and personalized layers: how-to/local-state.md
       - Curves: how-to/curves.md
@@ -97,6 +98,7 @@ nav:
   - Reference:
       - Commands: reference/commands.md
       - Groups and scripts: reference/groups.md
+      - A script in other topologies: reference/topologies.md
       - Course files: reference/course-files.md
       - Rules and limits of courses: reference/courses.md
       - How a course reads data: reference/data.md

@@ -63,7 +63,8 @@ async def run_steered(node: Node, round: int, run_round: Callable[[Node, int], A
     return True
 
 
-def note_mean(node: Node, round: int, seats: Collection[int], params: Tensor) -> None:
+async def note_mean(node: Node, round: int, seats: Collection[int], params: Tensor) -> None:
     """See Steering."""
     if (steering := steering_of(node)) is not None:
         steering.on_mean(round, seats, params)
+        await asyncio.sleep(0)  # lets its news leave before the next round

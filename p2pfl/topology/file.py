@@ -17,6 +17,7 @@ import json
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, get_type_hints
 
@@ -125,6 +126,7 @@ def load(source: str | Path) -> TopologyFile:
         raise ConfigError(f"{path.name}: {error}") from error
 
 
+@lru_cache(maxsize=4)  # a node asks often, and MATCHA solves for its weights each time
 def loads(text: str) -> TopologyFile:
     """Parse the text of a file. Raises ConfigError.
 

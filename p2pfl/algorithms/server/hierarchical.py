@@ -137,7 +137,7 @@ class Edge(Remembering):
             if collected.mean is None:
                 raise CourseError(collected.failure or "no client of this edge sent an update")
             params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
-            note_mean(node, round, collected.senders, params)
+            await note_mean(node, round, collected.senders, params)
         examples = collected.num_examples or collected.count  # a masked sum with equal weights does not count them
         return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
 

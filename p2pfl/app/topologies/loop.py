@@ -80,7 +80,7 @@ class CourseLoop:
 
     @property
     def place(self) -> LoopPlace:
-        return LoopPlace(str(self._home.path), int(ScriptStage.LOOP), self._home.facts.run)
+        return LoopPlace(str(self._home.path), int(ScriptStage.LOOP), self._home.facts.run, not self._course.is_in_step)
 
     @property
     def _end(self) -> int:
@@ -310,7 +310,5 @@ class CourseLoop:
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         model = "its model is loaded" if is_in_place else "its model is in `rounds.state`, not in your pytree"
-        self._program.warn(
-            f"the run has finished after {self._end} rounds, so no round follows and {model}; pass another name in "
-            "run= to begin anew"
-        )
+        cure = "; pass another name in run= to begin anew" * self._home.facts.has_left
+        self._program.warn(f"the run has finished after {self._end} rounds, so this site gets none and {model}{cure}")

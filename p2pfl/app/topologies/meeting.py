@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import lru_cache
 
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
@@ -166,12 +167,16 @@ class ScriptMeeting:
     async def spread(self) -> None:
         """Take news, and keep all peers informed. Raises ConfigError if the hub has left this run."""
 
+        @lru_cache(maxsize=1)
+        def to_all(relations: int, run: str, rounds: int | None, end: int | None) -> list[tuple[Peer, Message]]:
+            news = RunNews(run, rounds, end)
+            return [(peer, news) for peer in self.node.peers]
+
         def letters() -> list[tuple[Peer, Message]]:
             while self._heard:
                 self._take(*self._heard.popitem())
             facts = self.home.facts
-            news = RunNews(facts.run, facts.rounds, facts.end)
-            return [(peer, news) for peer in self.node.peers]
+            return to_all(self.node.relations, facts.run, facts.rounds, facts.end)
 
         await keep_told(self.node, letters)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -76,6 +77,7 @@ class ScriptSeat:
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=frozenset(kinds))
         self._options = options
         self._tasks: list[asyncio.Task[None]] = []
+        self._context = copy_context()  # a simulation switches to a script's globals for the tasks that it starts
         self._failure: Exception | None = None
 
     @cached_property
@@ -142,7 +144,7 @@ class ScriptSeat:
                     self._failure = error
                 self.node.notify_change()
 
-        self._tasks.append(asyncio.create_task(guarded()))
+        self._tasks.append(asyncio.create_task(guarded(), context=self._context.copy()))
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
         """Wait for a condition whose writers call `notify_change`, but at most so long."""
@@ -182,9 +184,16 @@ class ScriptSeat:
         peers = (self._options.peers or self._options.relays)[:1] if seat else ()  # a list would vote for a hub
         options = self.policy.options = replace(self._options, seat=seat, name=name, peers=peers, track=())
         self.results.history.follow(self._show)
-        await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(nullcontext())
+        await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
         self.meeting.is_over = True
         self.node.notify_change()
+
+    @asynccontextmanager
+    async def _whole_run(self) -> AsyncIterator[None]:
+        """Roles also end when their node stops. Their model must not pass for the final one then."""
+        yield
+        if not self.node.is_running:
+            raise LinkClosed("this node has stopped")
 
     def _show(self, result: PooledResult) -> None:
         if result.round is not None and MEAN not in result.numbers:

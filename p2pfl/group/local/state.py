@@ -76,6 +76,8 @@ class LoopPlace(NamedTuple):
     """None without a folder."""
     stage: int
     origin: str
+    skips_rounds: bool = False
+    """Whether a site gets only some of the rounds by design. That needs no warning."""
 
 
 class LocalState:
@@ -93,6 +95,7 @@ class LocalState:
         self._last_save_seconds = 0.0
         self._has_failed = False  # in the last save
         self._has_told_of_slowness = False
+        self._skips_rounds = False
         self._process = os.getpid()
         self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
 
@@ -102,6 +105,7 @@ class LocalState:
         `tensors`: those of the model. `goes_on`: whether a round follows. Raises ConfigError and JournalError.
         """
         self._rounds = rounds
+        self._skips_rounds = place.skips_rounds
         if place.home is None:
             self._tell(LocalStateUnsaved("local is not saved, since this Group has no folder; pass folder= to keep it"))
             return False
@@ -112,7 +116,7 @@ class LocalState:
             self._tell(LocalStateDamaged(problem))
         if saved is None:
             self._objects.file({})  # what cannot be saved is refused before any training
-            if rounds:
+            if rounds and not place.skips_rounds:
                 self._tell_of_missing(files, rounds)
             return False
         self._objects.load(*saved, tensors, cure=f"delete {files.pattern} to begin the local state anew")
@@ -120,7 +124,7 @@ class LocalState:
         if goes_on:
             self._tell_of_replaced(given)
         lacking = rounds - saved.about["rounds"]
-        if lacking > 0 or (lacking and goes_on):
+        if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
             self._tell_of_distance(lacking, rounds)
         elif goes_on and saved.about["is_cut_short"]:
             self._tell_of_cut(rounds - 1)
@@ -128,7 +132,7 @@ class LocalState:
 
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
-        if number > self._rounds:
+        if number > self._rounds and not self._skips_rounds:
             self._tell_of_distance(number - self._rounds, number)
         self._rounds = number
 

@@ -254,7 +254,7 @@ class Stepping(Gossiping, ABC):
             self._steer(metrics, due=due, is_deserted=bool(self._ended) and 2 * (mixture.members - 1) < expected)
         final = bool(self._stopped) or self._round == self._settings.rounds
         await self._durable.commit(node, self._round, self.state(), metrics, final=final)
-        note_mean(node, round, (self._learner.seat, *heard, *mixture.hidden), self.params)
+        await note_mean(node, round, (self._learner.seat, *heard, *mixture.hidden), self.params)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
         if self._stopped:
             node.emit(StoppedEarly(self._round))

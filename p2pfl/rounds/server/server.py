@@ -260,7 +260,7 @@ class Leader(ABC):
             self._end = EndReason("early", early)
         self._end = self._end or self._ended()
         await self._commit(node, collected, metrics)
-        note_mean(node, round, collected.senders, self.params)
+        await note_mean(node, round, collected.senders, self.params)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:

@@ -80,7 +80,7 @@ TAKEN = [name for name in CATALOGUE if not why_not_own_code(name, hooks=True)]
 def test_every_algorithm_that_join_takes_fits_a_line(name):
     outcome = run(fitting, {"course.name": name, "unmasked": True})
     [(loss, sites)] = set(outcome.results)
-    assert loss < 1 and sites == 4  # it begins at 4
+    assert loss < (3 if name == "fedasync" else 1) and sites == 4  # from over 4; a round of fedasync has one update
     assert outcome.virtual_seconds < 290  # so no call has waited for its deadline
 
 
@@ -293,4 +293,4 @@ def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
     assert [row["course"] for row in rows][1:] == ["fedavg on star", "dpsgd on ring"]
     assert all(30 < row["virtual_seconds"] < 40 and row["bytes"] > 10_000 and row["updates"] == 12 for row in rows)
     page = (tmp_path / "page.html").read_text()
-    assert "loss by virtual" in page and "loss by bytes" in page
+    assert "loss by virtual" in page and "loss by MB" in page

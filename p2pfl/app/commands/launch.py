@@ -47,7 +47,7 @@ class LaunchOptions(TopologyChoice):
 def launch_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError, and CourseError if a script fails."""
     given, settings = with_course_settings(LaunchOptions, arguments, "p2pfl launch")
-    options: LaunchOptions = with_values(LaunchOptions, given)
+    options: LaunchOptions = with_values(LaunchOptions, given | {("course_settings",): settings})
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
     folder = _group_folder(options)
@@ -73,7 +73,9 @@ def launch_command(arguments: list[str]) -> int:
 
 def _group_folder(options: LaunchOptions) -> Path:
     """The folder in which the members of a group make theirs. A script with `p2pfl.join` does not use it."""
-    folder = Path("runs", f"{options.script.stem}-launch-{options.nodes}")
+    chosen = (options.course, *map(options.course_settings.get, ("topology.family", "topology.file", "course.name")))
+    words = "".join(f"-{Path(each).stem}" for each in chosen if each) or "-course" * bool(options.course_settings)
+    folder = Path("runs", f"{options.script.stem}-launch-{options.nodes}{words}")
     if folder.exists() and options.fresh:
         from p2pfl.app.runs.run_folder import name_aside  # noqa: PLC0415 - --help needs no numpy
 

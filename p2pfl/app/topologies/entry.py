@@ -25,6 +25,7 @@ from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.member.site_rules import checked_policy, given_policy
 from p2pfl.host.launched import Launched, coordinator_name
+from p2pfl.host.status.status_file import is_of_group
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
@@ -96,10 +97,9 @@ class CourseEntry(ProcessEntry[CourseProgram]):
 
     @property
     def leader(self) -> str | None:
-        if self.program is None or self.program.leader is not None:
-            return self.program and self.program.leader
-        first = self.node.members.at(self._course.sites[0])
-        return self.node.id if self.index == 0 else first and first.id
+        if self.program is None:
+            return None
+        return self.program.leader or (self.node.id if self.index == 0 else None)
 
     def invitation(self) -> str:
         raise UserError("a site of a course cannot invite; start the coordinator with `p2pfl host`, which does")
@@ -127,6 +127,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
 
     async def _open_site(self) -> None:
         folder = self._folder
+        require(not is_of_group(folder), f"folder: {folder} has runs among peers; name another one with --folder")
         rules = {each.name: getattr(self._policy, each.name) for each in fields(Policy)}
         rules["min_rows"] = self._policy.min_rows or 1  # a weight need not be a number of rows
         options = NodeOptions(

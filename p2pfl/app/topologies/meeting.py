@@ -31,7 +31,7 @@ __all__ = ["ScriptMeeting", "keep_told"]
 
 _ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
 _RUN_BYTES = 12
-_ANEW = "give all sites another name in run=, and start a coordinator with --fresh"
+_ANEW = "begin anew: the sites with another run= or --folder, and a coordinator or `launch` with --fresh"
 
 
 async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:

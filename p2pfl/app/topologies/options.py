@@ -25,7 +25,7 @@ def with_course_settings(
     """The values of the options in `kind`, and the settings of a course by their dotted names; see `given_options`."""
     own = [*takewhile(lambda word: word != "--", arguments)]
     if any(word.startswith(f"--{table}.") for word in own for table in COURSE_TABLES):
-        tables = (_FIELD, Flat[Any], field(default=_tables(own), kw_only=True))
+        tables = (_FIELD, Flat, field(default=_tables(own), kw_only=True))
         kind = make_dataclass(kind.__name__, [tables], bases=(kind,), frozen=True, namespace={"__doc__": kind.__doc__})
     given = given_options(kind, arguments, program, page=page)
     settings = {".".join(path[1:]): given.pop(path) for path in [*given] if path[0] == _FIELD}

@@ -57,7 +57,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
     if is_masked and len(site.hosts) == FEWEST_MASKED - 1:
         raise ConfigError(
             "peers has two hosts, and each could subtract its own value from a masked sum; list a third one, or "
-            "pass masked=False. A later member can list one host"
+            "pass masked=False or --unmasked. A later member can list one host"
         )
     node = site.node
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))

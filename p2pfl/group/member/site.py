@@ -238,6 +238,7 @@ def _taken(folder: Path) -> Iterator[None]:
             make_owned_folder(folder)
             names = sorted(path.name for path in folder.iterdir())
             foreign = [name for name in names if name.startswith("kept-") or name in (SENT, SENT_EARLIER, _SUMS)]
+            foreign += ("a run in another topology" for _ in folder.glob("courses/*/script.json"))
             if foreign and not is_of_group(folder):
                 raise ConfigError(f"folder: {folder} has {foreign[0]}, which no group has written; name another folder")
             create_owned(folder / _LOCK)

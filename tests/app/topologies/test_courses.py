@@ -1,6 +1,8 @@
 """A `Group` whose command names a topology, on virtual time."""
 
+import asyncio
 import json
+import os
 import time
 from pathlib import Path
 
@@ -12,7 +14,9 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import why_not_own_code
-from p2pfl.errors import ConfigError, InvalidTree, PolicyError
+from p2pfl.app.topologies.adder import CallAdder
+from p2pfl.errors import ConfigError, InvalidTree, PolicyError, TooFewMembers
+from p2pfl.sums.exact.adder import SumAdder
 from tests.app.simulation.test_scripts import outage
 from tests.app.topologies import script
 from tests.app.topologies.test_table import SITES, check_results
@@ -294,3 +298,42 @@ def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
     assert all(30 < row["virtual_seconds"] < 40 and row["bytes"] > 10_000 and row["updates"] == 12 for row in rows)
     page = (tmp_path / "page.html").read_text()
     assert "loss by virtual" in page and "loss by MB" in page
+
+
+def test_the_noise_of_a_course_reaches_the_model_and_sites_are_told_that_they_count_equally(caplog):
+    [final] = {final for final, _ in run(counting, STAR | NOISE, arguments=[1]).results}
+    assert final not in (0, 1.5) and "course.weights" in caplog.text
+
+
+def test_a_site_gives_a_value_to_one_set_of_sites_also_after_a_restart(monkeypatch, tmp_path):
+    added = CallAdder._added
+
+    async def again_without_one(self, blank, adding):
+        await added(self, blank, adding)
+        await asyncio.sleep(10)
+        return await added(self, blank, dict([*self._places().items()][1:]))
+
+    monkeypatch.setattr(CallAdder, "_added", again_without_one)
+    restarts = outage(tmp_path, *(f"{site},{change}" for change in ("5,0", "6,1") for site in range(4)))
+    with pytest.raises(TooFewMembers, match="other sites"):
+        run(within(lambda group: group.sum(1)), STAR | restarts)
+
+
+def test_a_masked_site_gives_no_plain_value(monkeypatch):
+    monkeypatch.setattr("p2pfl.app.topologies.adder.SumAdder", lambda *given, masked: SumAdder(*given, masked=False))
+    with pytest.raises(TooFewMembers, match="only to a masked sum"):
+        run(within(lambda group: group.sum(1)), STAR)
+
+
+def test_a_site_with_other_settings_gets_no_seat():
+    def function():
+        is_other = os.environ["P2PFL_RANK"] == "1"
+        within(loop, masked=not is_other)()
+
+    with pytest.raises(ConfigError, match=r"another course.*course\.privacy"):
+        run(function, {"topology.family": "full"})
+
+
+def test_two_peers_are_told_of_unmasked():
+    with pytest.raises(p2pfl.P2pflError, match="--unmasked"):
+        run(counting, {}, 2)

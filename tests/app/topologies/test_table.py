@@ -83,7 +83,7 @@ def simulated(topology, kind):
 def launched(topology, kind):
     sites = SITES[topology]
     run_twice(lambda stop: [["launch", *options_of(topology), sites, script.__file__, kind, stop]], sites)
-    return f"runs/script-launch-{sites}"
+    return f"runs/script-launch-{sites}-{topology}".removesuffix("-peers")
 
 
 def as_nodes(topology, kind):

@@ -86,7 +86,7 @@ class NodeProcess:
             self._host = open_host(
                 identity, security, addresses, name=options.name, caps=REVISIONS, transport_type=transport_type
             )
-            self.node = self._host.node
+            self.node: Node = self._host.node
             self.node.dispatch.private = (Exception,)
             self.probed = self._host.probed
             self._access = SiteAccess(self.node, options, addresses.relays)

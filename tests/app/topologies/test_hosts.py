@@ -1,0 +1,110 @@
+"""Scripts in courses on real sockets, and what their commands and applications may count on."""
+
+import logging
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import p2pfl
+from p2pfl.app.client.keyword_options import as_commanded
+from p2pfl.errors import ConfigError
+from p2pfl.host.launched import Launched
+from tests.end_to_end.process import free_port
+from tests.group.members import all_of
+from tests.modules.jobs import run_job
+
+PAIR = 'course = {name = "dpsgd", rounds = 2}\ntopology = {family = "full", n = 2}\n'
+RANKS = """
+import os, sys
+import torch
+import torch.distributed as dist
+import p2pfl
+
+dist.init_process_group("gloo")
+site = dist.get_rank() // 2
+model = {"w": torch.zeros(1)}
+with p2pfl.Group(peers=sys.argv[1:], listen=sys.argv[1 + site], folder=f"state-{site}", masked=False) as group:
+    for round in group.rounds(model, 2):
+        model["w"] += 4 * group.index
+        round.average(1 + 2 * group.index)
+        assert group.sum(1) == 2
+assert model["w"].item() == 6 and len(group.history) == 4
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.fixture
+def hosts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("pair.toml").write_text(PAIR)
+    return [f"127.0.0.1:{free_port()}" for _ in range(2)]
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+@pytest.mark.preloaded
+def test_two_ranks_are_one_site(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFL_COURSE", str(tmp_path / "pair.toml"))
+    Path("ranks.py").write_text(RANKS)
+    codes, outputs = run_job("ranks", 3, tmp_path, *hosts)
+    assert codes == [0] * 3, "\n".join(outputs)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+async def test_a_group_within_asyncio_prints_nothing_and_keeps_its_folder_to_its_topology(hosts, monkeypatch, capsys):
+    async def site(number):
+        async with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}", masked=False) as group:
+            async for round in group.rounds(w := np.zeros(1), 2):
+                w += group.index
+                await round.average()
+        return w.item()
+
+    monkeypatch.setenv("P2PFL_COURSE", "pair.toml")
+    assert await all_of(site(0), site(1)) == [1, 1] and await site(1) == 1 and not capsys.readouterr().out
+    monkeypatch.setenv("P2PFL_COURSE_SETTINGS", '{"course.finish": "own"}')
+    with pytest.raises(ConfigError, match=r"other settings.*course\.finish"):
+        await site(1)
+    monkeypatch.delenv("P2PFL_COURSE")
+    monkeypatch.delenv("P2PFL_COURSE_SETTINGS")
+    with pytest.raises(ConfigError, match="another topology"):
+        await site(1)
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+async def test_a_training_node_logs_and_leaves_the_generators_alone(hosts, capsys, caplog):
+    def states():
+        return random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
+
+    def train(model, round):
+        model.weight.data += 1
+        return 10, {"loss": 1.0}
+
+    caplog.set_level(logging.INFO)
+    one, other = (
+        p2pfl.TrainingNode(hosts[0], torch.nn.Linear(1, 1), train, folder=host[-5:], course="pair.toml", listen=host)
+        for host in hosts
+    )
+    before = states()
+    async with one, other:
+        await all_of(one.finished(), other.finished())
+    assert states() == before and not capsys.readouterr().out and "round 2 ended" in caplog.text
+
+
+def test_join_follows_the_variables_of_its_host_or_refuses_them(monkeypatch):
+    monkeypatch.setenv("P2PFL_PEERS", "hub:1")
+    monkeypatch.setenv("P2PFL_SEAT", "0")
+    assert as_commanded({"peers": ()}) == as_commanded({"peers": "hub:1"}) == {"peers": ("hub:1",), "seat": 0}
+    with pytest.raises(ConfigError, match="--peers"):
+        p2pfl.join("other:1", {"w": np.zeros(1)})
+    launched = Launched(0, 2, "hub:1", unmasked=True).environment
+    for variables, said in (({"P2PFL_FOLDER": "state"}, "--folder"), (launched, "--unmasked")):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        with pytest.raises(ConfigError, match=said):
+            as_commanded({})

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 from p2pfl.errors import UserError
@@ -22,19 +23,27 @@ _LOOK_SECONDS = 0.5  # on Windows, only a wait with a time-out lets Ctrl-C throu
 class LoopThread:
     """An event loop in a thread of its own."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self, name: str = "p2pfl group", new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None
+    ) -> None:
         self._began = Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]()
-        self._thread = threading.Thread(target=self._serve, name="p2pfl group", daemon=True)
+        self._thread = threading.Thread(target=self._serve, args=(new_loop,), name=name, daemon=True)
         self._thread.start()
-        self._loop, self._stopping = self._began.result()
+        self.loop, self._stopping = self._began.result()
 
-    def _serve(self) -> None:
+    def _serve(self, new_loop: Callable[[], asyncio.AbstractEventLoop] | None) -> None:
         async def serve() -> None:
             stopping = asyncio.Event()
             self._began.set_result((asyncio.get_running_loop(), stopping))
             await stopping.wait()
 
-        asyncio.run(serve())
+        try:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(serve())
+        except BaseException as error:
+            if self._began.done():
+                raise
+            self._began.set_exception(error)
 
     def run(self, work: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Await `work()` in the loop. Ctrl-C at any moment cancels it, and is raised once it has ended."""
@@ -49,7 +58,7 @@ class LoopThread:
             return await work()
 
         def start() -> None:
-            task = self._loop.create_task(working())
+            task = self.loop.create_task(working())
             task.add_done_callback(lambda _: ended.set())
             started.set_result(task)
 
@@ -60,11 +69,11 @@ class LoopThread:
                 ended.set()
 
         try:
-            self._loop.call_soon_threadsafe(start)
+            self.loop.call_soon_threadsafe(start)
             while not ended.wait(_LOOK_SECONDS):
                 pass
         except BaseException:
-            self._loop.call_soon_threadsafe(cancel)
+            self.loop.call_soon_threadsafe(cancel)
             ended.wait()
             raise
         return started.result().result()
@@ -81,7 +90,18 @@ class LoopThread:
 
     def stop(self) -> None:
         """End the loop, and wait for its thread."""
-        self._loop.call_soon_threadsafe(self._stopping.set)
+        self.end()
+        self.join()
+
+    def soon(self, function: Callable[[], object]) -> None:
+        """Call a function in the loop without waiting for it, unless the loop has ended."""
+        with suppress(RuntimeError):
+            self.loop.call_soon_threadsafe(function)
+
+    def end(self) -> None:
+        self.soon(self._stopping.set)
+
+    def join(self) -> None:
         self._thread.join()
 
 

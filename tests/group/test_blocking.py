@@ -77,7 +77,7 @@ def ctrl_c():
 @pytest.mark.parametrize("is_handed_over", [False, True])
 def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, monkeypatch):
     thread = LoopThread()
-    hand_over = thread._loop.call_soon_threadsafe
+    hand_over = thread.loop.call_soon_threadsafe
 
     def interrupted(callback):
         monkeypatch.undo()
@@ -85,7 +85,7 @@ def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, mo
             hand_over(callback)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(thread._loop, "call_soon_threadsafe", interrupted)
+    monkeypatch.setattr(thread.loop, "call_soon_threadsafe", interrupted)
     try:
         with pytest.raises(KeyboardInterrupt):
             thread.run(asyncio.Event().wait)

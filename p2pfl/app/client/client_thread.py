@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -25,6 +23,7 @@ from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.compute.array_functions import Correction
 from p2pfl.errors import CourseError, PrivacySpent, RunReplaced, require, require_posix
+from p2pfl.group.blocking import LoopThread
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.own_weights import OwnWeights
 from p2pfl.learn.specs import TrainSpec
@@ -109,25 +108,24 @@ class ClientThread:
         self._has_told_of_meanings = False
         self._closed = Future[None]()
         self._evaluates = evaluates
-        self._loop: asyncio.AbstractEventLoop
-        self._items: asyncio.Queue[Item]
-        self._closing: asyncio.Event
+        self._items: asyncio.Queue[Item] = asyncio.Queue()
+        self._closing = asyncio.Event()
         self._arrivals: Arrivals
         self._lingering: asyncio.Task[None] | None = None
-        self._began = Future[None]()
-        self._thread = threading.Thread(target=self._serve, name="p2pfl client", daemon=True)
+        self._thread: LoopThread  # once it is started
 
     def start(self, *, sends_errands: bool = False) -> None:
         """Start the client. Its errors are items of the queue. `sends_errands`: it does not read the model itself."""
         require_posix("a course")
+        require(not self._closed.done(), "these rounds have been left; call p2pfl.join again for further ones")
         self._sends_errands = sends_errands
-        self._thread.start()
-        self._began.result()
+        self._thread = thread = LoopThread("p2pfl client", loop_factory(self.options.loop))
+        asyncio.run_coroutine_threadsafe(self._main(), thread.loop).add_done_callback(lambda _: thread.end())
         atexit.register(self.close)  # for programs that end without leaving the block
 
     def next(self) -> Future[Item]:
         """The next item, once there is one."""
-        return asyncio.run_coroutine_threadsafe(self._next(), self._loop)
+        return asyncio.run_coroutine_threadsafe(self._next(), self._thread.loop)
 
     def answer(self, item: TrainingRequest | EvaluationRequest, result: object) -> None:
         """Answer an item. Does nothing if the server no longer waits for it."""
@@ -136,21 +134,18 @@ class ClientThread:
             if not item.answer.done():
                 item.answer.set_result(result)  # type: ignore[arg-type]  # each item has its own type of answer
 
-        with suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(set_result)
+        self._thread.soon(set_result)
 
     def leave(self) -> None:
         """Ask the client to say goodbye and stop. Returns at once."""
-        with suppress(RuntimeError):  # it has ended already
-            self._loop.call_soon_threadsafe(self._closing.set)
+        self._thread.soon(self._closing.set)
 
     def close(self, last_round: int | None = None) -> None:
         """Stop the client, and wait for it. `last_round`: it first lets this round, from 0, reach the other scripts."""
         if last_round is None:
             self.leave()
         else:
-            with suppress(RuntimeError):  # it has ended already
-                self._loop.call_soon_threadsafe(self._linger, last_round)
+            self._thread.soon(partial(self._linger, last_round))
         try:
             self._thread.join()
         finally:
@@ -174,18 +169,7 @@ class ClientThread:
         may_be_last = isinstance(item, TrainingRequest) and item.round == self._arrivals.left_in
         return not (may_be_last and self._items.empty())
 
-    def _serve(self) -> None:
-        try:
-            with asyncio.Runner(loop_factory=loop_factory(self.options.loop)) as runner:
-                runner.run(self._main())
-        except BaseException as error:
-            if self._began.done():
-                raise
-            self._began.set_exception(error)
-
     async def _main(self) -> None:
-        self._loop, self._items, self._closing = asyncio.get_running_loop(), asyncio.Queue(), asyncio.Event()
-        self._began.set_result(None)
         running = asyncio.create_task(self._run())
         await self._closing.wait()
         self._closed.set_result(None)
@@ -250,7 +234,7 @@ class ClientThread:
         if not self._sends_errands:
             return work()
         answer = Future[Any]()
-        self._loop.call_soon_threadsafe(self._items.put_nowait, Errand(work, answer))
+        self._thread.loop.call_soon_threadsafe(self._items.put_nowait, Errand(work, answer))
         wait([answer, self._closed], return_when=FIRST_COMPLETED)
         if not answer.done():
             raise CourseError("this client has left the course")

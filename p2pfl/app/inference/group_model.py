@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.group.calls.results import GroupState, StepResult
@@ -17,6 +19,7 @@ from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.status.status_file import is_in_group
 from p2pfl.journal.json_lines import object_of
+from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
@@ -47,8 +50,8 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     if course_runs(member) and not is_in_group(member):
         runs = ", ".join(str(each.parent) for each in course_runs(path))
         require(len(course_runs(path)) <= 1, f"{path} has several runs; name one of {runs}")
-        require(round is None and loop is None, f"{path} has only the final model; leave out round and loop")
-        return _final_model(member)
+        require(round is None and loop is None, f"{path} has only its latest model; leave out round and loop")
+        return _course_model(member)
     run = _only_run(member)
     try:
         state = run.state()
@@ -77,20 +80,36 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     )
 
 
-def _final_model(folder: Path) -> StoredModel:
+def _course_model(folder: Path) -> StoredModel:
     """That of a script's course."""
+    description = "the final model"
+    warnings = []
     try:
         arrays = load_file(folder / "model.safetensors")
     except FileNotFoundError:
-        raise ConfigError(f"{folder} has no model, since its run is unfinished; resume it, or {_OTHER_HOST}") from None
+        rounds, arrays = _committed(folder)
+        description = f"the model after {rounds} round{'s' * (rounds != 1)}"
+        warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
     shape = CourseShape(object_of(folder / "course.json"))
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
     specs = [spec_of(name, array) for name, array in arrays.items()]
     tensors = Tensors(specs, [bytes_of(array).data for array in arrays.values()])
-    warnings = [f"each node ends with its own model, and this is the one in {folder}"] * is_own
-    return StoredModel(folder, tensors, "the final model, in float32", warnings, [])
+    warnings += [f"each node ends with its own model, and this is the one in {folder}"] * is_own
+    return StoredModel(folder, tensors, f"{description}, in float32", warnings, [])
+
+
+def _committed(folder: Path) -> tuple[int, dict[str, Floats]]:
+    """The last round that a coordinator or a node in gossip has saved."""
+    from p2pfl.app.host.joining.first_model import stored_first  # noqa: PLC0415 - loads a whole host
+    from p2pfl.app.host.joining.resume import StoredRun  # noqa: PLC0415 - the same
+
+    run = None if (mark := read_mark(folder)) is None else StoredRun(folder, mark)
+    last = None if run is None else run.journal.last()
+    if last is None or "params" not in last.state or (first := stored_first(run)) is None:
+        raise ConfigError(f"{folder} has no model yet; wait for the end of its run, or use the coordinator's folder")
+    return last.rounds, ArrayLayout(first.layout).views(np.asarray(last.state["params"]))
 
 
 def _only_run(path: Path) -> StoredGroupRun:

@@ -20,6 +20,7 @@ __all__ = ["SentRecord", "read_sent", "sent_totals"]
 _NOUNS = {
     Reveals.COMMON_MODEL.value: "model",
     Reveals.OWN_MODEL.value: "model",
+    Reveals.FIRST_MODEL.value: "first model",
     Reveals.UPDATE.value: "update",
     Reveals.MASKED_UPDATE.value: "masked update",
     Reveals.METRICS.value: "evaluation",

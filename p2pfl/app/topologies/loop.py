@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -158,7 +158,8 @@ class CourseLoop:
 
     async def _next_model(self) -> _SiteModel:
         """That of the next training, or the final one."""
-        await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
+        with self.node.waiting("the coordinator's next model") if self._course.has_server else nullcontext():
+            await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
         return await self._final_model() if (due := self._due) is None else due.start
 
     async def _final_model(self) -> _SiteModel:

@@ -77,6 +77,8 @@ class QuietLog(Observer):
                 log.warning("%s is back", called(peer, self._node.members) or peer[:10])
             case UpdateMissing(cause="lost"):
                 self._log(logging.INFO, event)
+            case Waiting(kind="end"):  # of a course, which lasts while its site trains
+                self._log(logging.DEBUG, event)
             case Waiting():
                 self._collect(event)
             case _ if self._patience.tells(event):

@@ -94,9 +94,9 @@ class CutWatch:
 
     def loss(self, node: Node, round: int, most: float, loss: float | None) -> None:
         """Check a node's loss. A cut changes the reported `train_loss`, but not the model."""
-        if steering_of(node) is not None:  # such scripts pool their losses themselves
-            return
         if loss is None or math.isnan(loss):
+            if steering_of(node) is not None:  # such scripts pool their losses themselves
+                return
             cause = "this node has no loss, which counts as 0 in train_loss if others have one"
             self._tell(node, round, "most_loss", cause, "report the loss of each round")
         elif 0 < most < loss:

@@ -337,3 +337,10 @@ def test_a_site_with_other_settings_gets_no_seat():
 def test_two_peers_are_told_of_unmasked():
     with pytest.raises(p2pfl.P2pflError, match="--unmasked"):
         run(counting, {}, 2)
+
+
+def test_the_coordinator_has_the_latest_model_of_an_unfinished_run(tmp_path, caplog):
+    with pytest.raises(ZeroDivisionError):
+        run(counting, STAR, arguments=[3, lambda _, round: 1 / (round.number - 1)], folder=tmp_path)
+    [stored] = p2pfl.load_run(tmp_path).values()
+    assert stored.item() == pytest.approx(4.5, abs=1e-4) and "unfinished" in caplog.text

@@ -47,7 +47,7 @@ class Group:
 
     `p2pfl node`, `launch` and `simulate` say where it runs, and so do variables such as P2PFL_PEERS. Without them, pass
     `peers`, `network_key` and `folder`. With `--topology.family` or `--course`, the same program trains through a
-    coordinator or by gossip.
+    server or by gossip.
 
     An asyncio program writes `async with`, `async for` and `await`. A plain `with` gives a `BlockingGroup`.
 

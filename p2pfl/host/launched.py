@@ -74,4 +74,4 @@ def site_name(index: int) -> str:
 
 def coordinator_name(seat: int) -> str:
     """The name of a node without a script in a trial."""
-    return f"edge-{seat}" if seat else "coordinator"
+    return f"edge-{seat}" if seat else "server"

@@ -177,6 +177,11 @@ class CommonSettings:
         return value_at(self.tables, "server_trains") is not None
 
     @property
+    def names_privacy(self) -> bool:
+        """The same for `privacy`. A settings object lacks it if its algorithm has no secure aggregation."""
+        return value_at(self.tables, "privacy") is not None
+
+    @property
     def weights(self) -> str:
         """The setting of this name. A gossip course is sent without it while it is `equal`."""
         given = value_at(self.tables, "weights")

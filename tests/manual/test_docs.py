@@ -22,6 +22,7 @@ from p2pfl.app.commands.tune_options import TuneOptions
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.options import parse_options
+from p2pfl.app.course.script_options import with_course_settings
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.site_data import terms_of
@@ -74,12 +75,12 @@ def test_a_command_line_is_taken(
     line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(ROOT)
-    line = re.sub(r"(?<= )(course\.toml|c\.toml|runs/\S+(?= --resume))", EXAMPLE, line)
+    line = re.sub(r"(?<= )(course\.toml|job\.toml|c\.toml|runs/\S+(?= --resume))", EXAMPLE, line)
     name, *arguments = shlex.split(line.replace("python -m p2pfl.node", "p2pfl node"))[1:]
     if name in ("topology", "data", "check"):
         assert main([name, *(str(tmp_path / each) if each.endswith(".svg") else each for each in arguments)]) == 0
     elif name in ("simulate", "node") and arguments[0].endswith(".py") and "--help" not in arguments:
-        parse(declared(f"{name} SCRIPT.py")[1], arguments, f"p2pfl {name}")
+        with_course_settings(declared(f"{name} SCRIPT.py")[1], arguments, f"p2pfl {name}")
     elif name in PARSERS and "--help" not in arguments:
         PARSERS[name](arguments)
     else:

@@ -31,6 +31,7 @@ FORMATS = {  # releases have stored or send these words, so they cannot change a
     "app/report/document.py:limits",  # the lines of a verdict in report.json
     "app/report/document.py:results",
     "app/status/html_page.py:_verdict",
+    "app/terminal/console.py:line",  # the same prefix of a warning
     "host/status/prometheus.py:_longest_waits",  # the values of a label
     "rounds/server/end_reason.py:stored",
     "tables/vertical/parties.py:_said",  # the class that begins a peer's reason

@@ -12,8 +12,22 @@ from p2pfl.journal.sent_files import SENT
 from p2pfl.learn.training.per_seat import HostTrain
 
 __all__ = [
-    "CHECKPOINT", "COMMON_MODEL", "EXPORT", "HOSTS", "MARKS", "MODEL", "REPORT", "SEAL", "SEATS", "SENT", "SITE_STATE",
-    "STATUS", "host_trains", "is_of_hosts", "store_host_train",
+    "CHECKPOINT",
+    "COMMON_MODEL",
+    "EXPORT",
+    "FIRST_LAYOUT",
+    "HOSTS",
+    "MARKS",
+    "MODEL",
+    "REPORT",
+    "SEAL",
+    "SEATS",
+    "SENT",
+    "SITE_STATE",
+    "STATUS",
+    "host_trains",
+    "is_of_hosts",
+    "store_host_train",
 ]  # fmt: skip
 
 CHECKPOINT, MODEL, REPORT = "checkpoint.safetensors", "model.safetensors", "report.json"
@@ -21,6 +35,8 @@ SEATS, SEAL = "seats.safetensors", "course.seal"
 STATUS = "status.json"
 EXPORT, HOSTS = "export", "hosts.json"
 MARKS = ("run.json", "run-copy.json")
+FIRST_LAYOUT = "first-layout"
+"""The entry of the journal with the names and shapes of a model that the sites' own code has."""
 COMMON_MODEL = "common_model"
 """The entry of report.json that is false if the nodes end with personal models, with parts of one, or with none."""
 SITE_STATE = Path(".p2pfl/site")

@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
 import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
+from p2pfl.app.course.run_files import FIRST_LAYOUT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder
@@ -18,8 +20,10 @@ from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.status.status_file import is_in_group
+from p2pfl.journal.disk import Folder
+from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
-from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
@@ -28,6 +32,10 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["StoredModel", "stored_model"]
 
+_FROZEN = (
+    "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
+    "the script, and then call load_state_dict with strict=False"
+)
 _OTHER_HOST = "take the model from another host's folder"
 
 
@@ -82,13 +90,20 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
 
 def _course_model(folder: Path) -> StoredModel:
     """That of a script's course."""
+    mark = read_mark(folder)
+    journal = Journal(Folder(folder), "" if mark is None else mark.run)
+    first = _first_layout(journal)
     description = "the final model"
-    warnings = []
+    warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
     try:
         arrays = load_file(folder / "model.safetensors")
     except FileNotFoundError:
-        rounds, arrays = _committed(folder)
-        description = f"the model after {rounds} round{'s' * (rounds != 1)}"
+        if (last := journal.last()) is None or "params" not in last.state or first is None:
+            raise ConfigError(
+                f"{folder} has no model yet; wait for its run's end, or use the server's folder"
+            ) from None
+        arrays = ArrayLayout(first.layout).views(np.asarray(last.state["params"]))
+        description = f"the model after round {last.rounds}"
         warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
@@ -100,16 +115,15 @@ def _course_model(folder: Path) -> StoredModel:
     return StoredModel(folder, tensors, f"{description}, in float32", warnings, [])
 
 
-def _committed(folder: Path) -> tuple[int, dict[str, Floats]]:
-    """The last round that a coordinator or a node in gossip has saved."""
-    from p2pfl.app.host.joining.first_model import stored_first  # noqa: PLC0415 - loads a whole host
-    from p2pfl.app.host.joining.resume import StoredRun  # noqa: PLC0415 - the same
+@dataclass(frozen=True, slots=True)
+class _FirstLayout:
+    layout: Laid
+    frozen: str
 
-    run = None if (mark := read_mark(folder)) is None else StoredRun(folder, mark)
-    last = None if run is None else run.journal.last()
-    if last is None or "params" not in last.state or (first := stored_first(run)) is None:
-        raise ConfigError(f"{folder} has no model yet; wait for the end of its run, or use the coordinator's folder")
-    return last.rounds, ArrayLayout(first.layout).views(np.asarray(last.state["params"]))
+
+def _first_layout(journal: Journal) -> _FirstLayout | None:
+    kept = journal.kept(FIRST_LAYOUT)
+    return None if kept is None else msgspec.json.decode(str(kept["layout"]), type=_FirstLayout)
 
 
 def _only_run(path: Path) -> StoredGroupRun:
@@ -169,10 +183,7 @@ def _warnings(run: StoredGroupRun, state: GroupState, result: StepResult) -> lis
     if result.loop is None and result.start is None:
         warnings.append("this is the last result of group.average; it is the model only if the script averages weights")
     if result.loop is not None and result.loop.terms.frozen != frozen_digest(()):
-        warnings.append(
-            "the model also has frozen parameters, which the run does not store; build it with the same frozen "
-            "weights as in the script, and then call load_state_dict with strict=False"
-        )
+        warnings.append(_FROZEN)
     return warnings
 
 

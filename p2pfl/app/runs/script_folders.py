@@ -96,7 +96,7 @@ def member_folder(path: Path) -> Path:
     """For a script's folder, that of the member with the last model. Any other path stays. Raises ConfigError."""
     if not is_of_script(path):
         return path
-    for node in (path, *path.glob("coordinator/*")):
+    for node in (path, *path.glob("server/*")):
         if runs := course_runs(node):
             return runs[0]
     rehearsal = read_rehearsal(path)

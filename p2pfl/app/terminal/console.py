@@ -92,10 +92,10 @@ class Display:
         else:
             self._log(text, time.time())
 
-    def log_to(self, write: Callable[[str, float], None]) -> None:
+    def log_to(self, write: Callable[[str, float], None] | None) -> None:
         """Pass each line of the log and its time to `write`: those so far, and all others until the display ends."""
         self._log = write
-        while self._early:
+        while self._early and write is not None:
             write(*self._early.popleft())
 
     def row(self, kind: str, **values: object) -> None:

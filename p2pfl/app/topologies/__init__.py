@@ -1,1 +1,1 @@
-"""Runs the `Group` of a script as a course: with a coordinator, or in gossip."""
+"""Runs the `Group` of a script as a course: with a server, or in gossip."""

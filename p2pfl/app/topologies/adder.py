@@ -24,7 +24,7 @@ from p2pfl.sums.protocols.exact import Total
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.trees.layout import FLOATS, stored
 
-__all__ = ["TOPIC", "WEIGHT", "CallAdder", "sum_name"]
+__all__ = ["TOPIC", "WEIGHT", "ScriptAdder", "sum_name"]
 
 TOPIC = "script"
 WEIGHT = "weight"
@@ -56,7 +56,7 @@ class _HeardPlace(NamedTuple):
         return own > place or own.stage is ScriptStage.LEFT or (own == place and self.told.call is not None)
 
 
-class CallAdder:
+class ScriptAdder:
     """The role that knows where the scripts are, while this node is the one that adds."""
 
     def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:

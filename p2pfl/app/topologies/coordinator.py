@@ -1,4 +1,4 @@
-"""The nodes of a script's course that have neither the script nor data: its coordinator, and edge servers."""
+"""The nodes of a script's course that have neither the script nor data: its server, and edge servers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from contextlib import closing
 from dataclasses import dataclass, fields
 from pathlib import Path
 
+from p2pfl.app.course.script_options import COURSE_TABLES, with_course_settings
+from p2pfl.app.course.script_tables import chosen_tables, with_sites
 from p2pfl.app.host.options import NodeOptions, Preset
 from p2pfl.app.host.service.network_access import by_ip_address, offer
 from p2pfl.app.host.service.process import NodeProcess, run_program
@@ -16,8 +18,7 @@ from p2pfl.app.runs.run_folder import name_aside
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.terminal.options import with_values
 from p2pfl.app.terminal.parser import values_of
-from p2pfl.app.topologies.course import ScriptCourse, chosen_tables, with_sites
-from p2pfl.app.topologies.options import COURSE_TABLES, with_course_settings
+from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.app.topologies.seat import ScriptSeat, at_home
 from p2pfl.errors import require
@@ -30,7 +31,7 @@ __all__ = ["coordinate_trial", "coordinator_command"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CoordinatorOptions(ProcessOptions):
-    """Coordinate sites that run a script. With --peers, be an edge server below that coordinator."""
+    """Coordinate sites that run a script. With --peers, be an edge server below that server."""
 
     course: Path
     """The course file, with model.name = "script". Its settings are options too, and must be the same at all nodes."""

@@ -8,11 +8,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pfl.app.course.script_tables import chosen_tables, with_sites
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.app.topologies.coordinator import coordinate_trial
-from p2pfl.app.topologies.course import ScriptCourse, chosen_tables, with_sites
+from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.loop import CourseLoop
 from p2pfl.app.topologies.messages import ScriptPlace, ScriptStage
 from p2pfl.app.topologies.program import CourseProgram
@@ -39,7 +40,7 @@ _REPLACEMENTS = {  # of what works only among peers: with a server, and in gossi
     "overlap": ("--course.name fedbuff", "--course.name gossip-diloco"),
     "outliers": ("[course.robust]", "[course.robust]"),
     "patience": ("--course.rejoin-seconds and --course.min-clients", "--course.deadline-seconds"),
-    "gone": ("--gone at the coordinator", "nothing, since gossip needs no majority"),
+    "gone": ("--gone at the server", "nothing, since gossip needs no majority"),
 }
 
 
@@ -65,8 +66,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         tables = chosen_tables(options.course, options.course_settings)
         if (launched := Launched.here()) is not None:
             return with_sites(tables, launched.size)
-        is_sized = tables["topology"].keys() & {"n", "file"} or len(options.peers) < 2
-        return with_sites(tables, None if is_sized else len(options.peers))
+        return with_sites(tables, len(options.peers) if len(options.peers) > 1 else None, is_default=True)
 
     def _refuse(self, **given: object) -> None:
         for name in filter(given.get, given):
@@ -102,7 +102,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         return self.program.leader or (self.node.id if self.index == 0 else None)
 
     def invitation(self) -> str:
-        raise UserError("a site of a course cannot invite; start the coordinator with `p2pfl host`, which does")
+        raise UserError("a site of a course cannot invite; start the server with `p2pfl host`, which does")
 
     # -- calls -------------------------------------------------------------------------------------------------------
 

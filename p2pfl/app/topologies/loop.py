@@ -158,7 +158,7 @@ class CourseLoop:
 
     async def _next_model(self) -> _SiteModel:
         """That of the next training, or the final one."""
-        with self.node.waiting("the coordinator's next model") if self._course.has_server else nullcontext():
+        with self.node.waiting("the server's next model") if self._course.has_server else nullcontext():
             await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
         return await self._final_model() if (due := self._due) is None else due.start
 

@@ -31,7 +31,7 @@ __all__ = ["ScriptMeeting", "keep_told"]
 
 _ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
 _RUN_BYTES = 12
-_ANEW = "begin anew: the sites with another run= or --folder, and a coordinator or `launch` with --fresh"
+_ANEW = "begin anew: the sites with another run= or --folder, and a server or `launch` with --fresh"
 
 
 async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:
@@ -74,7 +74,7 @@ class ScriptMeeting:
         return peer.seat if self._seats is None else self._seats.seat_of(peer.id)
 
     async def take_seat(self, name: str | None) -> None:
-        """`name`: that of the run in this node's script; None at a coordinator. Raises ConfigError."""
+        """`name`: that of the run in this node's script; None at a server. Raises ConfigError."""
         node = self.node
         if not self.home.facts.run:
             wanted = await self._wanted_seat()
@@ -105,16 +105,16 @@ class ScriptMeeting:
 
     def _found(self, name: str | None) -> None:
         if name is None:
-            require(0 not in self.course.sites, "this course has no coordinator; start the script on every host")
+            require(0 not in self.course.sites, "this course has no server; start the script on every host")
         else:
-            require(0 in self.course.sites, "seat 0 is the coordinator's; give this script its address with --peers")
+            require(0 in self.course.sites, "seat 0 is the server's; give this script its address with --peers")
         signer = self.node.transport.signer
         assert signer is not None, "a host has a key"
         self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings, name=name)
 
     async def _ask_hub(self, request: SeatScript) -> None:
         node = self.node
-        hub = 'a coordinator whose course has model.name = "script"' if self.course.coordinators else "the first host"
+        hub = 'a server whose course has model.name = "script"' if self.course.coordinators else "the first host"
         with node.waiting(f"a seat from {hub}"):
             while True:
                 looked = node.changes

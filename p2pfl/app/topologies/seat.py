@@ -1,11 +1,11 @@
-"""One node in the course of a script, from its seat to its end: a site, a coordinator or an edge server."""
+"""One node in the course of a script, from its seat to its end: a site, a server or an edge server."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property
@@ -23,7 +23,7 @@ from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.site.rules import SiteFacts
-from p2pfl.app.topologies.adder import CallAdder
+from p2pfl.app.topologies.adder import ScriptAdder
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.messages import MeanMade, MeanReturned
@@ -68,7 +68,7 @@ class ScriptSeat:
         self.home = RunHome(options.runs)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
         self.results = ScriptResults(self.home, course.sites)
-        self.adder = CallAdder(self.meeting, self.results)
+        self.adder = ScriptAdder(self.meeting, self.results)
         self.steering = Steering(self._note_mean)
         self.mean: MeanMade | None = None
         """The last one that this node has made or heard of."""
@@ -76,6 +76,7 @@ class ScriptSeat:
         kinds = (Reveals.CALL, sums, Reveals.POOLED) if course.shape.noise.plain else (Reveals.CALL,)
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=frozenset(kinds))
         self._options = options
+        self._own_records = ExitStack()
         self._tasks: list[asyncio.Task[None]] = []
         self._context = copy_context()  # a simulation switches to a script's globals for the tasks that it starts
         self._failure: Exception | None = None
@@ -96,7 +97,8 @@ class ScriptSeat:
                 self.policy.warn(
                     f"the script has the model, the data and the training, so {joined(unused)} is not used"
                 )
-            held.enter_context(self.process.board.sent.written_to(self.home.path))
+            held.enter_context(self._own_records)
+            self._keep_own_records()
             node.add(self, self.meeting, self.adder, self.steering, SumRouter())
             node.announce_pauses()  # a script may hold the GIL
             held.push_async_callback(self._stop)
@@ -184,9 +186,18 @@ class ScriptSeat:
         peers = (self._options.peers or self._options.relays)[:1] if seat else ()  # a list would vote for a hub
         options = self.policy.options = replace(self._options, seat=seat, name=name, peers=peers, track=())
         self.results.history.follow(self._show)
-        await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
+        self._own_records.close()
+        try:
+            await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
+        finally:
+            self._keep_own_records()
         self.meeting.is_over = True
         self.node.notify_change()
+
+    def _keep_own_records(self) -> None:
+        """The files of the course are open only while it runs."""
+        self._own_records.enter_context(self.process.board.sent.written_to(self.home.path))
+        self.process.display.log_to(None)
 
     @asynccontextmanager
     async def _whole_run(self) -> AsyncIterator[None]:

@@ -62,7 +62,7 @@ class QuietLog(Observer):
     def push(self, event: Event) -> None:
         is_news = self._outages.tells(event)
         match event:
-            case HandlerFailed():  # it is logged anyway, with its traceback
+            case HandlerFailed() | Waiting(kind="end"):  # one is logged anyway, the other lasts for a whole course
                 pass
             case PeerUnreached() | PeerRefused() if not is_news:
                 self._log(logging.DEBUG, event)
@@ -77,8 +77,6 @@ class QuietLog(Observer):
                 log.warning("%s is back", called(peer, self._node.members) or peer[:10])
             case UpdateMissing(cause="lost"):
                 self._log(logging.INFO, event)
-            case Waiting(kind="end"):  # of a course, which lasts while its site trains
-                self._log(logging.DEBUG, event)
             case Waiting():
                 self._collect(event)
             case _ if self._patience.tells(event):

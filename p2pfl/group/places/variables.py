@@ -28,7 +28,7 @@ class TopologyChoice:
     course_settings: Annotated[dict[str, Any], "hidden"] = field(default_factory=dict)
     """Those options, by their dotted names."""
     unmasked: bool = False
-    """Turn secure aggregation off, as two sites or a ring need. The leader, the coordinator or the neighbours then see
+    """Turn secure aggregation off, as two sites or a ring need. The leader, the server or the neighbours then see
     each site's update."""
 
 
@@ -38,7 +38,7 @@ class HostSettings(TopologyChoice):
 
     peers: tuple[str, ...] = ()
     """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index.
-    With a coordinator: its address alone."""
+    With a server: its address alone."""
     name: str = ""
     """The name of this host. A topology file can reserve a seat for a name."""
     seat: int | None = None

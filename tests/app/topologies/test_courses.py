@@ -14,7 +14,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import why_not_own_code
-from p2pfl.app.topologies.adder import CallAdder
+from p2pfl.app.topologies.adder import ScriptAdder
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError, TooFewMembers
 from p2pfl.sums.exact.adder import SumAdder
 from tests.app.simulation.test_scripts import outage
@@ -196,7 +196,7 @@ def test_a_masked_call_of_two_sites_has_no_result_and_says_what_it_gives(caplog)
 
 def test_only_masked_values_leave_a_site(tmp_path):
     run(counting, STAR, arguments=[1, lambda group, _: group.sum(1)], folder=tmp_path)
-    sent = (tmp_path / "site-1/state/courses/_/sent.jsonl").read_text()
+    sent = "".join(file.read_text() for file in (tmp_path / "site-1").rglob("sent.jsonl"))
     kinds = {json.loads(line)["what"] for line in sent.splitlines()}
     private = {kind for kind in kinds if kind.startswith(("model update", "sums over"))}
     assert len(private) == 2 and all("masked" in kind for kind in private)
@@ -306,14 +306,14 @@ def test_the_noise_of_a_course_reaches_the_model_and_sites_are_told_that_they_co
 
 
 def test_a_site_gives_a_value_to_one_set_of_sites_also_after_a_restart(monkeypatch, tmp_path):
-    added = CallAdder._added
+    added = ScriptAdder._added
 
     async def again_without_one(self, blank, adding):
         await added(self, blank, adding)
         await asyncio.sleep(10)
         return await added(self, blank, dict([*self._places().items()][1:]))
 
-    monkeypatch.setattr(CallAdder, "_added", again_without_one)
+    monkeypatch.setattr(ScriptAdder, "_added", again_without_one)
     restarts = outage(tmp_path, *(f"{site},{change}" for change in ("5,0", "6,1") for site in range(4)))
     with pytest.raises(TooFewMembers, match="other sites"):
         run(within(lambda group: group.sum(1)), STAR | restarts)

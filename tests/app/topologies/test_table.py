@@ -114,11 +114,12 @@ CELLS = [
     ("topology", "place", "kind"),
     [pytest.param(*cell, marks=[pytest.mark.full] * (cell not in IN_CI)) for cell in CELLS],
 )
-def test_a_cell_equals_the_hand_written_loop_and_exports_its_model(topology, place, kind, tmp_path, monkeypatch):
+def test_a_cell_equals_the_hand_written_loop_and_exports_its_model(topology, place, kind, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     folder = place(topology, kind)
+    assert "Traceback" not in "".join(capfd.readouterr())
     models = check_results(topology)
     assert min(np.abs(models - p2pfl.load_run(folder)["w"].numpy()).max(1)) < 1e-5
     assert main(["export", folder]) == main(["status", folder]) == main(["report", folder, "--metric", "first"]) == 0

@@ -12,6 +12,7 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
+from p2pfl.app.course.run_files import FIRST_LAYOUT
 from p2pfl.app.host.joining.given_buffers import with_checked_buffers
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -40,7 +41,7 @@ __all__ = [
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 _ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
-_LAYOUT, _WEIGHTS = "first-layout", "first-weights"  # entries of the journal
+_WEIGHTS = "first-weights"  # an entry of the journal
 
 
 class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
@@ -241,17 +242,17 @@ async def store_first(journal: Journal, first: FirstModel) -> None:
     """Store the first model of a run. Raises JournalError."""
     told = ModelLayout(first.layout, first.trainable, first.frozen, first.state, meanings=first.meanings)
     await journal.keep(_WEIGHTS, {"params": first.params})
-    await journal.keep(_LAYOUT, {"layout": msgspec.json.encode(told).decode()})
+    await journal.keep(FIRST_LAYOUT, {"layout": msgspec.json.encode(told).decode()})
 
 
 def has_first(before: StoredRun | OpenRun | None) -> bool:
     """Whether a run has stored its first model, so that its roles run without a module."""
-    return before is not None and before.journal.kept(_LAYOUT) is not None
+    return before is not None and before.journal.kept(FIRST_LAYOUT) is not None
 
 
 def stored_first(before: StoredRun | None) -> FirstModel | None:
     """The first model that a run has stored, if any."""
-    told = None if before is None else before.journal.kept(_LAYOUT)
+    told = None if before is None else before.journal.kept(FIRST_LAYOUT)
     if before is None or told is None or (weights := before.journal.kept(_WEIGHTS)) is None:
         return None
     return msgspec.json.decode(str(told["layout"]), type=ModelLayout).with_weights(np.asarray(weights["params"]))

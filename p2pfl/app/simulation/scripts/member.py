@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
 
@@ -38,8 +39,10 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import vector_hash
 
-__all__ = ["GroupPlan", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
+__all__ = ["COURSE_NODES", "GroupPlan", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
 
+COURSE_NODES = "p2pfl.app.topologies.simulated"
+"""The plug-in with the nodes of a course. Those are hosts, which are built on the simulator."""
 TreeT = TypeVar("TreeT")
 ResultT = TypeVar("ResultT")
 ArgumentsT = TypeVarTuple("ArgumentsT")
@@ -159,15 +162,12 @@ class ScriptStart:
         options = chosen(options, group.settings)
         if not options.has_course:
             return SimulatedEntry(options, self)
-        from p2pfl.app.simulation.scripts.course_member import SimulatedCourseEntry  # noqa: PLC0415 - loads torch
-
-        return SimulatedCourseEntry(options, self)
+        entry: ProcessEntry[Any] = import_module(COURSE_NODES).SimulatedCourseEntry(options, self)
+        return entry
 
     def coordinate(self) -> None:
         """Takes the place of the script at a node without one."""
-        from p2pfl.app.simulation.scripts.course_member import coordinate  # noqa: PLC0415 - loads torch
-
-        self.turns.run(partial(coordinate, self))
+        self.turns.run(partial(import_module(COURSE_NODES).coordinate, self))
 
     def noise_home(self) -> tuple[Path, Source]:
         return self.plan.group.folder / node_name(self.plan.index) / "privacy", self._noise_source

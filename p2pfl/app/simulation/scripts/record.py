@@ -28,7 +28,7 @@ def node_name(index: int) -> str:
 
 
 class CourseRun(NamedTuple):
-    """What a coordinator must know of the `Group` of its scripts."""
+    """What a server must know of the `Group` of its scripts."""
 
     name: str
     folder: str

@@ -10,9 +10,10 @@ from statistics import median
 from typing import Any
 
 from p2pfl.app.course.config import with_profile, with_settings
+from p2pfl.app.course.script_options import COURSE_TABLES
+from p2pfl.app.course.script_tables import chosen_tables, sites_of, with_sites
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.course.typed_tables import field_types, readable_tables
-from p2pfl.app.topologies.options import COURSE_TABLES
 from p2pfl.capacity import available_cpus
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.placing import check_size
@@ -72,16 +73,12 @@ class ScriptSettings(TopologyChoice):
         if file is not None or of_course:
             found = found._with_course(has_nodes="nodes" in given)
         is_used = bool(found.coordinators) or "coordinator_mbps" not in given.get("network", {})
-        require(is_used, "network.coordinator_mbps is for courses with a coordinator; leave it out")
+        require(is_used, "network.coordinator_mbps is for courses with a server; leave it out")
         return found
 
     def _with_course(self, *, has_nodes: bool) -> ScriptSettings:
         """The settings with the whole course in `course_settings`, so that no member reads a file."""
-        from p2pfl.app.topologies.course import chosen_tables, sites_of, with_sites  # noqa: PLC0415 - loads much
-
-        tables = chosen_tables(self.course, self.course_settings)
-        is_sized = bool(tables["topology"].keys() & {"n", "file"})
-        tables = with_sites(tables, None if is_sized and not has_nodes else self.nodes)
+        tables = with_sites(chosen_tables(self.course, self.course_settings), self.nodes, is_default=not has_nodes)
         return replace(self, course=None, course_settings=tables, nodes=len(sites_of(tables)))
 
     @property
@@ -89,8 +86,6 @@ class ScriptSettings(TopologyChoice):
         """The seats without a script."""
         if not self.course_settings:
             return []
-        from p2pfl.app.topologies.course import sites_of  # noqa: PLC0415 - as above
-
         return sorted(set(range(CourseShape(self.course_settings).seats)) - set(sites_of(self.course_settings)))
 
     def at_once(self, members: int) -> int:

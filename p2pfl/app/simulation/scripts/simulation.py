@@ -19,7 +19,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.rehearsals import REHEARSAL, Baseline, Rehearsal
 from p2pfl.app.simulation.scripts.baselines import ROWS_TOGETHER, alone_baseline, pooled_baseline
 from p2pfl.app.simulation.scripts.fork_server import serving
-from p2pfl.app.simulation.scripts.member import GroupPlan
+from p2pfl.app.simulation.scripts.member import COURSE_NODES, GroupPlan
 from p2pfl.app.simulation.scripts.notes import equal_updates, less_training, shared_files
 from p2pfl.app.simulation.scripts.processes import ProcessWorld
 from p2pfl.app.simulation.scripts.record import GroupRecord
@@ -172,5 +172,5 @@ class ScriptSimulation:
 def _modules_of(settings: ScriptSettings) -> list[str]:
     """Those that each node of a course would otherwise load for itself."""
     shape = CourseShape(settings.course_settings)
-    common = ["p2pfl.app.simulation.scripts.course_member", "p2pfl.app.host.model_run"]
+    common = [COURSE_NODES, "p2pfl.app.host.model_run"]
     return [*common, shape.entry.path] if shape.is_built_in else []

@@ -34,12 +34,13 @@ def with_course_settings(
 
 def _tables(arguments: Sequence[str]) -> object:
     """The defaults of those tables. The algorithm decides which settings [course] has."""
-    from p2pfl.app.course.config import from_mapping  # noqa: PLC0415 - a script among peers needs neither
-    from p2pfl.app.topologies.course import chosen_tables  # noqa: PLC0415
+    from p2pfl.app.course.config import from_mapping  # noqa: PLC0415 - a script among peers needs none of these
+    from p2pfl.app.course.script_tables import chosen_tables  # noqa: PLC0415
+    from p2pfl.app.course.shape import CourseShape  # noqa: PLC0415
 
     typed = {name: last_value(f"--{name}", arguments) for name in ("course.name", "topology.family", "topology.file")}
     file = last_value("--course", arguments)
     tables = chosen_tables(Path(file) if file else None, {name: value for name, value in typed.items() if value})
-    usual = from_mapping({"course": {"name": tables["course"]["name"]}}, check=False)
+    usual = from_mapping({"course": {"name": CourseShape(tables).algorithm}}, check=False)
     kind = make_dataclass("CourseTables", [(name, Any) for name in COURSE_TABLES], eq=False)
     return kind(*(getattr(usual, name) for name in COURSE_TABLES))

@@ -22,13 +22,13 @@ from p2pfl.app.commands.tune_options import TuneOptions
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.course.options import parse_options
-from p2pfl.app.course.script_options import with_course_settings
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.privacy.policy_reader import read_policy
 from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK

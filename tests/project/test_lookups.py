@@ -19,7 +19,7 @@ DESCRIPTION = {
     "rounds.common_settings",
     "app.course.config",  # reads a course file, before its tables have types
     "app.course.files",
-    "app.course.script_tables",
+    "app.course.building.script_tables",
     "app.simulation.arguments",  # puts the arguments of a call into such tables
     "app.course.identity",  # rewrites tables as earlier releases sent and hashed them
     "studies.jobs.same_question",  # rewrites the stored tables of any release, and may import no algorithm

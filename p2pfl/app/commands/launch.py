@@ -13,11 +13,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from p2pfl.app.course.script_options import with_course_settings
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.labelled_output import LabelledOutput
 from p2pfl.app.terminal.options import Positional, Remainder, with_values
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.capacity import gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import CourseError, require

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from p2pfl.app.course.script_options import with_course_settings
 from p2pfl.app.terminal.options import Positional, ScriptArguments, with_values
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.errors import require
 from p2pfl.group.places.variables import HostSettings
 

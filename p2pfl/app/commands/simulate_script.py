@@ -12,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.app.course.script_options import with_course_settings
 from p2pfl.app.runs.rehearsal_text import duration, summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.run_folder import fresh_folder, name_aside
@@ -27,6 +26,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Positional, ScriptArguments
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import json_line
 

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from p2pfl.app.course.script_options import COURSE_TABLES, with_course_settings
-from p2pfl.app.course.script_tables import chosen_tables, with_sites
+from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.app.host.options import NodeOptions, Preset
 from p2pfl.app.host.service.network_access import by_ip_address, offer
 from p2pfl.app.host.service.process import NodeProcess, run_program
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import name_aside
 from p2pfl.app.runs.script_folders import course_home
+from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import with_values
 from p2pfl.app.terminal.parser import values_of
 from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.app.topologies.seat import ScriptSeat, at_home
 from p2pfl.errors import require
+from p2pfl.group.places.variables import COURSE_TABLES
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.status.words import number
 from p2pfl.host.tracker_processes import tracked
@@ -54,8 +57,11 @@ def coordinator_command(arguments: list[str], preset: Preset) -> int:
     course = ScriptCourse(with_sites(chosen_tables(given.course, settings), None), masked=not given.unmasked)
     folder = given.runs / (given.run or given.course.stem)
     home = course_home(folder, "")
-    if home.exists() and (given.fresh or RunHome(home).facts.has_left):
-        folder.rename(name_aside(folder, "earlier"))
+    if home.exists() and given.fresh:
+        sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
+    if RunHome(home).facts.has_left:
+        sys.stderr.write(f"{folder} has a finished run; for a new one, add --fresh, and give the sites another run=\n")
+        return Exit.DONE
     shared = {each.name for each in fields(NodeOptions)} & {each.name for each in fields(given)}
     options = at_home(NodeOptions(**{name: getattr(given, name) for name in shared}), home)
     words = ["--course", given.course.name, *_course_words(arguments), *["--unmasked"] * given.unmasked]

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.building.bare import prepare_bare
+from p2pfl.app.course.building.script_tables import Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import agreed_settings
-from p2pfl.app.course.script_tables import Tables, graph_config, sites_of
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require

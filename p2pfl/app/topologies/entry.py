@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.script_tables import chosen_tables, with_sites
+from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home

@@ -81,7 +81,8 @@ class ScriptMeeting:
             if wanted == 0:
                 self._found(name)
             else:
-                await self._ask_hub(SeatScript(self.course.settings, name, self._options.name, wanted))
+                former = self.home.former_seat()
+                await self._ask_hub(SeatScript(self.course.settings, name, self._options.name, wanted, former))
         if self.seat == 0:
             journal = Journal(self.home.disk, self.home.facts.run)
             self._seats = SeatAllocator("", self.course.shape.seats, 0, {}, node.members, journal, self._options.gone)
@@ -129,7 +130,8 @@ class ScriptMeeting:
 
     def _seats_for(self, request: SeatScript) -> list[int]:
         seats = self.course.coordinators if request.run is None else self.course.sites
-        return [seat for seat in seats if seat and request.seat in (None, seat)]
+        allowed = (seat for seat in seats if seat and request.seat in (None, seat))
+        return sorted(allowed, key=lambda seat: seat != request.former)
 
     @SeatScript.handler
     async def seat_script(self, request: SeatScript, peer: Peer) -> ScriptSeated:

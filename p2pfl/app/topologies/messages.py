@@ -100,6 +100,8 @@ class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="give this 
     run: str | None
     name: str
     seat: int | None
+    former: int | None = None
+    """My seat in my last run, which I prefer."""
 
 
 class RunNews(Message, reveals=Reveals.NOTHING):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -52,6 +53,13 @@ class RunHome:
         if (facts := replace(self.facts, **changes)) != self.facts:
             self.disk.store(_FACTS, msgspec.json.encode(facts))
             self.facts = facts
+
+    def former_seat(self) -> int | None:
+        """This node's seat in the run that it has had last. A damaged one must not block a new run."""
+        latest = max(self.path.parent.glob(f"*/{_FACTS}"), key=lambda file: file.stat().st_mtime, default=None)
+        with suppress(JournalError):
+            return None if latest is None else RunHome(latest.parent).facts.seat
+        return None
 
     def read(self, name: str, kind: type[KeptT]) -> KeptT | None:
         content = self.disk.read(name)

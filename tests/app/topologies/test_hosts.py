@@ -2,6 +2,7 @@
 
 import logging
 import random
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import numpy as np
@@ -108,3 +109,22 @@ def test_join_follows_the_variables_of_its_host_or_refuses_them(monkeypatch):
             monkeypatch.setenv(name, value)
         with pytest.raises(ConfigError, match=said):
             as_commanded({})
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+async def test_sites_keep_their_index_in_the_next_run_and_one_too_many_is_refused(hosts, monkeypatch):
+    async def indices(run, numbers):
+        async with AsyncExitStack() as held:
+            found = {}
+            for number in numbers:
+                place = {"listen": hosts[0]} if number == 0 else {"peers": hosts[0], "dial_only": True}
+                group = await p2pfl.Group(**place, folder=f"state-{number}", run=run, masked=False).__aenter__()
+                held.push_async_callback(group.__aexit__, KeyboardInterrupt, None, None)
+                found[number] = group.index
+            return found
+
+    monkeypatch.setenv("P2PFL_COURSE_SETTINGS", '{"topology.family": "ring", "topology.n": 3}')
+    assert await indices("one", [0, 2, 1]) == await indices("two", [0, 1, 2]) == {0: 0, 2: 1, 1: 2}
+    with pytest.raises(ConfigError, match=r"topology\.n"):
+        await indices("two", [0, 3])

@@ -9,15 +9,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from p2pfl.app.course.building.script_tables import chosen_tables, sites_of, with_sites
 from p2pfl.app.course.config import with_profile, with_settings
-from p2pfl.app.course.script_options import COURSE_TABLES
-from p2pfl.app.course.script_tables import chosen_tables, sites_of, with_sites
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.course.typed_tables import field_types, readable_tables
 from p2pfl.capacity import available_cpus
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.placing import check_size
-from p2pfl.group.places.variables import TopologyChoice
+from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec, speed_of
 from p2pfl.sim.network import NetworkSpec

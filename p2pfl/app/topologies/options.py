@@ -11,11 +11,10 @@ from typing import Any
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Given
 from p2pfl.app.terminal.parser import given_options, last_value
+from p2pfl.group.places.variables import COURSE_TABLES
 
-__all__ = ["COURSE_TABLES", "with_course_settings"]
+__all__ = ["with_course_settings"]
 
-COURSE_TABLES = ("course", "topology", "compress", "privacy")
-"""The tables of a course file whose settings are options for a script."""
 _FIELD = "of_course"
 
 
@@ -34,8 +33,8 @@ def with_course_settings(
 
 def _tables(arguments: Sequence[str]) -> object:
     """The defaults of those tables. The algorithm decides which settings [course] has."""
+    from p2pfl.app.course.building.script_tables import chosen_tables  # noqa: PLC0415
     from p2pfl.app.course.config import from_mapping  # noqa: PLC0415 - a script among peers needs none of these
-    from p2pfl.app.course.script_tables import chosen_tables  # noqa: PLC0415
     from p2pfl.app.course.shape import CourseShape  # noqa: PLC0415
 
     typed = {name: last_value(f"--{name}", arguments) for name in ("course.name", "topology.family", "topology.file")}

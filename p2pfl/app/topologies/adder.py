@@ -43,8 +43,9 @@ def sum_name(run: str, place: ScriptPlace) -> str:
 
 class _HeardPlace(NamedTuple):
     told: PlaceTold
-    peer: Peer | None = None  # None for this node's own script
-    link: Connection | None = None
+    peer: Peer | None  # None for this node's own script
+    link: Connection | None
+    time: float
 
     @property
     def holds(self) -> bool:
@@ -60,16 +61,14 @@ class ScriptAdder:
     """The role that knows where the scripts are, while this node is the one that adds."""
 
     def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:
-        self.own: PlaceTold | None = None
-        """The place of this node's script, if it has one."""
         self.answer: CallOutcome | None = None
-        """The last one for that script."""
+        """The last one for this node's own script."""
         self._meeting = meeting
         self._results = results
         self._node = meeting.node
         self._course = meeting.course
         self._clock = asyncio.get_running_loop().time
-        self._heard: dict[Peer, _HeardPlace] = {}
+        self._heard: dict[Peer | None, _HeardPlace] = {}
         self._answered: dict[int, _HeardPlace] = {}  # by seat, like the next two
         self._late: dict[int, _HeardPlace | None] = {}  # not awaited again until they move
         self._missed_since: dict[int, float] = {}
@@ -99,13 +98,16 @@ class ScriptAdder:
     @PlaceTold.handler
     def place(self, told: PlaceTold, peer: Peer) -> None:
         if told.run == self._meeting.home.facts.run:
-            self._heard[peer] = _HeardPlace(told, peer, peer.active)
-            self._node.notify_change()
+            self.note_place(told, peer)
+
+    def note_place(self, told: PlaceTold, peer: Peer | None) -> None:
+        self._heard[peer] = _HeardPlace(told, peer, None if peer is None else peer.active, self._clock())
+        self._node.notify_change()
 
     def _places(self) -> dict[int, _HeardPlace]:
-        found = {self._meeting.seat_of(peer): heard for peer, heard in self._heard.items() if heard.holds}
-        if self.own is not None:
-            found[self._meeting.seat] = _HeardPlace(self.own)
+        meeting = self._meeting
+        holding = (heard for heard in self._heard.values() if heard.holds)
+        found = {meeting.seat if heard.peer is None else meeting.seat_of(heard.peer): heard for heard in holding}
         return {seat: found[seat] for seat in self._course.sites if seat in found}
 
     async def serve(self) -> None:
@@ -169,30 +171,29 @@ class ScriptAdder:
 
     def _deadline(self, place: ScriptPlace) -> float:
         """The time until which some site may still come to this place."""
+        now = self._clock()
         places = self._places()
         if self._meeting.home.facts.rounds is None:
-            self._opened[place] = self._clock()
+            self._opened[place] = now
             return math.inf if sum(each.has_reached(place) for each in places.values()) < self._needed else 0.0
-        opened = self._opened.setdefault(place, self._clock())
-        deadline = 0.0
-        for seat in self._course.sites:
-            heard = places.get(seat)
-            if (heard is not None and heard.has_reached(place)) or (seat, heard) in self._late.items():
-                continue
-            seconds = self._patience(heard and heard.told.place, place, gap=opened - self._last_closed)
-            if opened + seconds <= self._clock() and seconds > _SAMPLE_SECONDS:
-                self._late[seat] = heard
-            deadline = max(deadline, opened + seconds)
+        opened = self._opened.setdefault(place, now)
+        gap = max(self._longest_gap, opened - self._last_closed)
+        rejoin_seconds = self._course.shape.settings.rejoin_seconds
+        missing = (seat for seat in self._course.sites if seat not in places or not places[seat].has_reached(place))
+        behind = {seat: places.get(seat) for seat in missing if (seat, places.get(seat)) not in self._late.items()}
+        linked = [each for each in behind.values() if each is not None]
+        ends = [opened + rejoin_seconds] * (len(linked) < len(behind))
+        if place.is_in_round and not self._course.is_in_step:
+            linked = [each for each in linked if replace(each.told.place, calls=place.calls) == place]
+            ends = [opened + _SAMPLE_SECONDS] * bool(behind)
+        if place.is_in_round and all(each.told.awaits_model for each in linked):  # perhaps from those in this call
+            ends += (max(opened, each.time) + max(rejoin_seconds, gap) for each in linked)
+        elif linked:
+            ends.append(opened + max(_LEAST_SECONDS, _PATIENT_GAPS * gap))
+        deadline = max(ends, default=0.0)
+        if opened + _SAMPLE_SECONDS < deadline <= now:
+            self._late |= {seat: each for seat, each in behind.items() if each is None or each in linked}
         return deadline
-
-    def _patience(self, theirs: ScriptPlace | None, place: ScriptPlace, gap: float) -> float:
-        """The seconds for a site that is behind a call, or has no link."""
-        is_near = theirs is not None and replace(theirs, calls=place.calls) == place
-        if place.is_in_round and not (is_near or self._course.is_in_step):
-            return _SAMPLE_SECONDS
-        if theirs is None or (place.is_in_round and not theirs.is_in_round):  # its next round may need this call
-            return self._course.shape.settings.rejoin_seconds
-        return max(_LEAST_SECONDS, _PATIENT_GAPS * max(gap, self._longest_gap))
 
     async def _added(self, blank: CallOutcome, adding: dict[int, _HeardPlace]) -> CallOutcome:
         node = self._node

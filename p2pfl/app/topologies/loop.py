@@ -158,8 +158,12 @@ class CourseLoop:
 
     async def _next_model(self) -> _SiteModel:
         """That of the next training, or the final one."""
-        with self.node.waiting("the server's next model") if self._course.has_server else nullcontext():
-            await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
+        self._program.tell(awaits_model=True)
+        try:
+            with self.node.waiting("the server's next model") if self._course.has_server else nullcontext():
+                await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
+        finally:
+            self._program.tell(awaits_model=False)
         return await self._final_model() if (due := self._due) is None else due.start
 
     async def _final_model(self) -> _SiteModel:

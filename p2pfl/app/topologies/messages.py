@@ -120,6 +120,7 @@ class PlaceTold(Message, reveals=Reveals.CALL):
     rounds: int | None = None
     call: PooledCall | None = None
     adds: bool = False
+    awaits_model: bool = False
 
 
 class CallAnswered(Message, reveals=Reveals.POOLED):

@@ -91,8 +91,8 @@ class CourseProgram:
 
     def tell(self, **changes: Any) -> None:
         """Change what the node that adds knows about this script."""
-        self._adder.own = self._told = replace(self._told, **changes)
-        self._node.notify_change()
+        self._told = replace(self._told, **changes)
+        self._adder.note_place(self._told, None)
 
     def move_to(self, place: ScriptPlace) -> None:
         """A script never goes back, since it would get old results. An algorithm may repeat the number of a round."""

@@ -56,10 +56,11 @@ async def play(home: Path, course: str, *sites: Site) -> None:
     ids=["plain", "masked", "noise"],
 )
 async def test_each_site_gets_the_notes_on_privacy(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], course: str, more: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog, course: str, more: str
 ) -> None:
+    caplog.set_level("INFO")
     await play(tmp_path, COURSE.format(course=course, more=more), script, script, application)
-    printed = capsys.readouterr().out.splitlines()
+    printed = capsys.readouterr().out.splitlines() + caplog.messages
     notes = privacy_notes(p2pfl.load_config(tmp_path / "course.toml"))
     assert notes
     assert [printed.count(f"note: {note}") for note in notes] == [3] * len(notes)
@@ -67,8 +68,8 @@ async def test_each_site_gets_the_notes_on_privacy(
 
 @pytest.mark.parametrize("site", [script, application])
 async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], site: Site
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog, site: Site
 ) -> None:
     course = COURSE.format(course='privacy = "secagg"', more="")
     await play(tmp_path, course, script, script, partial(site, examples=100_000))
-    assert capsys.readouterr().out.count("of the weight of the masked sum of round 1") == 1
+    assert (capsys.readouterr().out + caplog.text).count("of the weight of the masked sum of round 1") == 1

@@ -66,9 +66,8 @@ async def test_a_restarted_application_has_its_model_and_its_run(tmp_path: Path)
             pass
 
 
-async def test_a_peer_whose_only_neighbour_leaves_reports_that_it_trained_alone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_a_peer_whose_only_neighbour_leaves_reports_that_it_trained_alone(tmp_path: Path, caplog) -> None:
+    caplog.set_level("INFO")
     (file := tmp_path / "course.toml").write_text(COURSE.replace("60", "1").replace("rounds = 4", "rounds = 8"))
     hub, held, go_on = f"127.0.0.1:{free_port()}", threading.Event(), threading.Event()
 
@@ -90,7 +89,7 @@ async def test_a_peer_whose_only_neighbour_leaves_reports_that_it_trained_alone(
     (run,) = (tmp_path / "a" / "runs").iterdir()
     assert "trained alone" in json.loads((run / "report.json").read_bytes())["warning"]
     assert "rounds are done" not in (run / "log.txt").read_text()
-    assert "num_examples" in "".join(capsys.readouterr()), "peers count equally, and the run says so"
+    assert "num_examples" in caplog.text, "peers count equally, and the run says so"
 
 
 async def test_a_failed_training_leaves_the_application_running(tmp_path: Path) -> None:

@@ -344,3 +344,10 @@ def test_the_coordinator_has_the_latest_model_of_an_unfinished_run(tmp_path, cap
         run(counting, STAR, arguments=[3, lambda _, round: 1 / (round.number - 1)], folder=tmp_path)
     [stored] = p2pfl.load_run(tmp_path).values()
     assert stored.item() == pytest.approx(4.5, abs=1e-4) and "unfinished" in caplog.text
+
+
+def test_a_call_does_not_wait_long_for_a_site_whose_mean_needs_the_others_to_go_on(tmp_path):
+    """The restarted site waits for models that its neighbours have sent, until they send the next ones."""
+    settings = RING | outage(tmp_path, "2,15,0", "2,23,1")
+    outcome = run(counting, settings, arguments=[4, lambda group, _: group.sum(1)])
+    assert outcome.results[0][1] == {0: 4, 1: 3, 2: 4, 3: 4} and outcome.virtual_seconds < 120

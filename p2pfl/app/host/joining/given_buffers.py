@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.errors import PolicyError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
@@ -33,8 +34,9 @@ def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
         state = (replace(each, values="") if _may_hold_data(each) else each for each in first.state)
         first = replace(first, state=tuple(state))
     if names := [*filled, *(each.name for each in first.state if _may_hold_data(each))]:
+        kind = "WARNING" if isinstance(policy.display, LoggedDisplay) else "note"  # a log hides its notes by default
         policy.display.line(
-            f"note: the course begins with this site's values of {joined(names)}, without a mask; if such a buffer "
+            f"{kind}: the course begins with this site's values of {joined(names)}, without a mask; if such a buffer "
             f"comes from your data, {KEEP_LOCAL}"
         )
     return first

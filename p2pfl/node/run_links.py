@@ -113,4 +113,7 @@ class RunLinks:
             return None
         if runs or link.remote_caps.get(OWN_RUN):
             return InOtherRun("it is in another run; if it does not come to this one, give all hosts the same run=")
-        return PeerUnreachable("it is running, but has not entered the group; if it never does, upgrade p2pfl there")
+        return PeerUnreachable(
+            "it is running, but has not entered the group; if it runs a course, give this script that --course; if it "
+            "never enters, upgrade p2pfl there"
+        )

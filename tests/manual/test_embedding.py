@@ -217,8 +217,7 @@ async def test_applications_train_together_and_answer_after_a_restart(
 
     async with application(0) as (_, first):
         assert (await asyncio.to_thread(predicted, first))["round"] == 0, "it answers without a peer"
-        async with application(1) as (program, second), application(2):
-            await program.says("^final model")
+        async with application(1) as (_, second), application(2), asyncio.timeout(120):
             while not (final := await asyncio.to_thread(predicted, second))["final"]:  # noqa: ASYNC110 - it polls
                 await asyncio.sleep(0.1)
     assert final == {"y": pytest.approx(4, abs=0.01), "round": 20, "final": True}

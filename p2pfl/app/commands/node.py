@@ -16,6 +16,7 @@ from p2pfl.app.host.service.supervisor import supervise
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.parser import last_value
+from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
 
 if TYPE_CHECKING:
@@ -29,7 +30,12 @@ log = logging.getLogger("p2pfl.app")
 def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     """Parse options, run the course or the search, handle signals. Returns the exit code; raises UserError."""
     file = last_value("--course", arguments) or preset.course
-    if file and CourseShape(written_tables(Path(file))).model_name == SCRIPT_MODEL:
+    written = written_tables(Path(file)) if file else {}
+    require(
+        [*written] != ["topology"],
+        f'{file} has only a topology; for sites with a script, add [model] and name = "script"',
+    )
+    if file and CourseShape(written).model_name == SCRIPT_MODEL:
         with loading():
             from p2pfl.app.topologies.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
         return coordinator_command(["--course", file, *arguments], preset)

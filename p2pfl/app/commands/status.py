@@ -18,7 +18,15 @@ from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
 from p2pfl.app.runs.rehearsals import REHEARSAL
-from p2pfl.app.runs.script_folders import course_runs, is_launched, is_of_script, member_folder, members_in, scripts_in
+from p2pfl.app.runs.script_folders import (
+    course_home,
+    course_runs,
+    is_launched,
+    is_of_script,
+    member_folder,
+    members_in,
+    scripts_in,
+)
 from p2pfl.app.status.stored import read_result, saved_status, status_of, stored_status
 from p2pfl.app.status.text import status_text
 from p2pfl.app.terminal.console import plain_console
@@ -123,6 +131,8 @@ def _folder(target: str, runs: Path) -> Path | None:
     places = (Path(target), runs / target)
     found = next((path for path in places if (path / "course.json").is_file() or is_of_script(path)), None)
     neither = f"{target} is neither a run folder nor an address; write runs/NAME, a group's folder, or HOST:PORT"
+    if course_home(Path(target), "").parent.is_dir():
+        neither = f"{target} has no round yet, since not all sites have come; for their number, see the server's output"
     require(found is not None or ":" in target or target.isdecimal(), neither)
     return found
 

@@ -78,7 +78,7 @@ class Rehearsal(msgspec.Struct, frozen=True):
     coordinator_bytes: int = 0
     """All that the nodes without a script have sent."""
     costs: dict[int, tuple[float, int]] = {}
-    """By the rounds of the last loop, from 1: the virtual time and the bytes of all nodes up to their means."""
+    """By the rounds of the last loop, from 1: the virtual time and the bytes of all nodes up to their last results."""
 
     @property
     def sent_bytes(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.group.status.census import PeerCensus
@@ -213,6 +214,8 @@ def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
     if facts.measures_here:
         is_common = status.metric != "train_loss" and not facts.shape.has_personal_models
         return f"{name}{' of the global model' * is_common} on this peer's own data"
+    if facts.shape.model_name == OWN_MODEL and facts.shape.settings.never_evaluates:  # a script has pooled it
+        return name
     if status.view == "gossip" and not facts.rotates:
         return f"{name} of this node's own model"
     if status.view == "client":

@@ -28,6 +28,7 @@ from p2pfl.group.member.site_rules import checked_policy, given_policy
 from p2pfl.host.launched import Launched, coordinator_name
 from p2pfl.host.status.status_file import is_of_group
 from p2pfl.modules.launch import has_other_ranks
+from p2pfl.node.credentials.invitation import network_secret
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.narrow import WIDE_BITS
@@ -149,6 +150,11 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         given = self._options
         if (launched := Launched.here()) is not None:
             return _launched_place(launched, self._course.sites[launched.rank], self._course)
+        is_lost = self._course.coordinators and not (given.peers or given.relays)
+        require(
+            not is_lost or bool(network_secret(given.securing.get("network_key"))[1]),
+            "--peers is missing; give the server's address",
+        )
         securing = {"network_key": None, **given.securing}
         addresses = given.peers or given.listen * (not given.relays)  # the first host of gossip needs no peers
         network = GroupNetwork.of(addresses, given.listen, relays=given.relays, advertise=given.advertise, **securing)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import lru_cache
 
 from p2pfl.app.host.joining.listed_seats import users_host_list
@@ -21,17 +22,28 @@ from p2pfl.consensus.settings import disagreement
 from p2pfl.errors import ConfigError, LinkError, RemoteError, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import Connection
+from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.text import plain
 from p2pfl.wire.message import Message
 
-__all__ = ["ScriptMeeting", "keep_told"]
+__all__ = ["ScriptMeeting", "ScriptWarning", "keep_told"]
 
 _ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
 _RUN_BYTES = 12
 _ANEW = "begin anew: the sites with another run= or --folder, and a server or `launch` with --fresh"
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptWarning(Trouble):
+    """Something that the user of a script in a course must know."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
 
 
 async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:
@@ -108,7 +120,10 @@ class ScriptMeeting:
         if name is None:
             require(0 not in self.course.sites, "this course has no server; start the script on every host")
         else:
-            require(0 in self.course.sites, "seat 0 is the server's; give this script its address with --peers")
+            require(
+                0 in self.course.sites,
+                "seat 0 is the server's; give this script --peers with its address, and no --seat 0",
+            )
         signer = self.node.transport.signer
         assert signer is not None, "a host has a key"
         self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings, name=name)
@@ -135,17 +150,28 @@ class ScriptMeeting:
 
     @SeatScript.handler
     async def seat_script(self, request: SeatScript, peer: Peer) -> ScriptSeated:
+        answer = await self._seated(request, peer)
+        if answer.refusal and (ending := peer.line_ending()) is not None:
+            self.node.emit(ScriptWarning(plain(f"{peer.label} is told: {answer.refusal:.500}{ending}")))
+        return answer
+
+    async def _seated(self, request: SeatScript, peer: Peer) -> ScriptSeated:
         facts = self.home.facts
         is_other_run = None not in (request.run, facts.name) and request.run != facts.name
         if self._seats is None or (is_other_run and self.is_over):  # the hub of the script's next run follows
             return ScriptSeated()
         if said := disagreement(request.settings, facts.settings):
-            return ScriptSeated(refusal=f"the hub has another course ({said}); give all nodes the same options")
+            return ScriptSeated(
+                refusal=f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
+            )
         if is_other_run:
             return ScriptSeated(
                 refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {_ANEW}"
             )
-        refusal = "the course has no such seat for this kind of node; leave --seat out, and give a site its script"
+        sites = self.course.sites
+        refusal = (
+            f"the course has no such seat; sites with a script have {sites[0]} to {sites[-1]}, and servers the rest"
+        )
         for seat in self._seats_for(request):
             answer = await self._seats.join(Join("", request.name, seat), peer)
             if answer.seat is not None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from fractions import Fraction
 from typing import Any, TypeVar
 
 import numpy as np
 
 from p2pfl.app.topologies.adder import TOPIC, WEIGHT, sum_name
-from p2pfl.app.topologies.meeting import keep_told
+from p2pfl.app.topologies.meeting import ScriptWarning, keep_told
 from p2pfl.app.topologies.messages import CallAnswered, CallOutcome, PlaceTold, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.record import digest_of
 from p2pfl.app.topologies.seat import ScriptSeat
@@ -29,7 +29,6 @@ from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
-from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
 from p2pfl.sums.exact.contributor import Contributor, SumRules
 from p2pfl.sums.exact.messages import bytes_of
@@ -40,21 +39,11 @@ from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.text import plain
 from p2pfl.wire.message import Message
 
-__all__ = ["CourseProgram", "ScriptWarning"]
+__all__ = ["CourseProgram"]
 
 TreeT = TypeVar("TreeT")
 _PROMISES = "sums.json"
 _KEPT_PROMISES = 256  # a restart repeats only the calls before the loop, and those of one round
-
-
-@dataclass(frozen=True, slots=True)
-class ScriptWarning(Trouble):
-    """A script in a course gets something else than it would among peers."""
-
-    sentence: str
-
-    def __str__(self) -> str:
-        return f"WARNING: {self.sentence}"
 
 
 class CourseProgram:

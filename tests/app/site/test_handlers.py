@@ -39,6 +39,10 @@ from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.slow_peers import SlowPeers
+from p2pfl.app.topologies.adder import ScriptAdder
+from p2pfl.app.topologies.meeting import ScriptMeeting
+from p2pfl.app.topologies.program import CourseProgram
+from p2pfl.app.topologies.seat import ScriptSeat
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.consensus.founding import Founding
@@ -109,7 +113,11 @@ OF_EVERY_HOST = (
     DiskReports,
     SlowPeers,
     CourseServer,
-    Arrivals,  # only with a script
+    Arrivals,  # only with a script, like the rest
+    ScriptSeat,
+    ScriptMeeting,
+    ScriptAdder,
+    CourseProgram,
 )
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies

@@ -13,9 +13,10 @@ from p2pfl.app.course.files import located, read_tables
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.course.references import refuse_algorithm_of
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.places.placing import check_size
 from p2pfl.rounds.common_settings import value_at
+from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load
 
 __all__ = ["Tables", "chosen_tables", "graph_config", "sites_of", "with_sites"]
@@ -53,6 +54,8 @@ def chosen_tables(file: Path | None, settings: Mapping[str, Any]) -> Tables:
         require(isinstance(tables.setdefault(name, {}), dict), f"{name} is no table in {file}; write [{name}]")
     topology = tables["topology"]
     family = topology.get("family", "")
+    if family and str(family) not in FAMILIES:
+        raise unknown("topology.family", str(family), FAMILIES)
     if name := str(topology.get("file", "")):
         found = load(folder / name if (folder / name).is_file() else name)
         topology["text"] = dumps(found)

@@ -30,7 +30,6 @@ from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
 from p2pfl.forks import handle_signals
-from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.host.host import open_host
 from p2pfl.host.interruption import interrupted_by
@@ -133,6 +132,8 @@ class NodeProcess:
         """An embedded node logs its events at their own levels, so its narrator only writes log.txt."""
         if not isinstance(self.display, LoggedDisplay):
             return self.display
+        from p2pfl.group.member.quiet_log import QuietLog  # noqa: PLC0415 - loads the consensus
+
         self.node.observe(QuietLog(self.node, self._options.peers, lambda: self.node.seat is not None))
         silent = Display(as_json=False, total=0, quiet=True)
         silent.log_to(lambda text, _: self.display.log(text))

@@ -286,7 +286,7 @@ class SimulatedEntry(GroupEntry):
         self.note_step()
         if is_model:
             counted = [known_name(each, self.node.members) for each in self.contributors]
-            start.tell(GroupRecord.note_mean, self._run, self.step, counted, None)
+            start.tell(GroupRecord.note_mean, self._run, self.step, counted)
         return result
 
 

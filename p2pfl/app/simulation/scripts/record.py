@@ -113,9 +113,11 @@ class GroupRecord:
         self.progressed_at = asyncio.get_running_loop().time()
 
     def note_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
+        if result.step not in self._histories[run]:
+            self._note_cost(result)
         self._histories[run].add(result)
         if MEAN in result.numbers:
-            self.note_mean(site, run, result.step, result.counted, result.round)
+            self.note_mean(site, run, result.step, result.counted)
 
     def note_course(self, site: SiteRecord, run: CourseRun) -> None:
         self.on_course(run)
@@ -123,19 +125,24 @@ class GroupRecord:
     def note_own_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
         """In a course, each member counts its own steps, and may know only a part of the sites in a round."""
         key = (run, result.stage, result.round, *result.numbers)
+        if key not in self._shared:
+            self._note_cost(result)
         known = self._shared.setdefault(key, replace(result, step=len(self._shared) + 1))
         if MEAN in result.numbers:
             counted = tuple(sorted({*known.counted, *result.counted}))
             self._shared[key] = replace(known, counted=counted, numbers={MEAN: len(counted)})
-            self.note_mean(site, run, known.step, counted, result.round)
+            self.note_mean(site, run, known.step, counted)
             self._means[run, known.step] = counted
 
-    def note_mean(self, site: SiteRecord, run: str, step: int, counted: Sequence[str], round: int | None) -> None:
+    def _note_cost(self, result: PooledResult) -> None:
+        if result.round is not None:
+            sent = sum(each.sent_bytes for each in (*self.sites, *self.coordinators))
+            self.costs[result.round] = asyncio.get_running_loop().time(), sent
+
+    def note_mean(self, site: SiteRecord, run: str, step: int, counted: Sequence[str]) -> None:
         if (run, step) not in self._means:
             self._means[run, step] = counted
             self.progressed_at = asyncio.get_running_loop().time()
-            sent = sum(each.sent_bytes for each in (*self.sites, *self.coordinators))
-            self.costs[round or step] = self.progressed_at, sent
             self._on_mean(self)
 
     def note_admission(self, site: SiteRecord, folder: str) -> None:

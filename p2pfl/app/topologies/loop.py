@@ -153,8 +153,11 @@ class CourseLoop:
 
     @property
     def _due(self) -> _AskedTraining | None:
-        limit = math.inf if self._home.facts.end is None else self._end
-        return next((each for each in self._asked if not each.answer.done() and each.start.rounds < limit), None)
+        return next((each for each in self._asked if not (each.answer.done() or self._is_cut(each.start))), None)
+
+    def _is_cut(self, start: _SiteModel) -> bool:
+        """Whether an early end leaves out the round that starts from this model."""
+        return self._home.facts.end is not None and start.rounds >= self._end
 
     async def _next_model(self) -> _SiteModel:
         """That of the next training, or the final one."""
@@ -172,9 +175,8 @@ class CourseLoop:
             self._final = await self._site_model(weights, min(self._end, self._reached or self._end))
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
-                cause = (
-                    "an agreement would show what the masks hide" * self._course.is_masked or "course.finish is 'own'"
-                )
+                is_masked = self._course.is_masked
+                cause = "an agreement would show what the masks hide" if is_masked else "course.finish is 'own'"
                 self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
         return self._final
 
@@ -261,7 +263,7 @@ class CourseLoop:
         if weight:
             await offload(numel, self._vector.check_update, addend.content)
         mean = await self._program.mean_weight(weight) if self._course.scales_changes else weight
-        if asked is None or start.rounds >= (self._home.facts.end or math.inf):
+        if asked is None or self._is_cut(start):
             return False
         if self._settings.local:
             await self._home.disk.write(_UNENDED, start.rounds.to_bytes(_ROUND_BYTES), start.content.data)

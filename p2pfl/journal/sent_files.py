@@ -150,9 +150,9 @@ def summarised_sent(folder: Path) -> Iterator[SentItem]:
             yield from items_in(newest)
 
 
-def sent_totals(folder: Path) -> list[SentTotal]:
+def sent_totals(folder: Path, *more: Path) -> list[SentTotal]:
     """All that has left in a run, as one total for each kind."""
-    return totals_of(summarised_sent(folder))
+    return totals_of(chain.from_iterable(map(summarised_sent, (folder, *more))))
 
 
 def newest_sent(folder: Path, count: int, skip: int = 0) -> list[SentItem]:

@@ -19,6 +19,7 @@ __all__ = [
     "MEMBER_KEY",
     "course_home",
     "course_runs",
+    "is_course_run",
     "is_launched",
     "is_of_script",
     "member_folder",
@@ -40,10 +41,14 @@ def course_home(member: Path, run: str) -> Path:
     return member / _COURSES / (run if is_plain else f"_{run and hashlib.sha256(run.encode()).hexdigest()[:16]}")
 
 
+def is_course_run(path: Path) -> bool:
+    return path.name == COURSE_RUN and path.absolute().parent.parent.name == _COURSES
+
+
 def course_runs(path: Path) -> list[Path]:
     """The run folders of a script's courses that a path has or is, the latest first."""
     found = (*path.glob(f"{_COURSES}/*/{COURSE_RUN}"), path / COURSE_RUN, path)
-    homes = (each for each in found if each.absolute().parent.parent.name == _COURSES and each.name == COURSE_RUN)
+    homes = filter(is_course_run, found)
     begun = {each: file.stat().st_mtime for each in homes if (file := each / "metrics.jsonl").is_file()}
     return sorted(begun, key=begun.__getitem__, reverse=True)
 

@@ -8,10 +8,12 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.host.status.status import PrivacyAnswer
 from p2pfl.host.status.words import counted, listed, size
+from p2pfl.journal import sent_files
 from p2pfl.journal.sent import SentLog
-from p2pfl.journal.sent_files import newest_sent, sent_totals, summarised_sent
+from p2pfl.journal.sent_files import newest_sent, summarised_sent
 from p2pfl.journal.sent_items import MAX_RECIPIENTS, SentItem, SentTotal
 from p2pfl.wire.reveals import Reveals
 
@@ -26,12 +28,26 @@ _NOUNS = {
     Reveals.METRICS.value: "evaluation",
     Reveals.DESCRIPTION.value: "description",
 }
+_SUMS = {Reveals.MASKED_SUMS.value: "masked sums", Reveals.PLAIN_SUMS.value: "sums"}  # a round may have several
 _LATEST, _PAGE, _NAMED = 20, 1000, 3
 
 
 def read_sent(folder: Path, skip: int = 0) -> list[SentItem]:
     """Up to 1,000 items of a run, newest first, without the newest `skip`."""
-    return [_brief(item) for item in newest_sent(folder, _PAGE, skip)]
+    if not is_course_run(folder):
+        return [_brief(item) for item in newest_sent(folder, _PAGE, skip)]
+    items = [item for each in _recording(folder) for item in newest_sent(each, skip + _PAGE)]
+    return [_brief(item) for item in sorted(items, key=lambda item: -item.time)[skip : skip + _PAGE]]
+
+
+def sent_totals(folder: Path) -> list[SentTotal]:
+    """All that has left in a run, as one total for each kind."""
+    return sent_files.sent_totals(*_recording(folder))
+
+
+def _recording(folder: Path) -> list[Path]:
+    """A script also sends before and after its course, and records that one folder up."""
+    return [folder.absolute().parent, folder] if is_course_run(folder) else [folder]
 
 
 def _brief(item: SentItem) -> SentItem:
@@ -48,6 +64,7 @@ class SentRecord(SentLog):
         self.since: float | None = None
         self._bytes = 0
         self._rounds: Counter[str] = Counter()  # by noun: the rounds in which such a thing left
+        self._sums: set[str] = set()
         self._last: dict[str, int] = {}
         self._recipients: set[str] = set()
 
@@ -55,13 +72,17 @@ class SentRecord(SentLog):
         """Continue the record of a run folder, and add what was sent before there was one. Only the first counts."""
         if self._file is None:
             self._file = folder.sent()
-            for item in summarised_sent(folder.path):
-                self._count(item)
+            self.recall(folder.path)
             if self.count:  # the latest ones may lie in an earlier file, of which only totals were read
                 self.latest = deque(map(_brief, newest_sent(folder.path, _LATEST)), maxlen=_LATEST)
             if not self._simulated:
                 self._write(self._pending.values())
             self.flush()
+
+    def recall(self, folder: Path) -> None:
+        """Count what earlier starts have recorded there."""
+        for item in summarised_sent(folder):
+            self._count(item)
 
     def _count(self, item: SentItem) -> None:
         self.latest.appendleft(_brief(item))
@@ -71,7 +92,10 @@ class SentRecord(SentLog):
         self._bytes += item.bytes
         if item.round and len(self._recipients) < MAX_RECIPIENTS:  # before, nodes may have no seat and no name
             self._recipients.update(item.to)
-        if (noun := _NOUNS.get(total.kind if total else item.what)) and self._last.get(noun) != item.round:
+        kind = total.kind if total else item.what
+        if kind in _SUMS:
+            self._sums.add(_SUMS[kind])
+        if (noun := _NOUNS.get(kind)) and self._last.get(noun) != item.round:
             self._last[noun] = item.round
             self._rounds[noun] += total.rounds if total else 1
 
@@ -84,5 +108,7 @@ class SentRecord(SentLog):
         detail = f"To {'at least ' * (len(names) >= MAX_RECIPIENTS)}{whom}, {size(self._bytes)}"
         if may_show_rows:
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
-        things = " and ".join(counted(count, noun) for noun, count in self._rounds.items())
-        return PrivacyAnswer(things or counted(self.count, "message"), detail)
+        if not self._rounds:
+            return PrivacyAnswer(counted(self.count, "message"), detail)
+        things = [counted(count, noun) for noun, count in self._rounds.items()]
+        return PrivacyAnswer(" and ".join([*things, *sorted(self._sums)]), detail)

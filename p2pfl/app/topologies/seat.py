@@ -97,6 +97,7 @@ class ScriptSeat:
                 self.policy.warn(
                     f"the script has the model, the data and the training, so {joined(unused)} is not used"
                 )
+            self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
             node.add(self, self.meeting, self.adder, self.steering, SumRouter())

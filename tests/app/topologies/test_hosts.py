@@ -1,5 +1,6 @@
 """Scripts in courses on real sockets, and what their commands and applications may count on."""
 
+import asyncio
 import logging
 import random
 from contextlib import AsyncExitStack
@@ -11,8 +12,11 @@ import torch
 
 import p2pfl
 from p2pfl.app.client.keyword_options import as_commanded
+from p2pfl.app.commands.main import main
+from p2pfl.app.status.sent import read_sent
 from p2pfl.errors import ConfigError
 from p2pfl.host.launched import Launched
+from p2pfl.wire.reveals import Reveals
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 from tests.modules.jobs import run_job
@@ -128,3 +132,33 @@ async def test_sites_keep_their_index_in_the_next_run_and_one_too_many_is_refuse
     assert await indices("one", [0, 2, 1]) == await indices("two", [0, 1, 2]) == {0: 0, 2: 1, 1: 2}
     with pytest.raises(ConfigError, match=r"topology\.n"):
         await indices("two", [0, 3])
+
+
+@pytest.mark.slow
+@pytest.mark.sockets(patient=True)
+def test_what_has_left_a_site_includes_the_calls_before_its_loop_and_before_a_restart(hosts, monkeypatch, capsys):
+    async def site(number, pooled):
+        async with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}", masked=False) as group:
+            await group.sum(1)
+            if pooled is not None:
+                await pooled.wait()
+                raise ZeroDivisionError
+            async for round in group.rounds(np.zeros(1), 2):
+                await round.average()
+
+    async def failing(number, pooled):
+        with pytest.raises(ZeroDivisionError):
+            await site(number, pooled)
+
+    async def both_starts():
+        pooled = asyncio.Barrier(2)
+        await all_of(failing(0, pooled), failing(1, pooled))
+        await all_of(site(0, None), site(1, None))
+
+    monkeypatch.setenv("P2PFL_COURSE", "pair.toml")
+    asyncio.run(both_starts())
+    assert main(["status", "state-1"]) == main(["report", "state-1", "--html"]) == 0
+    assert " and sums" in capsys.readouterr().out and "Sums over this site" in Path("report.html").read_text()
+    assert {Reveals.PLAIN_SUMS.value, Reveals.OWN_MODEL.value} <= {
+        item.what for item in read_sent(Path("state-1/courses/_/course"))
+    }

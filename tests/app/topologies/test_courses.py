@@ -284,6 +284,11 @@ def test_what_cannot_take_effect_is_refused(function, settings, said):
         run(function, settings)
 
 
+def test_a_torus_of_16_gets_no_masks_since_its_sums_expose_the_opposite_site():
+    with pytest.raises(ConfigError, match=r"--unmasked.*node 10 is exposed to 0"):
+        run(counting, {"topology.file": "torus-16"}, 16)
+
+
 def test_a_seed_repeats_a_masked_run():
     assert len({str(run(fitting, STAR, 3, arguments=[2]).results) for _ in range(2)}) == 1
 

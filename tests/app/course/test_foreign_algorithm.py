@@ -13,6 +13,7 @@ import orjson
 import pytest
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.building.script_tables import chosen_tables
 from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
 from p2pfl.app.host.doctor.doctor import _hash_of
 from p2pfl.app.host.former_defaults import with_stored_defaults
@@ -66,6 +67,17 @@ def test_a_course_file_from_elsewhere(command: str, trap: Trap, capsys: pytest.C
     assert trap.ran
 
 
+@pytest.mark.parametrize("command", ["simulate train.py", "node --listen 127.0.0.1:0"])
+def test_the_course_file_of_a_script(command: str, trap: Trap, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("train.py").touch()
+    file = trap.file.with_name("job.toml")
+    file.write_text(f'course.name = "{trap.algorithm}"\nmodel.name = "script"\ntopology.n = 4\n')
+    trap.arm()
+    assert main([*command.split(), "--course", str(file)]) == 2
+    assert not trap.ran and re.search("outside the working folder.*copy the course file", capsys.readouterr().err)
+    assert chosen_tables(file.rename(Path("job.toml")), {})["course"]["name"] == trap.algorithm and trap.ran
+
+
 def test_the_course_file_of_the_doctor(trap: Trap) -> None:
     file = trap.file.with_name("course.json")
     file.write_bytes(orjson.dumps(course(trap)))
@@ -112,12 +124,15 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.commands.init_options": "options",
     "app.commands.init_proposals": "options",
     "app.commands.preview": "a constant",
+    "app.course.building.script_tables": "options, and files, which it checks itself",
     "app.course.config": "files, which it checks itself",
     "app.host.course_text": "peers, checked there",
     "app.host.former_defaults": "a course that has been read before",
     "app.host.hosted_world": "a constant",
     "app.host.joining_sites": "the name of an algorithm that has been read before",
     "app.simulation.arguments": "a user's program",
+    "app.topologies.course": "a course that has been read before",
+    "app.topologies.options": "the name of an algorithm that has been read before",
     "studies.consent.review": "peers, checked there",
     "studies.service.serve": "a constant",
     "studies.sites.submission": "this site's user, checked there",

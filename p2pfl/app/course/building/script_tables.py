@@ -12,7 +12,7 @@ from p2pfl.app.course.config import Config, from_mapping, with_settings
 from p2pfl.app.course.files import located, read_tables
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
-from p2pfl.app.course.references import refuse_algorithm_of
+from p2pfl.app.course.references import NeedsPermission, refuse_algorithm_of
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.places.placing import check_size
 from p2pfl.rounds.common_settings import value_at
@@ -42,6 +42,14 @@ _REFUSED = {
 
 def chosen_tables(file: Path | None, settings: Mapping[str, Any]) -> Tables:
     """The tables of a course file with the options, the algorithm and the text of the topology. Raises ConfigError."""
+    try:
+        return _read(file, settings)
+    except NeedsPermission as error:  # the commands of a script have no --code
+        cause = str(error).rpartition("; if you trust this")[0]
+        raise NeedsPermission(f"{cause}; if you trust this, copy the course file into the working folder") from None
+
+
+def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:
     written: Tables = {}
     folder = Path()
     if file is not None:

@@ -29,8 +29,9 @@ from p2pfl.learn.training.per_seat import model_table
 from p2pfl.rounds.common_settings import value_at
 
 __all__ = [
-    "GUARDED", "HARMLESS", "UNKNOWN", "NeedsPermission", "Reach", "advice_for_programs", "origin", "references",
-    "refuse", "refuse_algorithm", "refuse_algorithm_of", "refuse_references_of", "run_folder_of", "seal_code",
+    "GUARDED", "HARMLESS", "UNKNOWN", "NeedsPermission", "Reach", "advice_for_programs", "code_at_once", "origin",
+    "references", "refuse", "refuse_algorithm", "refuse_algorithm_of", "refuse_references_of", "run_folder_of",
+    "seal_code",
 ]  # fmt: skip
 
 
@@ -263,12 +264,12 @@ def refuse_algorithm(course: str, tables: Mapping[str, Any], allowed: Collection
 
     Call this before the course is read, because that imports its algorithm. `course`: describes it in the error.
     """
-    _refuse_algorithm(course, list(_code_at_once(tables)), allowed)
+    _refuse_algorithm(course, list(code_at_once(tables)), allowed)
 
 
 def refuse_algorithm_of(file: Path, tables: Mapping[str, Any], allowed: Collection[str]) -> None:
     """As `refuse_algorithm`, for the tables in a course file or run folder."""
-    _refuse_algorithm(origin(file), _needing_permission(file, list(_code_at_once(tables))), allowed)
+    _refuse_algorithm(origin(file), _needing_permission(file, list(code_at_once(tables))), allowed)
 
 
 def refuse_references_of(file: Path, named: Iterable[Reach], allowed: Collection[str]) -> None:
@@ -281,7 +282,7 @@ def _refuse_algorithm(course: str, named: list[Reach], allowed: Collection[str])
         refuse(course, named, allowed)
 
 
-def _code_at_once(tables: Mapping[str, Any]) -> Iterator[Reach]:
+def code_at_once(tables: Mapping[str, Any]) -> Iterator[Reach]:
     """The code in the guarded fields of tables that nothing has checked yet. It may lack code for single seats."""
     for field, guard in GUARDED.items():
         found: Any = tables

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.building.bare import prepare_bare
-from p2pfl.app.course.building.script_tables import Tables, graph_config, sites_of
+from p2pfl.app.course.building.script_tables import USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import agreed_settings
@@ -27,7 +27,6 @@ from p2pfl.topology.file import loads
 
 __all__ = ["ScriptCourse"]
 
-_USED = ("seed", "course", "topology", "compress", "privacy", "attack")
 _STAND_IN_NUMBERS = 1000  # enough for any compression to select some
 
 
@@ -39,7 +38,7 @@ class ScriptCourse:
         self.sites = sites_of(tables)
         self._given = tables
         shape = graph_config(tables).shape
-        used = {name: table for name, table in tables.items() if name in _USED}
+        used = {name: table for name, table in tables.items() if name in USED_TABLES}
         used["model"] = {"name": OWN_MODEL, "wire": CourseShape(tables).wire}
         used = _with_masks(with_settings(used, {"course.evaluate": "none"}), shape, masked=masked)
         for setting, value in (("finish", "agree"), ("weights", "examples")) if shape.flow == "peers" else ():
@@ -110,7 +109,7 @@ class ScriptCourse:
         given = self._given
         model = {name for name, value in given["model"].items() if value not in (OWN_MODEL, SCRIPT_MODEL)}
         return [
-            *(f"[{name}]" for name in given if name not in (*_USED, "model")),
+            *(f"[{name}]" for name in given if name not in (*USED_TABLES, "model")),
             *(f"model.{name}" for name in sorted(model - {"wire"})),
         ]
 

@@ -78,6 +78,15 @@ def test_the_course_file_of_a_script(command: str, trap: Trap, capsys: pytest.Ca
     assert chosen_tables(file.rename(Path("job.toml")), {})["course"]["name"] == trap.algorithm and trap.ran
 
 
+@pytest.mark.parametrize("setting", ["course.sampler", "attack.trigger"])
+def test_other_code_in_the_course_file_of_a_script(setting: str, trap: Trap) -> None:
+    file = trap.file.with_name("job.toml")
+    file.write_text(f'{setting} = "{trap.algorithm}"\n')
+    with pytest.raises(ConfigError, match=f"outside the working folder, has {setting}"):
+        chosen_tables(file, {})
+    assert not trap.ran
+
+
 def test_the_course_file_of_the_doctor(trap: Trap) -> None:
     file = trap.file.with_name("course.json")
     file.write_bytes(orjson.dumps(course(trap)))

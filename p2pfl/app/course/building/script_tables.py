@@ -12,17 +12,19 @@ from p2pfl.app.course.config import Config, from_mapping, with_settings
 from p2pfl.app.course.files import located, read_tables
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
-from p2pfl.app.course.references import NeedsPermission, refuse_algorithm_of
+from p2pfl.app.course.references import NeedsPermission, code_at_once, refuse_references_of
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.places.placing import check_size
 from p2pfl.rounds.common_settings import value_at
 from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load
 
-__all__ = ["Tables", "chosen_tables", "graph_config", "sites_of", "with_sites"]
+__all__ = ["USED_TABLES", "Tables", "chosen_tables", "graph_config", "sites_of", "with_sites"]
 
 Tables = dict[str, Any]
 
+USED_TABLES = ("seed", "course", "topology", "compress", "privacy", "attack")
+"""The script replaces the others."""
 _BY_FAMILY = {"": "fedavg", "star": "fedavg", "hierarchy": "hierarchical"}
 _IN_GOSSIP = "dpsgd"
 _POOLS = "the script measures the model with group.average, and stops with group.finish"
@@ -56,7 +58,7 @@ def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:
         named, path = located(file)
         written = read_tables(path)
         folder = path.parent
-        refuse_algorithm_of(named, written, ())
+        refuse_references_of(named, code_at_once({name: written.get(name) for name in USED_TABLES}), ())
     tables = with_settings(written, settings)
     for name in ("course", "topology", "model"):
         require(isinstance(tables.setdefault(name, {}), dict), f"{name} is no table in {file}; write [{name}]")

@@ -36,7 +36,7 @@ class ScriptStage(IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class ScriptPlace:
-    """How far a script has got. Calls at equal places are pooled."""
+    """The progress of a script. Calls at equal places are pooled."""
 
     stage: ScriptStage = ScriptStage.BEFORE
     round: int = -1

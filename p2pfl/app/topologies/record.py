@@ -1,4 +1,4 @@
-"""What a node stores about the run of a script, beside the run folder of its course."""
+"""Stores a node's facts about the run of a script, beside the run folder of its course."""
 
 from __future__ import annotations
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.options import LocalData, NodeOptions
+from p2pfl.app.host.running import print_saved_report
 from p2pfl.app.host.service.newcomer_port import open_port
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import terms_of
@@ -189,7 +190,9 @@ class ScriptSeat:
         self.results.history.follow(self._show)
         self._own_records.close()
         try:
-            await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
+            anywhere = replace(options, peers=())  # the hub may have moved, as it does with each `p2pfl launch`
+            if print_saved_report(anywhere, self.node.id, self.process.display) is None:
+                await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
         finally:
             self._keep_own_records()
         self.meeting.is_over = True

@@ -1,4 +1,4 @@
-"""What a loop of rounds needs from its topology: from the calls of a group, or from the client of a course."""
+"""The interface between a loop of rounds and its topology: the calls of a group, or the client of a course."""
 
 from __future__ import annotations
 

@@ -71,6 +71,9 @@ async def test_a_group_within_asyncio_prints_nothing_and_keeps_its_folder_to_its
 
     monkeypatch.setenv("P2PFL_COURSE", "pair.toml")
     assert await all_of(site(0), site(1)) == [1, 1] and await site(1) == 1 and not capsys.readouterr().out
+    hosts[0] = f"127.0.0.1:{free_port()}"
+    async with asyncio.timeout(20):
+        assert await site(1) == 1, "a finished run needs no hub, even if that has moved"
     monkeypatch.setenv("P2PFL_COURSE_SETTINGS", '{"course.finish": "own"}')
     with pytest.raises(ConfigError, match=r"other settings.*course\.finish"):
         await site(1)

@@ -28,7 +28,7 @@ def node_name(index: int) -> str:
 
 
 class CourseRun(NamedTuple):
-    """What a server must know of the `Group` of its scripts."""
+    """The options of the scripts' `Group` that their server needs."""
 
     name: str
     folder: str

@@ -27,7 +27,7 @@ from p2pfl.errors import (
 )
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.loop.noise import GroupNoise
-from p2pfl.group.loop.program import LastResult, TreeCall, copy_tree
+from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
 from p2pfl.node.peer import Peer
 from p2pfl.sums.exact.contributor import Contributor, SumRules
@@ -102,9 +102,7 @@ class CourseProgram:
     @contextmanager
     def turn(self) -> Iterator[None]:
         if self._is_calling:
-            raise UserError(
-                "another call of this group is under way; await it first, or put both pytrees into one dict"
-            )
+            raise UserError(SECOND_CALL)
         self._is_calling = True
         try:
             yield

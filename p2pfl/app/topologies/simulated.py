@@ -12,7 +12,7 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.simulation.scripts.member import ScriptStart, SimulatedRounds
 from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, node_name
-from p2pfl.app.simulation.scripts.turns import Killed, outside_of_script
+from p2pfl.app.simulation.scripts.turns import outside_of_script
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.app.topologies.coordinator import coordinate_trial
@@ -91,10 +91,7 @@ class SimulatedCourseEntry(CourseEntry):
         self._start.tell(GroupRecord.note_course, CourseRun(options.run, self._folder.name, options.masked))
 
     async def open(self) -> None:
-        if self._start.turns.is_killed:
-            raise Killed
-        self._start.entries.append(self)
-        self._stack.callback(self._start.entries.remove, self)
+        self._stack.enter_context(self._start.holding(self))
         with outside_of_script():
             await super().open()
 

@@ -38,6 +38,7 @@ from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
 
 __all__ = [
+    "SECOND_CALL",
     "LastResult",
     "Program",
     "ReadOnce",
@@ -50,6 +51,7 @@ __all__ = [
 
 TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
+SECOND_CALL = "another call of this group is under way; await it first, or put both pytrees into one dict"
 _IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
 _SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
 
@@ -227,9 +229,7 @@ class Program:
     def turn(self) -> Iterator[None]:
         """A member makes one call at a time. If its tree is invalid, the others do not wait for it, and hear why."""
         if self._is_calling:
-            raise UserError(
-                "another call of this group is under way; await it first, or put both pytrees into one dict"
-            )
+            raise UserError(SECOND_CALL)
         self._is_calling = True
         self._was_in_step = False
         if self._releasing is not None:

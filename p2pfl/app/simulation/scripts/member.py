@@ -6,8 +6,8 @@ import asyncio
 import math
 import random
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -165,6 +165,17 @@ class ScriptStart:
         entry: ProcessEntry[Any] = import_module(COURSE_NODES).SimulatedCourseEntry(options, self)
         return entry
 
+    @contextmanager
+    def holding(self, entry: ProcessEntry[Any]) -> Iterator[None]:
+        """Keep it among `entries` during the block. Raises Killed."""
+        if self.turns.is_killed:
+            raise Killed
+        self.entries.append(entry)
+        try:
+            yield
+        finally:
+            self.entries.remove(entry)
+
     def coordinate(self) -> None:
         """Takes the place of the script at a node without one."""
         self.turns.run(partial(import_module(COURSE_NODES).coordinate, self))
@@ -239,10 +250,7 @@ class SimulatedEntry(GroupEntry):
         return WIDE_BITS if self._start.plan.group.is_baseline else super().checked_bits(bits)
 
     async def open(self) -> None:
-        if self._start.turns.is_killed:
-            raise Killed
-        self._start.entries.append(self)
-        self._stack.callback(self._start.entries.remove, self)
+        self._stack.enter_context(self._start.holding(self))
         with outside_of_script():
             node = await self._stack.enter_async_context(self._start.new_node())
             self._options = replace(self._options, node=node)

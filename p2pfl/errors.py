@@ -119,8 +119,8 @@ class LabelsNotClasses(ConfigError):
 class PolicyError(ConfigError):
     """A course breaks the policy of this site. `rules` names the broken rules."""
 
-    def __init__(self, sentences: str, rules: tuple[str, ...] = ()) -> None:
-        super().__init__(sentences)
+    def __init__(self, sentences: str, rules: tuple[str, ...] = (), *, remedy: str = "") -> None:
+        super().__init__(sentences, remedy=remedy)
         self.rules = rules
 
 

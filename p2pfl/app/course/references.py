@@ -41,8 +41,8 @@ class NeedsPermission(PolicyError):
     code: tuple[str, ...] = ()
     """All names that the course needs."""
 
-    def __init__(self, sentence: str) -> None:
-        super().__init__(sentence, ("code",))
+    def __init__(self, sentence: str, *, remedy: str = "") -> None:
+        super().__init__(sentence, ("code",), remedy=remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,7 +361,7 @@ def refuse(course: str, named: Iterable[Reach], allowed: Collection[str]) -> Non
         raise ConfigError(f"{course} has {first.field} {first.value!r}; a name may contain printable characters only")
     said = ", ".join(f"{reach.field} {reach.value!r} ({reach.what})" for reach in refused)
     words = " ".join(shlex.quote(name) for name in (*allowed, *names))
-    error = NeedsPermission(f"{course} has {said}; if you trust this, allow it with --code {words}")
+    error = NeedsPermission(f"{course} has {said}", remedy=f"if you trust this, allow it with --code {words}")
     error.code = (*allowed, *names)
     raise error
 

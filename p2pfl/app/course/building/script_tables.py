@@ -47,8 +47,8 @@ def chosen_tables(file: Path | None, settings: Mapping[str, Any]) -> Tables:
     try:
         return _read(file, settings)
     except NeedsPermission as error:  # the commands of a script have no --code
-        cause = str(error).rpartition("; if you trust this")[0]
-        raise NeedsPermission(f"{cause}; if you trust this, copy the course file into the working folder") from None
+        remedy = "if you trust this, copy the course file into the working folder"
+        raise NeedsPermission(error.problem, remedy=remedy) from None
 
 
 def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:

@@ -12,6 +12,7 @@ import numpy as np
 from p2pfl.consensus.replica import HeldState, Manifest
 from p2pfl.errors import ImpossibleValue, RemoteProtocolError
 from p2pfl.group.calls.identity import CallId, loop_key
+from p2pfl.group.calls.lineage import Lineage
 from p2pfl.group.calls.momentum import OuterMomentum
 from p2pfl.group.calls.tally import MeanTally
 from p2pfl.sums.trees.fragments import FRAGMENTS
@@ -165,6 +166,8 @@ class GroupState:
     """The latest of those, until their calls have results again."""
     openings: int = 0
     """The number of means of a new loop's buffers, which are no steps."""
+    lineage: Lineage = field(default=(), kw_only=True)
+    """`Commits.propose` sets it."""
 
     @property
     def sums(self) -> int:
@@ -278,6 +281,8 @@ class GroupState:
         }
         if self.tally is not None:
             state["tally"] = msgspec.json.encode(self.tally).decode()
+        if self.lineage:
+            state["lineage"] = msgspec.json.encode(self.lineage).decode()
         if self.openings:
             state["openings"] = self.openings
         if self.losses:
@@ -308,7 +313,8 @@ class GroupState:
             losses = int(state.get("losses", 0))
             openings = int(state.get("openings", 0))
             version = int(state.get("version", version))
-            return cls(int(state["step"]), version, results, forgotten, tally, losses, lost, openings)
+            lineage = msgspec.json.decode(state.get("lineage", "[]"), type=Lineage)
+            return cls(int(state["step"]), version, results, forgotten, tally, losses, lost, openings, lineage=lineage)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.DecodeError) as error:
             raise RemoteProtocolError("received a state that no group can have") from error
 

@@ -102,6 +102,8 @@ class Consensus:
         """Always the saved one."""
         self.chain = VoterChain()
         """The saved changes of voters. A driver sets it before `start`."""
+        self.next_indexes: Callable[[], str] = str
+        """Gives `Certificate.indexes` for this leader's next round."""
         self.seat = seat
         self.is_open = is_open
         self.leadership: Leadership | None = None
@@ -194,8 +196,11 @@ class Consensus:
 
     @property
     def has_changes(self) -> bool:
-        """Whether this leader's next round would change the seats or the voters."""
-        return self._tenure is not None and self._next_lineup(self._tenure) != self.lineup
+        """Whether this leader's next round would change the seats, the voters or the indexes."""
+        if self._tenure is None:
+            return False
+        indexes = "" if self.voter.committed is None else self.voter.committed.indexes
+        return self._next_lineup(self._tenure) != self.lineup or self.next_indexes() != indexes
 
     @property
     def timer(self) -> float:
@@ -676,6 +681,7 @@ class Consensus:
         voters, seats = self._next_lineup(tenure)
         newcomers = {peer: each for peer, each in tenure.seating.waiting.items() if peer not in self.lineup.voters}
         certificate = replace(content, round=self.voter.rounds, term=tenure.term, voters=voters, seats=seats)
+        certificate = replace(certificate, indexes=self.next_indexes())
         return (yield from self._propose(ticket, certificate, newcomers if self.pending is None else {}))
 
     def _propose(self, ticket: Ticket, certificate: Certificate, newcomers: dict[str, Ticket]) -> _Step:

@@ -296,6 +296,10 @@ class ConsensusDriver:
         self._look()
         return self._machine.give_seat(peer_id, choose)
 
+    def give_indexes_by(self, next_indexes: Callable[[], str]) -> None:
+        """See Consensus.next_indexes."""
+        self._machine.next_indexes = next_indexes
+
     def release(self, leaving: Collection[str], fewest_voters: int | None) -> None:
         """See Consensus.release."""
         self._machine.release(leaving, fewest_voters)
@@ -311,7 +315,7 @@ class ConsensusDriver:
 
     @property
     def has_changes(self) -> bool:
-        """Whether the next round of this leader would change the seats or the voters."""
+        """See Consensus.has_changes."""
         self._look()
         return self._machine.has_changes
 

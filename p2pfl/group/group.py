@@ -243,15 +243,16 @@ class Group:
 
     @property
     def index(self) -> int:
-        """This host's place in `peers`, from 0. It stays the same after a restart, and when other hosts are gone.
+        """This host's number in the run, from 0. No other member has it, and it never changes.
 
-        Raises ConfigError if this host is not in that list, or if the run has the same hosts in another order.
+        The first hosts have their places in `peers`. A later one gets the index of the host that it replaces, or a new
+        one. Raises ConfigError if this host has been replaced, or cannot tell which of the listed hosts it is.
         """
         return self._entered().index
 
     @property
     def size(self) -> int:
-        """The number of hosts in `peers`, whether or not they are linked."""
+        """The number of indexes in the run, at first that of the hosts in `peers`. It can grow, but never shrinks."""
         return self._entered().size
 
     @property

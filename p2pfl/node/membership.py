@@ -66,6 +66,8 @@ class Membership:
         """Whether a seat is known to stay empty. A simulated world knows this, or an operator says so."""
         self.address_of: Callable[[str], str] = lambda peer_id: ""
         """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
+        self.index_of: Callable[[str], int | None] = lambda peer_id: None
+        """Gives `Peer.index`. A group enters its own function."""
         self.on_roster: Callable[[Roster, Peer], None] = lambda roster, peer: None
         """Gets each roster after its records are entered. The node enters its own function."""
         self.is_open = False
@@ -259,6 +261,7 @@ class Membership:
     def leave_run(self) -> None:
         """Give up this node's seat and run, and tell all peers. The node can then take part in another run."""
         self.reserved.clear()
+        self.index_of = lambda peer_id: None
         self._publish(replace(self.own, seat=None, run="", grant=None, version=self.own.version + 1))
 
     def move(self, addresses: tuple[str, ...]) -> None:

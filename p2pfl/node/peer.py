@@ -89,6 +89,11 @@ class Peer:
         return self.node.members.seat_of(self.id)
 
     @property
+    def index(self) -> int | None:
+        """The peer's `group.index`, once it has one. Unlike its seat, that is the same simulated and on hosts."""
+        return self.node.members.index_of(self.id)
+
+    @property
     def connected(self) -> bool:
         """Whether a link is up."""
         return self.active is not None

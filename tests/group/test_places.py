@@ -36,15 +36,6 @@ async def test_the_index_is_the_place_in_the_list_also_when_hosts_are_gone(tmp_p
     assert await hosts.outcomes() == [(4, 5), (3, 5), (2, 5)]
 
 
-async def test_another_order_of_the_list_is_refused_also_after_a_restart(tmp_path):
-    hosts = Hosts(3, tmp_path)
-    for _ in range(2):
-        for number in range(3):  # each host lists itself first
-            hosts.start(number, place, peers=hosts.addresses[number:] + hosts.addresses[:number])
-        refused = [each for each in await hosts.outcomes() if each != (0, 3)]
-        assert len(refused) == 2 and all(isinstance(each, ConfigError) and "order" in str(each) for each in refused)
-
-
 @pytest.mark.sockets
 async def test_members_of_one_host_keep_their_index_after_the_shortest_stay(tmp_path, monkeypatch):
     """Each takes the first free port of the list, so only its folder tells which one it had."""
@@ -61,19 +52,6 @@ async def test_members_of_one_host_keep_their_index_after_the_shortest_stay(tmp_
     assert sorted(first) == [0, 1, 2]
     for _ in range(2):
         assert await all_of(*(index(number, 0.1 * (2 - first[number])) for number in range(3))) == first
-
-
-@pytest.mark.smoke
-async def test_a_member_outside_the_list_has_no_index():
-    async def late(group, number):
-        await asyncio.sleep(5)
-        return group.index
-
-    hosts = Hosts(3)
-    for number in range(4):
-        hosts.start(number, late)
-    *listed, other = await hosts.outcomes()
-    assert listed == [0, 1, 2] and isinstance(other, ConfigError) and "advertise" in str(other)
 
 
 def options_with(monkeypatch, variables, **arguments):

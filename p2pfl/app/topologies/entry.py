@@ -196,6 +196,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     async def _be_admitted(self) -> CourseProgram:
         seat = self._seat
         await seat.take_seat(self._options.run)
+        indexes: dict[int | None, int] = {each: index for index, each in enumerate(self._course.sites)}
+        self.node.members.index_of = lambda peer_id: indexes.get(self.node.members.seat_of(peer_id))
         site = NoiseSite(
             node=seat.node,
             policy=self._policy if self._course.shape.noise.plain else Policy(),

@@ -7,7 +7,7 @@ from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings, checked_bits
 from p2pfl.group.loop.stay import ProcessEntry
-from p2pfl.group.member.listed_place import listed_index, listed_size
+from p2pfl.group.member.indexes import OwnIndex
 from p2pfl.group.member.member import GroupMember, become_member
 from p2pfl.group.member.site import GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
@@ -34,11 +34,11 @@ class GroupEntry(ProcessEntry[Program]):
 
     @property
     def index(self) -> int:
-        return listed_index(self.site, None) if self.member is None else self.member.index
+        return self._own.index
 
     @property
     def size(self) -> int:
-        return listed_size(self.site)
+        return self._own.size
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -70,11 +70,14 @@ class GroupEntry(ProcessEntry[Program]):
 
     async def _open_site(self) -> None:
         self.site = await self._stack.enter_async_context(open_site(self._options))
+        self._own = OwnIndex(self.site)
 
     async def _be_admitted(self) -> Program:
         site = self.site
         async with interrupted_by(site.trouble):
-            member = await self._stack.enter_async_context(become_member(site, is_masked=self._options.masked))
+            member = await self._stack.enter_async_context(
+                become_member(site, self._own, is_masked=self._options.masked)
+            )
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)

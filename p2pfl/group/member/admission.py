@@ -21,13 +21,13 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Admit", "Admitted", "Admitter"]
 
-_PROTOCOL = 3  # of groups; 0.6.0 has 2
+_PROTOCOL = 4  # of groups; 0.7.0 has 3
 _SETTINGS = {
     "the protocol of groups (upgrade p2pfl where it is unset)": "2",
     "protocol 3 (upgrade p2pfl where it is unset)": "set",
+    "protocol 4 (upgrade p2pfl where it is unset)": "set",
 }
 """Older releases print the setting that they lack."""
-_ORDER_CHARACTERS = 33  # two hashes; a leader must not fill this host's disk
 _RETRY_SECONDS = 0.5
 _ANSWER_SECONDS = 30.0
 _ELECTION_SECONDS = 30.0  # for a run that exists to find a leader, before the others found a new one
@@ -41,7 +41,6 @@ class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
     seat: int | None = None
     leader: str = ""
     founder: str = ""
-    order: str = ""
 
 
 class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
@@ -55,8 +54,7 @@ class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
 class Admitter:
     """The role that finds this node's seat, and then admits others."""
 
-    def __init__(self, hosts: HostList, run: KeptRun, *, is_masked: bool, order: str = "") -> None:
-        """`order`: see `GroupSeat.order`."""
+    def __init__(self, hosts: HostList, run: KeptRun, *, is_masked: bool) -> None:
         self.consensus: ConsensusDriver | None = None
         """Set while this node admits others."""
         self.founding: Founding | None = None
@@ -66,7 +64,6 @@ class Admitter:
         self._hosts = hosts
         self._node = hosts.node
         self._run = run
-        self._order = order
         self._tag = f"{run.tag}/{_PROTOCOL}"  # so members of two releases, whose states differ, never vote together
         self._former_runs = run.former_runs()
         self._is_masked = is_masked
@@ -143,7 +140,7 @@ class Admitter:
             await asyncio.wait((joining, winning))
         errors = [error for task in (joining, winning) if not task.cancelled() and (error := task.exception())]
         if founding.has_won:
-            return GroupSeat(chained_name(self._node.transport), FOUNDER, self._node.id, self._order)
+            return GroupSeat(chained_name(self._node.transport), FOUNDER, self._node.id)
         if errors:
             raise errors[0]
         founding.retire()
@@ -194,7 +191,7 @@ class Admitter:
             answer = await peer.ask(Admit(self._is_masked, self._tag))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
-            return GroupSeat(answer.run, answer.seat, answer.founder, answer.order[:_ORDER_CHARACTERS])
+            return GroupSeat(answer.run, answer.seat, answer.founder)
         if (leader := self._node.members.get(answer.leader)) is not None:
             self._leader_seen = asyncio.get_running_loop().time()
             self._node.dialler.want_peer(leader)
@@ -213,7 +210,7 @@ class Admitter:
         if consensus.leads:
             with suppress(Deposed):
                 admitted = await consensus.admit(peer.id)
-                return Admitted(self._is_masked, seat.run, admitted, founder=seat.founder, order=seat.order)
+                return Admitted(self._is_masked, seat.run, admitted, founder=seat.founder)
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)

@@ -22,7 +22,7 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
-from p2pfl.group.member.listed_place import check_order, listed_index, order_of
+from p2pfl.group.member.indexes import IndexKeeper, OwnIndex
 from p2pfl.group.member.runs import GroupSeat, ProgramEnd
 from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
@@ -52,7 +52,7 @@ _HANDOVER_SECONDS = 120.0  # for the leader to take this member's vote; it may h
 
 
 @asynccontextmanager
-async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[GroupMember]:
+async def become_member(site: GroupSite, own: OwnIndex, *, is_masked: bool) -> AsyncIterator[GroupMember]:
     """Wait until a site's node is a member. Afterwards, the node has no role and no seat of the run any more."""
     if is_masked and len(site.hosts) == FEWEST_MASKED - 1:
         raise ConfigError(
@@ -61,7 +61,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
         )
     node = site.node
     hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
-    admitter = Admitter(hosts, site.run, is_masked=is_masked, order=order_of(site.hosts))
+    admitter = Admitter(hosts, site.run, is_masked=is_masked)
     attendance = GroupAttendance(hosts, admitter.is_elsewhere)
     script = ScriptProgress()
     node.add(admitter, attendance)
@@ -71,7 +71,7 @@ async def become_member(site: GroupSite, *, is_masked: bool) -> AsyncIterator[Gr
         async with _shown(site, hosts, attendance, script, is_masked=is_masked):
             seat = await _seat_of(admitter, attendance)
             member = GroupMember(site, hosts, admitter, seat, attendance, script, is_masked=is_masked)
-            async with member.running():
+            async with member.running(own):
                 yield member
     finally:
         watching.cancel()
@@ -171,12 +171,6 @@ class GroupMember:
         linked = {self.node.id, *(peer.id for peer in consensus.members())}
         return tuple(sorted(linked.intersection(consensus.seats), key=consensus.seats.__getitem__))
 
-    @property
-    def index(self) -> int:
-        """See `Group.index`. Raises ConfigError."""
-        check_order(self.site.hosts, self._seat.order)
-        return listed_index(self.site, self.hosts)
-
     def advice(self) -> str:
         """The end of a sentence about a wait, if its user may have to act; otherwise empty."""
         if self.commits.lacks_state:
@@ -217,7 +211,7 @@ class GroupMember:
     # -- entering ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, own: OwnIndex) -> AsyncIterator[None]:
         """Take part while the block lasts. It begins once this member has heard the group."""
         node = self.node
         commits = self.commits
@@ -225,7 +219,8 @@ class GroupMember:
         spreader = commits.consensus.spreader
         roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
         roll_call = GroupRollCall(node, commits, caller.steps)
-        roles += [spreader, SpreadSumMember(spreader, caller), roll_call]
+        indexes = IndexKeeper(own, self.hosts, commits.consensus)
+        roles += [spreader, SpreadSumMember(spreader, caller), roll_call, indexes]
         self.site.step = lambda: commits.state.step + 1
         node.add(*roles)
         try:
@@ -243,6 +238,8 @@ class GroupMember:
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
                 await self._hear_group()
+                self._start(indexes.run())
+                await self.until(lambda: indexes.is_settled or commits.consensus.lacks_quorum)
             await self.site.dialling.remember_own()
             caller.enter()
             self.script.entered = self.state.newest_version

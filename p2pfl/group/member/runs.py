@@ -48,8 +48,6 @@ class GroupSeat(NamedTuple):
     seat: int
     founder: str
     """The id with which the chain of voters begins."""
-    order: str = ""
-    """The founder's list of hosts; see `order_of`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,7 +294,7 @@ def _kept_seat(place: Path) -> _KeptSeat | None:
     kept = _intact(place, _SEAT, VOTE)
     if kept is None:
         return None
-    seat = GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]), str(kept.get("order", "")))
+    seat = GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))
     gone = msgspec.json.decode(str(kept.get("gone", "[]")), type=list[str])
     return _KeptSeat(seat, str(kept["id"]), bool(kept["masked"]), gone)
 

@@ -35,6 +35,8 @@ from p2pfl.group.calls.step_messages import (
 )
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.member.admission import Admit, Admitter
+from p2pfl.group.member.index_table import IndexClaim
+from p2pfl.group.member.indexes import ClaimIndex, IndexKeeper
 from p2pfl.group.status.attendance import GroupAttendance, NoteExcuse
 from p2pfl.group.status.roll_call import GroupRollCall, NoteRoll
 from p2pfl.sums.masked.messages import Confirm, Mask, MeasureExtents, Reveal, Share
@@ -50,7 +52,7 @@ from p2pfl.wire.reveals import Reveals
 from tests.group.members import Hosts, until
 
 pytestmark = pytest.mark.slow
-ROLES = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, PieceSlicer, StepLeader)
+ROLES = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, IndexKeeper, PieceSlicer, StepLeader)
 MEMBERS = 4
 PLANTED = np.full(600, 1234.567, np.float32)
 DISCLOSED = {
@@ -68,6 +70,7 @@ FROM_ANY_NODE = {
 }
 FROM_MEMBERS = {
     AskIntent: (Share, lambda at: AskIntent(at[ReportStatus].status.call, at[BeginSum].version, MEMBERS - 1)),
+    ClaimIndex: (Share, lambda at: ClaimIndex(IndexClaim("", ()))),
     AskLoop: (Share, lambda at: AskLoop(1)),
     ReportStatus: (Share, lambda at: at[ReportStatus]),
     Conclude: (Share, lambda at: Conclude(at.role(GroupCaller)._consensus.committed)),

@@ -34,7 +34,7 @@ async def test_a_member_is_told_while_it_still_trains():
     sites = Sites(Hosts(4), 9, lambda number, round: math.inf if (number, round) == (3, 2) else 4)
     await sites.reach(3)
     await sites.stop()
-    assert sites.hosts.told(MeanMissed) == [MeanMissed("the mean of round 2", "late")]
+    assert sites.hosts.told(MeanMissed) == [MeanMissed("the mean of round 3", "late")]
     assert "patience=" in str(sites.hosts.told(MeanMissed)[0])
 
 

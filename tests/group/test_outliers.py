@@ -332,6 +332,6 @@ async def test_the_model_from_before_the_first_accident_stays(tmp_path, masked):
     accidents = {(3, 7): "rate", (3, 13): "variance"}
     for number, ending in enumerate(await Hosts(4, tmp_path, masked=masked).run(script(accidents, rounds=15))):
         first, second = map(str, ending.troubles)
-        assert "round 8 in the curves" in first and "--round 7`" in first and "--round" not in second
+        assert "in round 8," in first and "--round 7`" in first and "--round" not in second
         kept = load_run(tmp_path / str(number), round=7)
         np.testing.assert_allclose(kept["w"], fedavg(7, absent=())["w"], atol=1e-6)

@@ -377,7 +377,7 @@ async def test_a_rank_that_has_left_a_loop_makes_no_further_round():
     left = Mock(RankRounds, _has_left=True, _round=Mock(number=2))
     with pytest.raises(UserError, match="has ended"):
         await RankRounds.advance(left)
-    with pytest.raises(UserError, match="round 2 is over"):
+    with pytest.raises(UserError, match="round 3 is over"):
         await RankRounds._average(left, left._round, 1.0)
 
 

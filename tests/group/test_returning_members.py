@@ -114,7 +114,7 @@ async def test_a_member_that_is_late_after_a_round_without_weight_is_told():
 
     hosts = Hosts(4)
     await hosts.run(program)
-    assert hosts.told(MeanMissed) == [MeanMissed("the mean of round 2", "late")]
+    assert hosts.told(MeanMissed) == [MeanMissed("the mean of round 3", "late")]
 
 
 async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other_program(tmp_path, monkeypatch):

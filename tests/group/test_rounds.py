@@ -342,7 +342,7 @@ async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restar
     await revealed.wait()
     for number in range(4):
         await hosts.kill(number)
-    assert await hosts.run(program) == [2] * 4 and hosts.troubles == [MeanMissed("the mean of round 1", "spent")]
+    assert await hosts.run(program) == [2] * 4 and hosts.troubles == [MeanMissed("the mean of round 2", "spent")]
     assert sum(is_counted for _, round, at, _, is_counted in program.log if (round, at) == (1, "averaged")) == 3
 
 
@@ -535,7 +535,7 @@ async def test_a_new_member_is_told_that_the_run_is_under_way():
     program = started(hosts, Counting(4))
     await program.reaches(2, "begun")
     hosts.start(1, program)
-    assert await hosts.outcomes() == [4, 4] and kinds(hosts) == [RunJoined] and "round 2" in str(hosts.troubles[0])
+    assert await hosts.outcomes() == [4, 4] and kinds(hosts) == [RunJoined] and "round 3" in str(hosts.troubles[0])
 
 
 async def test_two_loops_of_one_shape_follow_each_other(tmp_path):
@@ -580,7 +580,7 @@ async def test_a_member_that_makes_another_call_in_a_round_is_told():
 @pytest.mark.smoke
 async def test_a_round_has_exactly_one_mean_of_the_same_tensors():
     async def program(group, number):
-        with pytest.raises(UserError, match=r"round 0 has ended without round\.average"):
+        with pytest.raises(UserError, match=r"round 1 has ended without round\.average"):
             async for _ in group.rounds({"w": 0.0}, 2):
                 pass
         async for each in group.rounds({"w": 0.0}, 1):

@@ -128,5 +128,5 @@ def _latest(state: GroupState, stage: int, count: int) -> str:
     """Words for the last means of a loop, or else for the last steps."""
     if (common := state.common(stage)) is None:
         return f"step {state.step}" if count == 1 else f"steps {state.step - count + 1} to {state.step}"
-    last = common.rounds - 1
+    last = common.rounds
     return f"the mean of round {last}" if count == 1 else f"the means of rounds {last - count + 1} to {last}"

@@ -65,10 +65,6 @@ def own_excess_words(excess: Excess) -> str:
     return f"{found}; check {_CAUSES[excess.part]}"
 
 
-def _round(number: int) -> str:
-    return f"round {number} (round {number + 1} in the curves, which count from 1)"
-
-
 def _cure(warning: OwnIsOutlier | OtherIsOutlier) -> str:
     sentences = [] if warning.is_skipping else ['With outliers="skip" in rounds, such a site sits the round out']
     if warning.is_model_kept:
@@ -88,7 +84,7 @@ class OwnIsOutlier(Trouble):
     """Whether the folder keeps the global model from before that mean."""
 
     def __str__(self) -> str:
-        return f"WARNING: in {_round(self.round)}, {own_excess_words(self.excess)}{_cure(self)}"
+        return f"WARNING: in round {self.round + 1}, {own_excess_words(self.excess)}{_cure(self)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +101,7 @@ class OtherIsOutlier(Trouble):
         found = f"the mean has changed the {self.part} far more than this member has, or than usual"
         if self.part == "weight":
             found = "other members have thousands of times this member's weight"
-        return f"WARNING: in {_round(self.round)}, {found}; check {_CAUSES[self.part]} at each site{_cure(self)}"
+        return f"WARNING: in round {self.round + 1}, {found}; check {_CAUSES[self.part]} at each site{_cure(self)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +113,8 @@ class RoundSatOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member sits out {_round(self.round)} and loads the others' mean, and does so in each round "
-            f"while that is needed: {own_excess_words(self.excess)}"
+            f"WARNING: this member sits out round {self.round + 1} and loads the others' mean, and does so in each "
+            f"round while that is needed: {own_excess_words(self.excess)}"
         )
 
 
@@ -131,8 +127,8 @@ class HostSitsOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.host} sits out {_round(self.round)}, because its change or its weight is far larger than "
-            "the others'; its own warning names the cause, and it counts again once that is mended"
+            f"WARNING: {self.host} sits out round {self.round + 1}, because its change or its weight is far larger "
+            "than the others'; its own warning names the cause, and it counts again once that is mended"
         )
 
 

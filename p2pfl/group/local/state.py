@@ -127,7 +127,7 @@ class LocalState:
         if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
             self._tell_of_distance(lacking, rounds)
         elif goes_on and saved.about["is_cut_short"]:
-            self._tell_of_cut(rounds - 1)
+            self._tell_of_cut(rounds)
         return True
 
     def begin_round(self, number: int) -> None:

@@ -35,19 +35,20 @@ class ChangeDropped(Trouble):
     has_overlap: bool = False
 
     def __str__(self) -> str:
+        number = self.round + 1
         if self.is_after_mean and self.has_overlap:
             return (
-                f"WARNING: {self.name} was changed after the mean of round {self.round}, and with overlap the global "
+                f"WARNING: {self.name} was changed after the mean of round {number}, and with overlap the global "
                 "model replaces parts of that change; to keep it, make it after the loop, and go on in a second one"
             )
         if self.is_after_mean:
             return (
-                f"WARNING: {self.name} was changed after the mean of round {self.round}, and the global model replaces "
+                f"WARNING: {self.name} was changed after the mean of round {number}, and the global model replaces "
                 "that change; to keep it, make it at the top of the next round or after the loop, or in a new run name "
                 "its layer in local="
             )
         return (
-            f"WARNING: the loop was left in round {self.round} before its mean, so the global model has replaced the "
+            f"WARNING: the loop was left in round {number} before its mean, so the global model has replaced the "
             f"change of {self.name}; to keep it, call round.average() before break, or make it after the loop"
         )
 

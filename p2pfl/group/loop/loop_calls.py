@@ -351,7 +351,7 @@ class LoopCalls:
         ended = self._former_end
         is_expected = not self._member.is_new and (ended is None or self._settings.count > ended.count)
         if self.common.rounds and not is_expected:
-            self.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds}"))
+            self.node.emit(RunJoined(str(self._member.site.run), f"round {self.common.rounds + 1}"))
         if self._has_later_loop:
             self.node.emit(LaterLoopBegun(self._number))
 

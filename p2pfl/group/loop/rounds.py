@@ -169,8 +169,8 @@ class GroupRounds(Generic[ModelT]):
                 raise UserError("this loop of rounds is being entered; iterate over it in one task")
             case RoundTraining(number):
                 raise UserError(
-                    f"round {number} has ended without round.average(); call it in each round, with weight=0 to add "
-                    "nothing"
+                    f"round {number + 1} has ended without round.average(); call it in each round, with weight=0 to "
+                    "add nothing"
                 )
             case RoundAveraging(number, travelling):
                 if travelling is not None:  # the script has cancelled `round.average`
@@ -252,7 +252,7 @@ class GroupRounds(Generic[ModelT]):
     async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
-            raise UserError(f"round {round.number} is over; call round.average() once in each round")
+            raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
         if warning := self._model.watch.warning():
             self._emit(MeanUndone(warning))
         weight = await self._backend.noise.before_mean(weight)

@@ -88,7 +88,7 @@ class RankRounds(GroupRounds[ModelT]):
 
     async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
         if round is not self._round or self._has_left:
-            raise UserError(f"round {round.number} is over; call round.average() once in each round")
+            raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
         work = super()._average
 
         async def call() -> bool:

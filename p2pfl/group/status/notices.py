@@ -109,7 +109,9 @@ class MeanLost(Trouble):
     round: int
 
     def __str__(self) -> str:
-        return f"WARNING: the mean of round {self.round} is lost; if the loop goes on, this member repeats that round"
+        return (
+            f"WARNING: the mean of round {self.round + 1} is lost; if the loop goes on, this member repeats that round"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,8 +228,8 @@ class ZeroUpdate(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member's update of round {self.round} is exactly zero; check that the optimizer has this "
-            "model's parameters and a learning rate above 0, or pass weight=0 to add nothing"
+            f"WARNING: this member's update of round {self.round + 1} is exactly zero; check that the optimizer has "
+            "this model's parameters and a learning rate above 0, or pass weight=0 to add nothing"
         )
 
 

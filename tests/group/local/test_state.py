@@ -126,7 +126,7 @@ async def test_a_round_that_is_left_after_its_mean_is_saved_as_far_as_it_got(tmp
     assert await hosts.run(counting(3)) == [[0]] and not hosts.told(LocalStateBehind)
     assert await hosts.run(counting(4)) == [[0, 2, 3]]
     (behind,) = hosts.told(LocalStateBehind)
-    assert behind.rounds == 0 and "left round 1" in str(behind)
+    assert behind.rounds == 0 and "left round 2" in str(behind)
 
 
 async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_path):

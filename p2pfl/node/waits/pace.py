@@ -90,7 +90,9 @@ class PaceSummary:
     """The call for which the peer was given up, until it has answered one."""
 
     def __post_init__(self) -> None:
-        if not all(0 <= time < math.inf for each in self.pace.calls.values() for time in (each.longest, *each.recent)):
+        calls = self.pace.calls.values()
+        times = (time for each in calls for time in (each.longest, *each.recent, *dict(each.unusual).values()))
+        if not all(0 <= time < math.inf for time in times):
             raise ImpossibleValue("the times of a pace must be finite, and not negative")
 
     def updated(self, pace: MemberPace, owed: str) -> PaceSummary:

@@ -163,7 +163,9 @@ class ClockWrong(Trouble):
 
     def __str__(self) -> str:
         ahead = f"{self.seconds / 60:.0f} minutes" if self.seconds < 7200 else f"{self.seconds / 3600:.0f} hours"
-        then = "until then it cannot take part" if self.refused else "it takes part nevertheless"
+        then = "it takes part nevertheless"
+        if self.refused:
+            then = "if its clock was the wrong one, start it anew; until then it cannot take part"
         return f"the clock of {self.peer[:10]} is {ahead} ahead of this host's: set both, for example by NTP; {then}"
 
 

@@ -12,6 +12,7 @@ In an open course among peers, the table is `open`: records are not passed on, a
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -38,6 +39,7 @@ _MAX_AHEAD_SECONDS = 86_400.0
 A host with a wrong time zone, up to 14 hours off, can take part. Nodes sign their own records, so the high version of
 one blocks no other.
 """
+_RETRY_SECONDS = 10.0  # for such records, since nothing announces that this host's clock was set
 
 Spread = Callable[[Collection[str], "Peer | None"], None]
 """Passes the records of these ids on to all peers except one."""
@@ -59,6 +61,7 @@ class Membership:
         self._first_hand: set[str] = set()  # nodes that sent their record themselves, over a link
         self._near: set[str] = set()  # nodes on this host, whose loopback addresses are valid here
         self._clocks_told: set[str] = set()  # nodes whose wrong clocks were reported
+        self._early: dict[Peer, dict[str, Member]] = {}  # records from the future, by their sender and their id
         self._heard_from: Counter[str] = Counter()  # the number of other nodes that each peer has told us about
         self._changed: Callable[[], None] = lambda: None
         self._spread: Spread = lambda ids, source: None
@@ -178,7 +181,7 @@ class Membership:
 
     def _learn(self, members: Iterable[Member], source: str) -> tuple[list[Member], list[Member]]:
         """See `learn`. Gives the forged records as well."""
-        new, forged, latest = list[Member](), list[Member](), time.time_ns() + int(_MAX_AHEAD_SECONDS * 1e9)
+        new, forged, latest = list[Member](), list[Member](), _latest_version()
         for member in members:
             if member.version > latest:
                 continue
@@ -289,6 +292,14 @@ class Membership:
         Raises RemoteProtocolError for forged records, because every node checks records before it passes them on.
         """
         self._compare_clocks(roster.members, peer)
+        self._keep_early(roster.members, peer)
+        forged = self._take_roster(roster, peer)
+        self.on_roster(roster, peer)
+        if forged:
+            raise RemoteProtocolError(f"the record of {forged[0].id[:10]} has a wrong signature or seat grant")
+
+    def _take_roster(self, roster: Roster, peer: Peer) -> list[Member]:
+        """Enter the records, and pass the new ones on. Gives the forged ones."""
         news, forged = self._learn(roster.members, peer.id)
         # a list, so that the order of the records does not depend on the hashes of their ids
         new = [*(member.id for member in news), *sorted(self._locate(roster, peer))]
@@ -297,9 +308,30 @@ class Membership:
         if new:
             # a peer with an outdated record of this node gets the current one
             self._spread(new, None if self._own_id in new else peer)
-        self.on_roster(roster, peer)
-        if forged:
-            raise RemoteProtocolError(f"the record of {forged[0].id[:10]} has a wrong signature or seat grant")
+        return forged
+
+    def _keep_early(self, members: Iterable[Member], peer: Peer) -> None:
+        """Keep a few of a peer's records from the future. The wrong clock may be ours, and none is sent twice."""
+        latest = _latest_version()
+        for member in members:
+            if member.version <= latest:
+                self._early.get(peer, {}).pop(member.id, None)  # its node has restarted with a better clock
+                continue
+            if peer not in self._early:
+                self._early[peer] = {}
+                peer.spawn(self._retry_early(peer))
+            early = self._early[peer]
+            if len(early) < MAX_RECORDS or member.id in (peer.id, self._own_id, *early):
+                early[member.id] = member
+
+    async def _retry_early(self, peer: Peer) -> None:
+        early = self._early[peer]
+        while early and peer.connected:  # a new link brings all records again
+            latest = _latest_version()
+            for member in [each for each in early.values() if each.version <= latest]:
+                self._take_roster(Roster([early.pop(member.id)]), peer)
+            await asyncio.sleep(_RETRY_SECONDS)
+        del self._early[peer]
 
     def _locate(self, roster: Roster, peer: Peer) -> set[str]:
         """Note which nodes run on this host. Gives the new ones, so that other nodes on it learn of them as well."""
@@ -378,6 +410,10 @@ class Membership:
 
     def _sits(self, member: Member) -> bool:
         return member.seat is not None and self._by_seat.get(member.seat) == member.id
+
+
+def _latest_version() -> int:
+    return time.time_ns() + int(_MAX_AHEAD_SECONDS * 1e9)
 
 
 def _place(member: Member) -> tuple[int | None, str, Grant | None]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Collection
+from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
 
 import pytest
@@ -236,3 +238,20 @@ async def test_a_host_with_a_wrong_clock_takes_part_unless_it_is_days_ahead(monk
     assert told[0].endswith("it takes part nevertheless")
     assert told[1].startswith("the clock of far is 720 hours")
     assert told[1].endswith("until then it cannot take part")
+
+
+@pytest.mark.parametrize("stays", [True, False])
+async def test_a_few_records_of_a_linked_peer_are_taken_once_the_own_clock_is_right(stays, monkeypatch) -> None:
+    network, now = MemoryNetwork(), time.time_ns()
+    async with make(network, "hub", settings=QUIET) as hub, AsyncExitStack() as stack:
+        site = make(network, "site", peers=["hub"], seat=1, settings=QUIET)
+        site.members.learn([Member(f"other {number}", "", version=now) for number in range(2 * MAX_RECORDS)])
+        with monkeypatch.context() as patched:
+            patched.setattr("time.time_ns", lambda: now - 3 * 86_400 * 10**9)
+            await stack.enter_async_context(site)
+            await asyncio.sleep(25)
+            assert hub.peer("site").connected and len(hub.members) == 1
+            if not stays:
+                await stack.aclose()
+        await asyncio.sleep(11)
+        assert (hub.peer("site").seat, len(hub.members)) == ((1, 1 + MAX_RECORDS) if stays else (None, 1))

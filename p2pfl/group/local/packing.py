@@ -107,8 +107,13 @@ def _packed_number(value: object) -> list[str] | None:
 class Unpacker:
     """Loads what a `Packer` has made."""
 
-    def __init__(self, arrays: Mapping[str, Any], tensors: Iterable[Any] = ()) -> None:
-        """`tensors`: those of the model. A saved shard gets the mesh of one of them."""
+    def __init__(self, arrays: Mapping[str, Any], tensors: Iterable[Any], moves: Mapping[str, str], spare: str) -> None:
+        """`tensors`: those of the model. A saved shard gets the mesh of one of them.
+
+        `moves`: the model's present device for each former one. `spare`: replaces any other that this host lacks.
+        """
+        self._moves = moves
+        self._spare = spare
         self._arrays = arrays
         self._shards = list(filter(is_sharded, tensors))
 
@@ -184,11 +189,21 @@ class Unpacker:
                 return self._arrays[key].tobytes()
         return like
 
+    def _device(self, saved: str) -> str:
+        """The device of a tensor that the script has not made yet. Nothing would move one in a plain dict."""
+        import torch  # noqa: PLC0415 - optional
+
+        if saved in self._moves:
+            return self._moves[saved]
+        device = torch.device(saved)
+        kind = getattr(torch, device.type, None)
+        return saved if kind is not None and (device.index or 0) < kind.device_count() else self._spare
+
     def _tensor(self, facts: dict[str, Any], raw: Vector, like: Any) -> Any:
         from p2pfl.modules.tensor_facts import tensor_of  # noqa: PLC0415 - needs torch
 
         shards = [like] if is_sharded(like) else self._shards
-        tensor = tensor_of(facts, raw, like.device if is_torch(like) else None, shards)
+        tensor = tensor_of(facts, raw, like.device if is_torch(like) else self._device(facts["device"]), shards)
         is_parameter = is_torch(like) and (like.requires_grad or isinstance(like, sys.modules["torch"].nn.Parameter))
         if not (is_parameter and like.is_leaf):
             return tensor

@@ -89,6 +89,7 @@ class LocalState:
         self._tell = tell
         self._files: LocalFiles | None = None
         self._rounds = 0  # after which the objects have their present state
+        self._seen = 0  # the rounds that they have taken part in
         self._first_settings: dict[str, float] = {}  # as the script has given them at its first start
         self._is_saved = True
         self._last_save_ended = 0.0
@@ -111,6 +112,8 @@ class LocalState:
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
         self._first_settings = given = self._objects.settings()
+        tensors = list(tensors)
+        self._objects.note_devices(tensors)
         saved = files.read()
         for problem in files.problems:
             self._tell(LocalStateDamaged(problem))
@@ -123,9 +126,10 @@ class LocalState:
         self._first_settings = saved.about["settings"]
         if goes_on:
             self._tell_of_replaced(given)
+        self._seen = saved.about.get("seen", saved.about["rounds"])  # 0.7.0 has not counted them
         lacking = rounds - saved.about["rounds"]
         if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
-            self._tell_of_distance(lacking, rounds)
+            self._tell_of_distance(rounds)
         elif goes_on and saved.about["is_cut_short"]:
             self._tell_of_cut(rounds)
         return True
@@ -133,13 +137,14 @@ class LocalState:
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
         if number > self._rounds and not self._skips_rounds:
-            self._tell_of_distance(number - self._rounds, number)
+            self._tell_of_distance(number)
         self._rounds = number
 
     def end_round(self, *, is_last: bool) -> None:
         """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
         with self._turn:
             self._rounds += 1
+            self._seen += 1
             if (files := self._files) is None:
                 return
             began = monotonic()
@@ -164,6 +169,7 @@ class LocalState:
             if self._is_saved and not has_averaged:
                 return
             self._rounds += has_averaged
+            self._seen += has_averaged
             try:
                 self._note_save(self._write(self._files, is_cut_short=has_averaged))
             except ConfigError as error:  # `break` cannot raise
@@ -171,7 +177,7 @@ class LocalState:
 
     def _write(self, files: LocalFiles, *, is_cut_short: bool) -> str:
         facts = {"rounds": self._rounds, "is_cut_short": is_cut_short, "settings": self._first_settings}
-        return files.write(lambda about: self._objects.file(about | facts))
+        return files.write(lambda about: self._objects.file(about | facts | {"seen": self._seen}))
 
     def _note_save(self, problem: str) -> None:
         if problem and not self._has_failed:
@@ -182,7 +188,10 @@ class LocalState:
 
     # -- sentences ---------------------------------------------------------------------------------------------------
 
-    def _tell_of_distance(self, lacking: int, rounds: int) -> None:
+    def _tell_of_distance(self, rounds: int) -> None:
+        lacking = rounds - self._seen
+        if not lacking:  # a repeated round has made up for a missed one
+            return
         distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
         sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"
         self._tell(LocalStateBehind(lacking, f"{sentence}, and goes on from there; {_SCHEDULE}"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import errno
+import random
 import shutil
 
 import numpy as np
@@ -141,7 +142,7 @@ async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_
     hosts = Hosts(4, tmp_path)
     late = (await hosts.run(program))[3]
     assert len(late) < 8 and late[-1] == 7
-    assert sum(each.rounds for each in hosts.told(LocalStateBehind)) == 8 - len(late)
+    assert hosts.told(LocalStateBehind)[-1].rounds == 8 - len(late)
 
 
 @pytest.mark.smoke
@@ -295,3 +296,48 @@ async def test_a_learning_rate_that_the_script_has_changed_is_not_replaced_in_si
     for program in (script(1, 8.0), script(2, 8.0), script(3, 0.5, within=0.5), script(4, 0.5)):
         assert await hosts.run(program) == [None]
     assert hosts.told(state.SettingReplaced) == [state.SettingReplaced("lr of SGD's parameter group 0", 0.5, 2.0)]
+
+
+def test_each_warning_gives_the_whole_lag_also_after_a_restart(tmp_path):
+    told = []
+    for numbers in ([0, 3, 5], [6], [9, 9, 12]):  # by process; a lost mean repeats a round
+        local = state.LocalState(LocalObjects([{}]), SiteRanks(), told.append)
+        local.restore(state.LoopPlace(str(tmp_path), 1, "run"), (), numbers[0], goes_on=True)
+        for number in numbers:
+            local.begin_round(number)
+            local.end_round(is_last=False)
+    assert [each.rounds for each in told] == [2, 3, 5, 6] and "6 rounds older" in str(told[-1])
+
+
+def on(device):
+    """A tensor in host memory that names another device."""
+    members = {"device": torch.device(device), "cpu": lambda self: self.as_subclass(torch.Tensor)}
+    return torch.ones(2).as_subclass(type("Elsewhere", (torch.Tensor,), members))
+
+
+@pytest.mark.parametrize(
+    ("saved", "model", "wanted"),
+    [
+        ("cuda:0", "cuda:0", "cuda:0"),
+        ("cuda:0", "cuda:1", "cuda:1"),
+        ("cuda:0", "cpu", "cpu"),
+        ("cpu", "cuda:1", "cpu"),
+        ("cuda:1", "cuda:0", "cuda:1"),
+        ("cuda:2", "cuda:1", "cuda:1"),
+        ("cuda:2", "cpu", "cpu"),
+    ],
+)
+def test_state_follows_a_model_that_leaves_the_first_of_two_gpus(saved, model, wanted, tmp_path, monkeypatch):
+    def run(own, device, seed):
+        generator = random.Random(seed)
+        monkeypatch.setattr("p2pfl.group.local.objects.default_generators", lambda: {device: generator})
+        local = state.LocalState(LocalObjects([own]), SiteRanks(), lambda _: None)
+        local.restore(state.LoopPlace(str(tmp_path), 1, "run"), [on(device)], 0, goes_on=True)
+        local.end_round(is_last=True)
+        return generator.random()
+
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr("p2pfl.modules.tensor_facts.tensor_of", lambda facts, raw, device, shards: device)
+    restored = {}
+    assert run({"control": on(saved)}, "cuda:0", 1) == run(restored, model, 2)
+    assert restored == {"control": wanted}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Literal, NamedTuple
 
@@ -98,18 +98,20 @@ def coarse(norm: float) -> float:
     return math.pow(2, math.ceil(_CLASSES * math.log2(norm)) / _CLASSES) if norm else 0.0
 
 
+@dataclass(slots=True)
 class Peaks:
-    """The largest norms so far, for each fragment of a model. The fragment None is all of it."""
+    """The largest norms so far, for each fragment of a model. The fragment None is all of it. msgspec can encode it."""
 
-    def __init__(self) -> None:
-        self._peaks: dict[int | None, Norms] = {}
+    norms: dict[int, Norms] = field(default_factory=dict)
 
     def of(self, fragment: int | None = None) -> Norms:
         if fragment is not None:
-            return self._peaks.get(fragment, NO_NORMS)
-        peaks = self._peaks.values()  # a loop with overlap ends with a mean of all fragments
+            return self.norms.get(fragment, NO_NORMS)
+        peaks = self.norms.values()  # a loop with overlap ends with a mean of all fragments
         return math.hypot(*(each[0] for each in peaks)), math.hypot(*(each[1] for each in peaks))
 
     def note(self, norms: Norms, fragment: int | None = None) -> None:
-        before = self._peaks.get(fragment, NO_NORMS)
-        self._peaks[fragment] = max(before[0], norms[0]), max(before[1], norms[1])
+        key = -1 if fragment is None else fragment
+        before = self.norms.get(key, NO_NORMS)
+        if math.isfinite(sum(norms)):  # otherwise there would never be a limit again
+            self.norms[key] = max(before[0], norms[0]), max(before[1], norms[1])

@@ -91,7 +91,7 @@ async def test_a_state_that_cannot_be_decoded_is_an_error(hosts, monkeypatch):
             await hosts.start(1, counting(2))
 
 
-@pytest.mark.parametrize("name", ["vote", "secagg.twin", "left", "own-pace", "voter-chain"])
+@pytest.mark.parametrize("name", ["vote", "secagg.twin", "left", "own-pace", "outlier-scale", "voter-chain"])
 async def test_a_file_that_a_member_can_do_without_is_named(name, hosts, caplog):
     folder = damage(hosts, f"kept-{name}.safetensors", "flip")
     assert round_of(stored_model(folder).tensors["w"]) == 2

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.samples import ChangeSample, ChangeSampler
-from p2pfl.sums.outliers import Norms, Peaks, WeightedChange, excess_of, excess_of_mean, jump_of
+from p2pfl.group.loop.outlier_scale import OutlierScale
+from p2pfl.sums.outliers import Norms, WeightedChange, excess_of, excess_of_mean, jump_of
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
@@ -34,10 +35,9 @@ class OwnSample(NamedTuple):
 class AccidentCheck:
     """The check of one loop. There is no I/O here. A fragment of None is the whole model."""
 
-    def __init__(self, layout: TreeLayout, buffers: Collection[int]) -> None:
+    def __init__(self, layout: TreeLayout, buffers: Collection[int], scale: OutlierScale) -> None:
         self._meters = {fragment: ChangeSampler(layout, buffers, fragment) for fragment in (None, *range(FRAGMENTS))}
-        self._peaks_of_others = Peaks()
-        self._peaks_of_means = Peaks()
+        self._scale = scale
         self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
 
     def own_sample(self, own: TreeAddend, common: StepResult, fragment: int | None) -> OwnSample:
@@ -50,22 +50,22 @@ class AccidentCheck:
     ) -> OwnIsOutlier | OtherIsOutlier | None:
         """Judge the mean that has led from one global model to the next. `own`: None unless it is in that mean."""
         mean = self._change_of_mean(before, after, fragment)
-        peak = self._peaks_of_means.of(fragment)
+        peak = self._scale.of_means.of(fragment)
         if own is None:
             excess = jump_of(mean.least_norms(), self._recent_norms(fragment), peak)
         else:
             count = len(after.seats) - 1
             others = _change_of_others(mean, own, total_weight, count)
             least = WeightedChange(own.change.weight, own.sample.least_norms())
-            if (excess := excess_of(least, others, count, self._peaks_of_others.of(fragment))) is not None:
+            if (excess := excess_of(least, others, count, self._scale.of_others.of(fragment))) is not None:
                 return OwnIsOutlier(before.rounds, excess)
             excess = excess_of_mean(WeightedChange(total_weight, mean.least_norms()), own.change, count, peak)
         if excess is not None:
             return OtherIsOutlier(before.rounds, excess.part)
         norms = mean.norms()
         self._recent[fragment].append(norms)
-        self._peaks_of_means.note(norms, fragment)
-        self._peaks_of_others.note(norms if own is None else others.norms, fragment)
+        self._scale.of_means.note(norms, fragment)
+        self._scale.of_others.note(norms if own is None else others.norms, fragment)
         return None
 
     def _change_of_mean(self, before: StepResult, after: StepResult, fragment: int | None) -> ChangeSample:

@@ -22,6 +22,7 @@ from p2pfl.group.loop.accidents import AccidentCheck, OwnSample
 from p2pfl.group.loop.backend import GlobalModel, RoundMean, require_same_layout
 from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.program import Program, copy_tree
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.update_checks import UpdateChecks
@@ -36,7 +37,7 @@ from p2pfl.group.status.notices import (
     WeightsDiscarded,
 )
 from p2pfl.offload import offload
-from p2pfl.sums.outliers import Excess, Peaks
+from p2pfl.sums.outliers import Excess
 from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
@@ -64,11 +65,11 @@ class LoopCalls:
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
-        self._checks: UpdateChecks  # once the loop is open, like the next two
+        self._checks: UpdateChecks  # once the loop is open, like the next three
+        self._scale: OutlierScale
         self._meter: ChangeMeter
         self._accidents: AccidentCheck
         self._own_sample: OwnSample | None = None  # of the last call for a mean
-        self._peaks = Peaks()  # of the others' typical norms
         self._is_training_dropped = False
 
     # -- what the group has committed --------------------------------------------------------------------------------
@@ -146,7 +147,10 @@ class LoopCalls:
         checking = partial(UpdateChecks, self.node, form.layout, first.content, statistics, self._settings)
         self._checks = await offload(form.layout.numel, checking)
         self._meter = ChangeMeter(form.layout, statistics)
-        self._accidents = AccidentCheck(form.layout, statistics)
+        run = self._member.site.run
+        self._scale = OutlierScale(run.journal_of_pledges(""), f"{self._facts.origin} {self.stage}")
+        run.report_damage()
+        self._accidents = AccidentCheck(form.layout, statistics, self._scale)
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
@@ -260,7 +264,7 @@ class LoopCalls:
             await offload(numel, check_values, call.layout, call.addend)
             norms = await offload(numel, self._meter.norms, call.addend.content, self.common.content)
             if sum(norms) < _LONGEST_CHANGE:
-                call.outlier_test = OutlierTest(norms, self._peaks.of())
+                call.outlier_test = OutlierTest(norms, self._scale.for_skipping.of())
                 return
         self._member.caller.sit_out(call, Excess("numbers"))
 
@@ -287,9 +291,10 @@ class LoopCalls:
         self._checks.check_mean(common.content)
         is_counted = call.is_in(common, self.node.seat)
         if is_counted:  # otherwise the last attempt may have had an outlier
-            self._peaks.note(call.outlier_test.others)
+            self._scale.for_skipping.note(call.outlier_test.others)
         if self._member.commits.is_masked and common.rounds == before.rounds + 1 == call.id.position.round + 1:
             await self._check_mean(call, before, common, own if is_counted else None)
+            await self._scale.save()
         return common
 
     async def _check_mean(self, call: GroupCall, before: StepResult, after: StepResult, own: OwnSample | None) -> None:

@@ -1,0 +1,40 @@
+"""Saves the norms by which a member judges masked means. A run that has converged would never show them again."""
+
+from __future__ import annotations
+
+import logging
+
+import msgspec
+
+from p2pfl.errors import JournalError
+from p2pfl.journal.journal import Journal
+from p2pfl.sums.outliers import Peaks
+
+__all__ = ["OutlierScale"]
+
+log = logging.getLogger(__name__)
+
+_KEPT = "outlier-scale"  # in the journal
+
+
+class OutlierScale:
+    """The peaks of one loop. Those of a later loop replace them in the journal."""
+
+    def __init__(self, journal: Journal | None, loop: str) -> None:
+        self._journal = journal
+        self._loop = loop
+        kept = None if journal is None else journal.kept(_KEPT)
+        self._saved = str(kept["peaks"]) if kept is not None and kept["loop"] == loop else "[{},{},{}]"
+        self._peaks = msgspec.json.decode(self._saved, type=tuple[Peaks, Peaks, Peaks])
+        self.for_skipping, self.of_others, self.of_means = self._peaks  # the last two are for the warning
+
+    async def save(self) -> None:
+        """Write the peaks, if one has risen."""
+        peaks = msgspec.json.encode(self._peaks).decode()
+        if self._journal is None or peaks == self._saved:
+            return
+        try:
+            await self._journal.keep(_KEPT, {"loop": self._loop, "peaks": peaks})
+            self._saved = peaks
+        except JournalError as error:  # the next round tries again, and a sum reports the disk
+            log.info("the scale of outliers is not saved: %s", error)

@@ -12,10 +12,12 @@ from rich.console import Console
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
+from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping
+from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
 from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
+from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.terminal.console import plain_console, table, writing
@@ -227,15 +229,23 @@ def _more(setup: Setup) -> dict[str, list[str]]:
     return {name: values for name, values in columns.items() if set(values) - {"0", ""}}
 
 
+def _checked_file(options: CheckOptions) -> Config[Any]:
+    file = Path(options.course)
+    if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
+        from p2pfl.app.topologies.course import ScriptCourse  # noqa: PLC0415 - loads torch
+
+        return ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()
+    config = load_config(options.course, code=options.code)
+    refuse_code_from_elsewhere(file, config, options.code)
+    if config.partition.scheme != "own":  # "own": the files are on other hosts
+        prepare(config)
+    return config
+
+
 def check_command(arguments: list[str]) -> int:
     """Run `p2pfl check`. Returns the exit code; raises UserError."""
     options = parse(CheckOptions, arguments, "p2pfl check")
-    config = None
-    if is_course_file(options.course):
-        config = load_config(options.course, code=options.code)
-        refuse_code_from_elsewhere(Path(options.course), config, options.code)
-        if config.partition.scheme != "own":  # "own": the files are on other hosts
-            prepare(config)
+    config = _checked_file(options) if is_course_file(options.course) else None
     from p2pfl.app.message_flow import check  # noqa: PLC0415 - loads the node, which `data` does not need
 
     name, settings = (options.course, None) if config is None else (config.course.name, config.course)

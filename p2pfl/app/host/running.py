@@ -19,8 +19,9 @@ from p2pfl.app.host.replaced_runs import following
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
-from p2pfl.app.runs.method_results import print_outcome
+from p2pfl.app.runs.method_results import outcome_line, print_outcome
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.terminal.words import command_line
@@ -175,6 +176,9 @@ def print_saved_report(
 
 def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> None:
     display.row("report", **results, folder=str(folder.path))
+    if is_course_run(folder.path) and "divergence" not in results:  # the scripts measure the model, and may go on
+        display.line(outcome_line(results))
+        return
     print_outcome(display, results, results.get("metrics", {}), folder.path)
     display.line(f"next: {command_line('view', folder.path)}")
 

@@ -19,6 +19,7 @@ from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import with_values
 from p2pfl.app.terminal.parser import values_of
+from p2pfl.app.terminal.words import command_line
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.app.topologies.record import RunHome
@@ -100,6 +101,7 @@ class _CoordinatorProgram:
                 if not options.peers:
                     self._show_command()
                 await seat.coordinate()
+        display.line(f"next: {command_line('view', options.runs.parent.parent)}")
 
     def _show_command(self) -> None:
         options, node, display = self._options, self.node, self._process.display

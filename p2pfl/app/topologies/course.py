@@ -147,7 +147,8 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
     _working(tables)  # a mistake that --unmasked would not mend comes first
     readers = "the server" if shape.flow == "server" else "its neighbours"
     raise ConfigError(
-        f"this run cannot have secure aggregation; add --unmasked to let {readers} see each site's update ({reason})"
+        f"this run cannot have secure aggregation; add --unmasked, or set course.privacy to 'plain', to let {readers} "
+        f"see each site's update ({reason})"
     )
 
 

@@ -356,3 +356,12 @@ def test_a_call_does_not_wait_long_for_a_site_whose_mean_needs_the_others_to_go_
     settings = RING | outage(tmp_path, "2,15,0", "2,23,1")
     outcome = run(counting, settings, arguments=[4, lambda group, _: group.sum(1)])
     assert outcome.results[0][1] == {0: 4, 1: 3, 2: 4, 3: 4} and outcome.virtual_seconds < 120
+
+
+def test_check_reads_the_course_file_of_a_script(tmp_path, capsys):
+    file = tmp_path / "job.toml"
+    file.write_text(ring := '[model]\nname = "script"\n[topology]\nfamily = "ring"\nn = 6\n')
+    assert main(["check", str(file)]) == 2 and "course.privacy to 'plain'" in capsys.readouterr().err
+    for mended in (f'{ring}[course]\nprivacy = "plain"', ring.replace("ring", "star")):
+        file.write_text(mended)
+        assert main(["check", str(file)]) == 0 and "is sound" in capsys.readouterr().out

@@ -10,7 +10,7 @@ from p2pfl.group.status.counts import MeansCounted
 def _tallied(plan, record):
     """The steps that the events speak of, by their numbers there."""
     if plan.has_rounds:
-        return {step.round: step for step in record.means}
+        return {step.round + 1: step for step in record.means}
     return {step.number: step for step in record.steps}
 
 

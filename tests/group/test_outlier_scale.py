@@ -23,7 +23,7 @@ def converging(count, outliers):
     return program
 
 
-@pytest.mark.parametrize("masked", [True])
+@pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.parametrize("outliers", ["warn", "skip"])
 async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):
     hosts = Hosts(4, tmp_path, masked=masked)
@@ -32,7 +32,7 @@ async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):
     assert {each.round for each in hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)} == {2}
 
 
-@pytest.mark.parametrize("masked", [True])
+@pytest.mark.parametrize("masked", [True, False])
 async def test_a_later_loop_has_its_own_scale(masked, tmp_path):
     async def program(group, number):
         for step in (1000, 100 if number == 2 else 1):

@@ -261,7 +261,7 @@ async def test_an_outlier_that_the_others_need_raises_at_once_and_the_run_goes_o
     hosts = Hosts(3, tmp_path, patience=math.inf)
     for number in range(3):
         hosts.start(number, script({(1, 1): accident}, outliers="skip"))
-    with pytest.raises(InvalidTree, match=r"round 1 .*too few.*learning rate"):
+    with pytest.raises(InvalidTree, match=r"round 2 .*too few.*learning rate"):
         async with asyncio.timeout(GRACE_SECONDS / 2):
             await hosts.tasks[1]
     assert len(hosts.told(HostSitsOut)) == 2

@@ -417,8 +417,8 @@ def _needed(call: GroupCall) -> InvalidTree:
     if call.excess is not None:
         cause = own_excess_words(call.excess)
     return InvalidTree(
-        f"this member must sit round {call.id.position.round} out, but the others are too few for a mean: {cause}, and "
-        "start it again"
+        f"this member must sit round {call.id.position.round + 1} out, but the others are too few for a mean: "
+        f"{cause}, and start it again"
     )
 
 

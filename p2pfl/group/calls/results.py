@@ -15,6 +15,7 @@ from p2pfl.group.calls.identity import CallId, loop_key
 from p2pfl.group.calls.lineage import Lineage
 from p2pfl.group.calls.momentum import OuterMomentum
 from p2pfl.group.calls.tally import MeanTally
+from p2pfl.sums.outliers import Peaks
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector
@@ -101,6 +102,8 @@ class _Facts:
     loop: Loop | None = None
     origin: str = ""
     """The line that makes this call in a round, unless it makes others too; see `SourceLine.origin`."""
+    peaks: dict[str, Peaks] = field(default_factory=dict)
+    """In a loop without masks, the largest norms of each member's others, by its id. So all leaders judge alike."""
 
 
 _FACT_NAMES = tuple(each.name for each in fields(_Facts))
@@ -223,8 +226,10 @@ class GroupState:
         if call.is_start and not call.is_in_round:
             result = replace(result, start=call.repeat)
         results = {key: each for key, each in self.results.items() if key != call.key}
-        if call.is_opening:  # the first weights have the mean of the buffers
-            results = {key: each for key, each in results.items() if each.call.operation != "buffers"}
+        if call.is_opening:  # the first weights have the mean of the buffers, and earlier loops need no peaks
+            results = {
+                key: replace(each, peaks={}) for key, each in results.items() if each.call.operation != "buffers"
+            }
         results[call.key] = result
         starts = [key for key, each in results.items() if each.start is not None]
         others = [key for key, each in results.items() if each.start is None]
@@ -292,6 +297,8 @@ class GroupState:
             facts = msgspec.to_builtins({name: getattr(result, name) for name in _FACT_NAMES})
             if not result.origin:
                 del facts["origin"]
+            if not result.peaks:
+                del facts["peaks"]
             if result.loop is not None and result.loop.terms.is_former:
                 del facts["loop"]["terms"]["meanings"]
             state[f"facts/{key}"] = msgspec.json.encode(facts).decode()

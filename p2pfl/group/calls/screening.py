@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from copy import deepcopy
 
 import numpy as np
 
-from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.samples import ChangeSampler
 from p2pfl.sums.outliers import Excess, Peaks, WeightedChange, excess_of
@@ -35,25 +35,23 @@ def changes_of(
 class PlainScreen:
     """Applies the rule to all members of a mean without masks. There is no I/O here."""
 
-    def __init__(self) -> None:
-        self._stage = 0
-        self._peaks: dict[str, Peaks] = defaultdict(Peaks)  # by id
+    def __init__(self, common: StepResult) -> None:
+        self.peaks = defaultdict(Peaks, deepcopy(common.peaks))
+        """Those for the next global model."""
 
-    def outliers(self, call: CallId, changes: Mapping[str, WeightedChange], fragment: int | None) -> dict[str, Excess]:
+    def outliers(self, changes: Mapping[str, WeightedChange], fragment: int | None) -> dict[str, Excess]:
         """The outliers by id, also those that only a larger one has hidden."""
-        if call.position.stage != self._stage:
-            self._stage = call.position.stage
-            self._peaks.clear()
         others = _others(changes)
         judged = {
-            member: excess_of(change, others[member], len(changes) - 1, self._peaks[member].of(fragment))
+            member: excess_of(change, others[member], len(changes) - 1, self.peaks[member].of(fragment))
             for member, change in changes.items()
         }
         if found := {member: excess for member, excess in judged.items() if excess is not None}:
             rest = {member: change for member, change in changes.items() if member not in found}
-            return found | self.outliers(call, rest, fragment)
+            return found | self.outliers(rest, fragment)
         for member in changes:
-            self._peaks[member].note(others[member].norms, fragment)
+            parameters, buffers = (float(f"{norm:.2g}") for norm in others[member].norms)  # all members get them
+            self.peaks[member].note((parameters, buffers), fragment)
         return {}
 
 

@@ -51,7 +51,7 @@ from p2pfl.offload import offload
 from p2pfl.sums.masked.leader import OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.masked.messages import Mask
-from p2pfl.sums.outliers import Excess
+from p2pfl.sums.outliers import Excess, Peaks
 from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.retries import Retries
@@ -116,6 +116,7 @@ class _Outcome:
     seats: tuple[int, ...]
     velocity: Vector | None = None
     recipe: Recipe | None = None
+    peaks: dict[str, Peaks] | None = None
 
 
 class _HeldBack(AggregationAborted):
@@ -150,7 +151,6 @@ class StepMaker:
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self._withdrawn: dict[str, str] = {}  # the ticket of the last call that each outlier has withdrawn, by id
-        self._screen = PlainScreen()
         self.retries: Retries[str] = Retries(_MAX_PAUSE_SECONDS)
         """Knows the ids of the members that the next attempt should do without."""
 
@@ -255,6 +255,7 @@ class StepMaker:
             layout=step.layout.encoded,
             content=outcome.content,
             velocity=outcome.velocity,
+            peaks=outcome.peaks or {},
         )
 
     def _worth_waiting_for(self) -> set[str]:
@@ -410,8 +411,9 @@ class StepMaker:
         if not step.call.is_start:
             self._check_attendance([peer.id for peer in addends])
             await self._drop_infinite(step, layout, addends)
+        peaks = None
         if step.call.operation == "round.average":
-            await self._look_for_outliers(step, fragment, addends)
+            peaks = await self._look_for_outliers(step, fragment, addends)
         members = sorted(addends, key=self.seat_of)
         if not members:
             raise AggregationAborted("no member has sent a value that can be added")
@@ -428,7 +430,7 @@ class StepMaker:
         except SumOverflow as error:
             await self._refuse(step, dict.fromkeys(step.calls, error))
             raise
-        return _Outcome(content, seats, velocity)
+        return _Outcome(content, seats, velocity, peaks=peaks)
 
     async def _drop_infinite(self, step: GroupStep, layout: TreeLayout, addends: dict[Peer, TreeAddend]) -> None:
         members = list(addends)
@@ -441,12 +443,13 @@ class StepMaker:
 
     async def _look_for_outliers(
         self, step: GroupStep, fragment: TreeFragment, addends: dict[Peer, TreeAddend]
-    ) -> None:
-        """Drop the outliers of a round without masks, or warn all members of them."""
+    ) -> dict[str, Peaks]:
+        """Drop the outliers of a round without masks, or warn all members of them. Returns the new peaks."""
         common = self._commits.state.results[step.call.key]
         measuring = partial(changes_of, {peer.id: each for peer, each in addends.items()}, fragment, common)
         changes = await offload(len(addends) * step.layout.numel, measuring, is_exact=step.call.skips_outliers)
-        found = self._screen.outliers(step.call, changes, fragment.number)
+        screen = PlainScreen(common)
+        found = screen.outliers(changes, fragment.number)
         outliers = {peer: found[peer.id] for peer in addends if peer.id in found}
         if outliers and step.call.skips_outliers:
             await self._ask({peer: SitOut(step.calls[peer], excess) for peer, excess in outliers.items()}, _ignore)
@@ -460,6 +463,7 @@ class StepMaker:
             requests = dict.fromkeys(calling, nameless)
             requests |= {peer: news(excess, is_receiver=True) for peer, excess in outliers.items()}
             await self._ask(requests, _ignore)
+        return dict(screen.peaks)
 
     async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
         """End calls without masks, whose values would fail again."""

@@ -614,6 +614,20 @@ def loops(release: Release) -> None:
                 raise SystemExit(f"the run {name} has failed")
 
 
+def topologies(release: Release) -> None:
+    """A script, and its launched runs on a star and a ring, which were stopped in their third round."""
+    shutil.copy(release.code / "tests/app/topologies/script.py", release.home)
+    for *options, sites in (("star", "3"), ("ring", "--unmasked", "4")):
+        launch = ("launch", "--topology.family", *options, sites, "script.py", "pytree", "2")
+        with release.python("-m", "p2pfl", *launch) as process:
+            while len(stopped := [*release.home.glob("stopped-*")]) < int(sites):
+                time.sleep(0.1)
+            process.terminate()
+            process.wait()
+        for mark in stopped:
+            mark.unlink()
+
+
 def examples(release: Release) -> None:
     """The programs and course files in the release's own folder `examples/`."""
     others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
@@ -628,7 +642,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, ids, groups, loops, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, topologies, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

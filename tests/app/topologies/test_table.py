@@ -120,7 +120,9 @@ def test_a_cell_equals_the_hand_written_loop_and_exports_its_model(topology, pla
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     folder = place(topology, kind)
-    assert "Traceback" not in "".join(capfd.readouterr())
+    printed = "".join(capfd.readouterr())
+    assert "Traceback" not in printed and "verdict" not in printed
+    assert not folder.startswith("runs/server") or f"next: p2pfl view {folder}\n" in printed
     models = check_results(topology)
     assert min(np.abs(models - p2pfl.load_run(folder)["w"].numpy()).max(1)) < 1e-5
     assert main(["export", folder]) == main(["status", folder]) == main(["report", folder, "--metric", "first"]) == 0

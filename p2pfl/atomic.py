@@ -52,13 +52,26 @@ def whole_file(path: Path, *, durable: bool = True, shared: bool = False, replac
         elif _IS_WINDOWS:
             part.rename(path)  # never replaces a file there, and needs no hard links
         else:
-            path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
-            part.unlink()
+            _rename_unless_taken(part, path)
     except BaseException:
         part.unlink(missing_ok=True)  # frees space on a full disk
         raise
     if durable:
         sync(path.parent)
+
+
+def _rename_unless_taken(part: Path, path: Path) -> None:
+    try:
+        path.hardlink_to(part)  # atomic like a rename, but fails if another process was faster
+    except FileExistsError:
+        raise
+    except OSError:  # FAT and many network shares have no hard links, and each has its own error for that
+        with path.with_name(f".{path.name}.lock").open("ab") as turn, locked(turn, wait=True):
+            if os.path.lexists(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
+            part.rename(path)
+    else:
+        part.unlink()
 
 
 def _replace(part: Path, path: Path) -> None:

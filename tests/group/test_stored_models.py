@@ -12,6 +12,7 @@ import pytest
 import safetensors.numpy
 import safetensors.torch
 import torch
+from torch.distributed.checkpoint.state_dict import set_model_state_dict
 
 from p2pfl import ConfigError, load_run
 from p2pfl.app.commands.main import main
@@ -227,3 +228,50 @@ async def test_export_needs_no_torch(tmp_path):
     subprocess.run(command, check=True)  # noqa: ASYNC221
     (file,) = tmp_path.glob("0/runs/first-*/export/model-round-1.safetensors")
     assert round_of(safetensors.numpy.load_file(file)["w"]) == 1
+
+
+def in_phases(*phases, is_fresh=False):
+    """A program with a loop for each phase, which names the layers that it trains."""
+
+    async def program(group, number):
+        model = network(0)
+        for phase in phases:
+            model = network(0) if is_fresh else model
+            for name, layer in model.named_children():
+                layer.requires_grad_(name in phase)
+            await training(lambda model=model: model)(group, number)
+        return model.state_dict()
+
+    return program
+
+
+async def test_the_model_has_the_layers_of_earlier_loops(tmp_path, caplog):
+    trained = (await Hosts(3, tmp_path, masked=False).run(in_phases("012", "1", "2")))[0]
+    caplog.clear()
+    assert_same(load_run(tmp_path / "0"), trained)
+    assert load_run(tmp_path / "0", loop=2).keys() == load_run(tmp_path / "0", round=1).keys() == trained.keys()
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(("first", "is_fresh", "words"), [("1", False, "included"), ("012", True, "further tensors")])
+async def test_an_earlier_loop_that_may_be_of_another_model_is_named(first, is_fresh, words, tmp_path, caplog):
+    trained = (await Hosts(3, tmp_path, masked=False).run(in_phases(first, "2", is_fresh=is_fresh)))[0]
+    model = network(0)
+    model.load_state_dict(load_run(tmp_path / "0"), strict=False)
+    assert_same(model.state_dict(), trained)
+    assert "loop 1" in caplog.text and words in caplog.text
+    assert "1.weight" not in load_run(tmp_path / "0", loop=2)
+
+
+async def test_the_model_loads_into_a_compiled_and_wrapped_one(tmp_path):
+    trained = (
+        await Hosts(3, tmp_path, masked=False).run(training(lambda: torch.compile(network(0), backend="eager")))
+    )[0]
+    model = network(1)
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        wrapped = torch.compile(torch.nn.parallel.DistributedDataParallel(model), backend="eager")
+        set_model_state_dict(wrapped, load_run(tmp_path / "0"))
+    finally:
+        torch.distributed.destroy_process_group()
+    assert_same(model.state_dict(), trained._orig_mod.state_dict())

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +18,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder
 from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.group.calls.lineage import is_replaced
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.member.older_models import OlderModel, older_models_in
@@ -25,7 +29,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.sums.trees.layout import TreeLayout
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.text import joined
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors
@@ -34,7 +38,7 @@ __all__ = ["StoredModel", "stored_model"]
 
 _FROZEN = (
     "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
-    "the script, and then call load_state_dict with strict=False"
+    "the script, and then call load_state_dict with strict=False, before you compile or wrap the model"
 )
 _OTHER_HOST = "take the model from another host's folder"
 
@@ -64,17 +68,19 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     try:
         state = run.state()
     except JournalError as error:
-        raise ConfigError(f"{error}; {_OTHER_HOST}") from error
+        return _without_state(run, error, round, loop)
     if not state.has_loops:
         result = _only_tree(run, state)
         require(round is None and loop is None, f"{run.path} has not called group.rounds; leave out round and loop")
         description = "the pytree of start_from" if result.call.is_start else f"the mean of step {result.step}"
         return StoredModel(run.home, _tensors(result, result.content), description, _warnings(run, state, result), [])
     loops = {each.call.position.stage // 2 + 1: each for each in state.loops}
+    is_chosen = loop is not None
     loop = max(loops) if loop is None else loop
     require(loop in loops, f"loop is {loop!r}, but {run.path} has only {_numbers('loop', sorted(loops))}; choose one")
     common = loops[loop]
     kept = (model for model in older_models_in(run.home) if model.stage == common.call.position.stage)
+    kept = (model for model in kept if not is_replaced(state.lineage, model.stamp))
     older = {model.rounds: model for model in kept if model.rounds < common.rounds}
     round = common.rounds if round is None else round
     rounds = _numbers("round", [*older, common.rounds])
@@ -83,9 +89,68 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
         description += f" of loop {loop} of {max(loops)}"
-    return StoredModel(
-        run.home, _tensors(common, content), description, _warnings(run, state, common), [*older.values()]
-    )
+    earlier = {number: loops[number] for number in sorted(loops) if number < loop}
+    tensors, notes = _with_earlier(common, _tensors(common, content), earlier, is_chosen=is_chosen)
+    return StoredModel(run.home, tensors, description, [*_warnings(run, state, common), *notes], [*older.values()])
+
+
+def _without_state(run: StoredGroupRun, loss: JournalError, round: int | None, loop: int | None) -> StoredModel:
+    """An older model of a run whose last state cannot be read. It is given only to those who ask for its round."""
+    kept = [model for model in older_models_in(run.home) if loop in (None, model.stage // 2 + 1)]
+    older = {model.rounds: model for model in kept if model.stage == kept[-1].stage}
+    if round is None or round not in older:
+        choice = f", or choose from {_numbers('round', [*older])} in this one" if older else ""
+        raise ConfigError(f"{loss}; {_OTHER_HOST}{choice}") from loss
+    model = older.pop(round)
+    with _reading(model):
+        common = model.result()
+    description = f"the global model after round {round} of loop {model.stage // 2 + 1}"
+    warnings = [f"{loss}; this is {description}, without the tensors of other loops", *[_FROZEN] * _has_frozen(common)]
+    return StoredModel(run.home, _tensors(common, common.content), description, warnings, [*older.values()])
+
+
+def _with_earlier(
+    common: StepResult, own: Tensors, earlier: dict[int, StepResult], *, is_chosen: bool
+) -> tuple[Tensors, list[str]]:
+    """Add the parameters that earlier loops have trained, and this one has frozen. Returns the warnings too.
+
+    The loop's digest can prove that they are those. If some were never trained, only their names and shapes can tell.
+    """
+    layers = {number: _tensors(each, each.content) for number, each in earlier.items()}
+    layers = {number: each for number, each in layers.items() if each.keys() - own.keys()}
+    for first in range(len(layers)):  # the loops before it may have trained other models
+        whole = _overlaid([*layers.values(), own][first:])
+        if common.loop is not None and common.loop.terms.frozen == _digest_without(whole, own):
+            return whole, []
+    warnings = [_FROZEN] * _has_frozen(common)
+    fitting = []
+    for number, each in () if is_chosen else layers.items():
+        needs_proof = not _has_frozen(earlier[number]) and own.keys() <= each.keys()  # it has trained everything
+        has_same_shapes = {spec for spec in each.schema if spec.name in own} <= {*own.schema}
+        if _has_frozen(common) and has_same_shapes and not needs_proof:
+            fitting.append(each)
+            warnings.append(f"the tensors of loop {number} are included; if that is another model, choose one loop")
+        else:
+            warnings.append(f"loop {number} has further tensors, perhaps of another model; choose it to get them")
+    return _overlaid([*fitting, own]), warnings
+
+
+def _overlaid(layers: list[Tensors]) -> Tensors:
+    latest = {spec.name: (spec, raw) for each in layers for spec, raw in zip(each.schema, each.buffers, strict=True)}
+    return Tensors((spec for spec, _ in latest.values()), (raw for _, raw in latest.values()))
+
+
+def _digest_without(whole: Tensors, own: Tensors) -> str:
+    """The `frozen_digest` of the other tensors, without torch."""
+    digest = hashlib.blake2b(digest_size=16)
+    for name, dtype, shape in sorted({*whole.schema} - {*own.schema}):
+        raw = np.frombuffer(whole[name], np.uint8)
+        digest.update(f"{name} torch.{dtype.replace('f', 'float')} {shape} {vector_hash(raw)}\n".encode())
+    return digest.hexdigest()
+
+
+def _has_frozen(result: StepResult) -> bool:
+    return result.loop is not None and result.loop.terms.frozen != frozen_digest(())
 
 
 def _course_model(folder: Path) -> StoredModel:
@@ -154,8 +219,14 @@ def _is_mean_of_arrays(result: StepResult) -> bool:
 
 
 def _older_content(model: OlderModel) -> Vector:
-    try:
+    with _reading(model):
         return model.content()
+
+
+@contextmanager
+def _reading(model: OlderModel) -> Iterator[None]:
+    try:
+        yield
     except JournalError as error:
         raise ConfigError(f"{model.path} cannot be used: {error}; choose another round, or {_OTHER_HOST}") from error
 
@@ -182,8 +253,6 @@ def _warnings(run: StoredGroupRun, state: GroupState, result: StepResult) -> lis
         warnings.append("these are the first weights, since no mean of the run has had the same pytree and name=")
     if result.loop is None and result.start is None:
         warnings.append("this is the last result of group.average; it is the model only if the script averages weights")
-    if result.loop is not None and result.loop.terms.frozen != frozen_digest(()):
-        warnings.append(_FROZEN)
     return warnings
 
 

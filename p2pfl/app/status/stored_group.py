@@ -108,9 +108,12 @@ def _unjoined() -> NodeStatus:
 def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     """The status of a run that was changed last at this time. Its members and its leader are not known."""
     status = _unjoined()
-    state = run.state()  # first, since its errors name the damaged file
+    state = run.state()
     journal = Journal(Folder(places_in(run.home)[-1]), run="")
-    seat = journal.intact("seat")
+    seat = journal.kept("seat")
+    if seat is None and (journal.damage or state.version):
+        file = Path(journal.place, "kept-seat.safetensors")
+        raise JournalError(f"{file} is missing or damaged; ask another member for the status")
     if seat is None:
         return status
     left = program_end_in(journal)

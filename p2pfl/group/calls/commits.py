@@ -26,10 +26,12 @@ from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import AggregationAborted, JournalError, P2pflError, RemoteProtocolError
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.lineage import STAMP_BYTES, Lineage, Stamp, extended
 from p2pfl.group.calls.results import GroupState, StepResult, velocity_name
 from p2pfl.group.calls.succession import has_nan, new_result, successor, wrong_in_facts
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
+from p2pfl.link.base import random_name
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.offload import offload, on_thread_if
@@ -103,7 +105,9 @@ class Commits:
         self.holder: SumHolder | None = None
         """It needs this object, and so comes later."""
         self.is_masked = is_masked
+        self.on_new_state: Callable[[], None] = lambda: None
         self._journal = journal
+        self._own_stamp: Stamp | None = None  # the last one that this process has drawn
         self._sum: TreeSum | None = None
         self._weighed = (0, 0.0)  # the version of the last result that this member has decoded, and its total weight
         snapshot = Snapshot.of(ByteArrays(), first.held())
@@ -159,6 +163,7 @@ class Commits:
                     self.replica.settle(is_anyone_behind=not self._have_all_added)
                     if snapshot.step is not None and snapshot.step.recipe is not None:
                         self.slicer.forget(snapshot.step.recipe.slices)
+                    self.on_new_state()
                     node.notify_change()
 
     @property
@@ -217,7 +222,7 @@ class Commits:
         `recipe`: that of a masked sum, from which its members make the newest result themselves. Raises
         TooFewWitnesses if too few of them are left.
         """
-        held = state.held()
+        held = replace(state, lineage=self._lineage_of(state.version, node)).held()
         snapshot = await self.replica.snapshot(held, held["params"])
         witnesses: dict[str, str] = {}
         if snapshot.manifest.hash == self._hash:  # only members change; one that is behind still needs the last step
@@ -234,9 +239,17 @@ class Commits:
         await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, witnesses=witnesses)
         await self.catch_up(node)
 
+    def _lineage_of(self, version: int, node: Node) -> Lineage:
+        lineage = self.state.lineage
+        if version == self.state.version or self._own_stamp in lineage[-1:]:
+            return lineage
+        self._own_stamp = Stamp(version, int(random_name(node.transport, STAMP_BYTES), 16))
+        return extended(lineage, self._own_stamp)
+
     def state_after(self, result: StepResult) -> GroupState:
         """The state to propose for a new result."""
-        return self.state.after(result).counting(result.call, self.ids_in(result))
+        after = self.state.after(result).counting(result.call, self.ids_in(result))
+        return replace(after, lineage=self.state.lineage)
 
     def is_superseded(self, digest: str) -> bool:
         """Whether the state with this hash is neither the committed one nor proposed."""
@@ -304,6 +317,8 @@ class Commits:
         if wrong:
             return wrong
         honest = successor(before, state, () if result is None else self.ids_in(result))
+        is_stamped = bool(state.lineage) and state.lineage[-1].version == honest.version > before.version
+        honest = replace(honest, lineage=extended(before.lineage, state.lineage[-1]) if is_stamped else before.lineage)
         if (await self.replica.snapshot(honest.held())).manifest != manifest:
             return ["the step or the stored results"]
         if result is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, NamedTuple
 
-import msgspec
+from msgspec import Meta
 
 __all__ = ["STAMP_BYTES", "Lineage", "Stamp", "extended", "is_replaced", "stamp_of"]
 
@@ -20,7 +20,7 @@ class Stamp(NamedTuple):
     """A version of the state, and the name that its leader has drawn. That is a number, since file names have it."""
 
     version: int
-    name: Annotated[int, msgspec.Meta(ge=0, lt=256**STAMP_BYTES)]
+    name: Annotated[int, Meta(ge=0, lt=256**STAMP_BYTES)]
 
 
 Lineage = tuple[Stamp, ...]

@@ -9,9 +9,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.lineage import Lineage, is_replaced, stamp_of
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.counts import member_names
+from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
 from p2pfl.node.events import Trouble
@@ -20,7 +22,7 @@ from p2pfl.sums.trees.layout import TreeLayout, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import plain
 
-__all__ = ["HistoryIncomplete", "HistoryRecorder", "NumberNames", "numbers_in"]
+__all__ = ["HistoryIncomplete", "HistoryRecorder", "NumberNames", "ResultsReplaced", "numbers_in"]
 
 _MOST_NUMBERS = 128  # of one call; enough for a metric of each of 100 classes. More are a model.
 _LONGEST_NAME = 200
@@ -36,6 +38,20 @@ class HistoryIncomplete(Trouble):
 
     def __str__(self) -> str:
         return f"WARNING: the history of this run is incomplete: {plain(self.reason)}"
+
+
+@dataclass(frozen=True, slots=True)
+class ResultsReplaced(Trouble):
+    """The run no longer has some results that this member has committed."""
+
+    first: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: this member's results from {plain(self.first)} on were replaced, as happens when most sites "
+            "restore a backup; it drops them from its history and its older models, and goes on with the group's "
+            "model. Export again what you have exported since then"
+        )
 
 
 class NumberNames:
@@ -91,6 +107,30 @@ class HistoryRecorder:
             is_equal = is_resumed and self._read(HistoryReader(home))
             self._file = HistoryFile(home, self.history, is_equal=is_equal)
         self.history.follow(member.script.curves.add)
+        self._checked: Lineage = ()
+        self._drop_replaced()
+        member.commits.on_new_state = self._drop_replaced
+
+    def _drop_replaced(self) -> None:
+        """Remove the results that do not belong to the committed state, and say so."""
+        member = self._member
+        lineage = member.state.lineage
+        if lineage == self._checked:
+            return
+        replaced = [each for each in self.history.results if is_replaced(lineage, each.stamp)]
+        if replaced and replaced[0].step > member.state.step:
+            return  # the file may have been copied from a member that is ahead
+        self._checked = lineage
+        if not replaced:
+            return
+        first = replaced[0]
+        member.node.emit(ResultsReplaced(f"step {first.step}" if first.round is None else f"round {first.round}"))
+        for result in replaced:
+            self.history.drop(result.step)
+        member.script.curves = PooledCurves()
+        self.history.follow(member.script.curves.add)
+        if self._file is not None:
+            self._file.rewrite()
 
     def _read(self, reader: HistoryReader) -> bool:
         """Take over the stored history. Returns whether all of it could be read."""
@@ -128,7 +168,8 @@ class HistoryRecorder:
         absent = tuple(sorted(name for each, name in names.items() if each not in inside))
         position = result.call.position
         round = position.round + 1 if result.call.is_in_round else None
-        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent)
+        stamp = stamp_of(self._member.state.lineage, result.version)
+        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent, stamp)
         self.history.add(pooled)
         if self._file is not None:
             self._file.add(pooled)
@@ -136,6 +177,7 @@ class HistoryRecorder:
     def close(self) -> None:
         if self._file is not None:
             self._file.close()
+            self._file = None
 
 
 def _name(call: str, key: str) -> str:

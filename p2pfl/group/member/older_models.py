@@ -1,8 +1,8 @@
 """Keeps up to three older global models of a run, so that a user can go back to one from before an accident.
 
 An older model is a hard link to the held file that has its array, so keeping it writes nothing. The journal never
-writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH.safetensors` in the run's home.
-The model from before the run's first accident stays too, with `.accident` before its suffix.
+writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's
+home. The model from before the run's first accident stays too, with `.accident` before its suffix.
 """
 
 from __future__ import annotations
@@ -15,21 +15,23 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from p2pfl.errors import JournalError
+from p2pfl.errors import JournalError, RemoteProtocolError
+from p2pfl.group.calls.identity import loop_key
+from p2pfl.group.calls.lineage import Lineage, Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.host.status.status_file import is_of_group
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.held import HeldFiles, array_key
-from p2pfl.journal.state import nbytes, parse
+from p2pfl.journal.state import State, nbytes, parse
 from p2pfl.sums.vectors import Vector
 
 __all__ = ["OlderModel", "OlderModels", "drop_older_models", "member_disk", "older_models_in", "rounds_to_keep"]
 
 log = logging.getLogger(__name__)
 
-_FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)(\.accident)?\.safetensors")
+_FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)(?:-(\d+)-(\d+))?(\.accident)?\.safetensors")
 _PERIODS = (5, 25, 100)  # the models are then 1 to 5, 6 to 30, and 31 to 130 rounds old
 _SPARE_STATES = 4  # room for the held files that a member may still add, and for an optimizer's first state
 _SPARE_BYTES = 1 << 24  # for votes, pledges and logs, beside a small model
@@ -43,28 +45,47 @@ class OlderModel(NamedTuple):
     digest: str
     home: Path
     precedes_accident: bool = False
+    stamp: Stamp | None = None
 
     @property
     def path(self) -> Path:
         mark = ".accident" if self.precedes_accident else ""
-        return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}{mark}.safetensors"
+        stamp = "" if self.stamp is None else f"-{self.stamp.version}-{self.stamp.name}"
+        return self.home / f"older-model-{self.stage}-{self.rounds:06d}-{self.digest}{stamp}{mark}.safetensors"
 
     def content(self) -> Vector:
         """Read the flat model. Raises JournalError."""
-        file = Folder(self.home).read(self.path.name)
-        if file is None:
-            raise JournalError("it has just been deleted")
-        state, about = parse(file)
+        state, about = self._parsed()
         for name, array in state.items():
             if about["arrays"].get(name, "").startswith(f"{self.digest} "):
                 return array  # type: ignore[return-value]  # only arrays have keys, and a group's are numpy's
         raise JournalError("it has another model than its name says")
 
+    def result(self) -> StepResult:
+        """Read the model with its layout, for a folder that has lost its last state. Raises JournalError."""
+        state, about = self._parsed()
+        arrays = {key: state[name] for name, key in about["arrays"].items() if name in state}
+        held = {**state, **{name: arrays[key] for name, key in about["arrays"].items() if key in arrays}}
+        key = loop_key(self.stage)
+        try:
+            return GroupState.of({**held, "kinds": key, "params": self.content()}).results[key]
+        except RemoteProtocolError as error:
+            raise JournalError("the names of its tensors were in a file that is lost") from error
+
+    def _parsed(self) -> tuple[State, Any]:
+        file = Folder(self.home).read(self.path.name)
+        if file is None:
+            raise JournalError("it has just been deleted")
+        return parse(file)
+
 
 def older_models_in(home: Path) -> list[OlderModel]:
     """The models that a run keeps, the oldest first. The last one may still be the present model."""
-    names = (_FILE.fullmatch(path.name) for path in home.glob("older-model-*"))
-    return sorted(OlderModel(int(name[1]), int(name[2]), name[3], home, bool(name[4])) for name in names if name)
+    models = []
+    for name in filter(None, (_FILE.fullmatch(path.name) for path in home.glob("older-model-*"))):
+        stamp = Stamp(int(name[4]), int(name[5])) if name[4] else None
+        models.append(OlderModel(int(name[1]), int(name[2]), name[3], home, bool(name[6]), stamp))
+    return sorted(models, key=lambda model: (model.stage, model.rounds, model.precedes_accident))
 
 
 def rounds_to_keep(rounds: Collection[int]) -> set[int]:
@@ -110,10 +131,17 @@ class OlderModels:
         self._place = place
         self._held = held
         self._noted: tuple[int, int] | None = None  # the stage and the rounds of the last model
+        self._lineage: Lineage = ()
         self._has_warned = False
 
     async def note(self, state: GroupState) -> None:
         """Keep the present model if it is due, and delete those that are no longer needed."""
+        if state.lineage != self._lineage:
+            self._lineage = state.lineage
+            for model in older_models_in(self._home):
+                if is_replaced(state.lineage, model.stamp):
+                    with suppress(OSError):  # the next vote reports the disk, and no export takes this model
+                        await Folder(self._home).delete(model.path.name)
         common = max(state.loops, key=lambda each: each.call.position.stage, default=None)
         if common is None or (position := (common.call.position.stage, common.rounds)) == self._noted:
             return
@@ -131,11 +159,15 @@ class OlderModels:
 
     def keep_before_accident(self, common: StepResult) -> bool:
         """Keep a model whose next mean has an accident, unless an earlier one is kept. Returns whether it is kept."""
-        model = OlderModel(common.call.position.stage, common.rounds, common.digest, self._home, precedes_accident=True)
+        model = self._model_of(common)._replace(precedes_accident=True)
         if not any(each.precedes_accident for each in older_models_in(self._home)):
             with suppress(OSError):  # `note` has warned of it
                 self._link(model, common)
         return model.path.exists()
+
+    def _model_of(self, common: StepResult) -> OlderModel:
+        stamp = stamp_of(self._lineage, common.version)
+        return OlderModel(common.call.position.stage, common.rounds, common.digest, self._home, stamp=stamp)
 
     def _link(self, model: OlderModel, common: StepResult) -> None:
         """There is no await in here, or the file could be reused meanwhile."""
@@ -151,7 +183,7 @@ class OlderModels:
         return shutil.disk_usage(self._home).free >= _SPARE_STATES * nbytes(state.held()) + local_bytes + _SPARE_BYTES
 
     async def _keep(self, common: StepResult) -> None:
-        present = OlderModel(common.call.position.stage, common.rounds, common.digest, self._home)
+        present = self._model_of(common)
         periodic = (model for model in older_models_in(self._home) if not model.precedes_accident)
         older = [model for model in periodic if model[:2] < present[:2]]
         rounds = [model.rounds for model in older if model.stage == present.stage]

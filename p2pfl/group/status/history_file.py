@@ -91,10 +91,14 @@ class HistoryFile:
     def add(self, result: PooledResult) -> None:
         """Write the result that the history has just got."""
         if self._thinnings != self._history.thinnings:
-            self._thinnings = self._history.thinnings
-            self._open(rewrite=True)
+            self.rewrite()
         elif self._lines is not None:
             self._lines.add(result.line.decode().removesuffix("\n"))
+
+    def rewrite(self) -> None:
+        """Write the whole history, after it has lost results."""
+        self._thinnings = self._history.thinnings
+        self._open(rewrite=True)
 
     def _open(self, *, rewrite: bool) -> None:
         self.close()

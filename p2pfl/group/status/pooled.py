@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import TypedDict
 
 import msgspec
+
+from p2pfl.group.calls.lineage import Stamp
 
 __all__ = ["MEAN", "MOST_BYTES", "PooledHistory", "PooledNumber", "PooledResult"]
 
 MEAN = "round.average"
 """The name of a round's mean in the history. Its value is the number of members in it."""
 MOST_BYTES = 4 << 20
-"""Of all results as lines of JSON. That is about 12,000 rounds of four members with a few numbers."""
+"""Of all results as lines of JSON. That is about 10,000 rounds of four members with a few numbers."""
 _THINNED_SHARE = 0.8  # of those bytes at most, so that thinning is rare
+_EXTREMES_SHARE = 0.4  # enough for 128 curves with names of 25 characters
 
 
 class PooledNumber(TypedDict):
@@ -40,6 +43,8 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     counted: tuple[str, ...]
     absent: tuple[str, ...] = ()
     """The names of the members that are not in it."""
+    stamp: Stamp | None = None
+    """None in the lines of 0.7.0, and in those of a course."""
 
     @property
     def loop(self) -> int | None:
@@ -56,6 +61,7 @@ class PooledHistory:
 
     def __init__(self, results: Iterable[PooledResult] = ()) -> None:
         self.thinnings = 0
+        self.on_drop: Callable[[int], None] = lambda step: None
         self._results: dict[int, PooledResult] = {}  # by step
         self._bytes = 0
         self._followers: list[Callable[[PooledResult], None]] = []
@@ -103,16 +109,24 @@ class PooledHistory:
         for follower in self._followers:
             follower(result)
 
+    def drop(self, step: int) -> None:
+        """Remove a result, so that its step can be added again."""
+        if step in self:
+            self._bytes -= len(self._results.pop(step).line)
+            self.on_drop(step)
+
     def _thin(self) -> None:
-        """Each call loses every second result on its own, so that a rare one keeps its share."""
+        """Each call loses every second result on its own, so that a rare one keeps its share. Extremes stay."""
         results = self.results
+        extremes = _extremes(results)
         seen: Counter[object] = Counter()
         kept = []
         for place, result in enumerate(results):
             call = (result.stage, *result.numbers)
             seen[call] += 1
-            if seen[call] % 2 or place >= len(results) // 2:
+            if seen[call] % 2 or place >= len(results) // 2 or result.step in extremes:
                 kept.append(result)
+        kept.sort(key=lambda result: result.step in extremes)
         self._bytes = 0
         fitting = {}
         for result in reversed(kept):  # names with a counter never repeat, so their oldest must go
@@ -122,3 +136,21 @@ class PooledHistory:
             fitting[result.step] = result
         self._results = fitting
         self.thinnings += 1
+
+
+def _extremes(results: list[PooledResult]) -> set[int]:
+    """The steps with the lowest and the highest value of each curve, as far as they leave room for the last rounds."""
+    curves: defaultdict[tuple[int, str], dict[int, float]] = defaultdict(dict)
+    for result in results:
+        for name, value in result.numbers.items():
+            curves[result.stage, name][result.step] = value
+    sizes = {result.step: len(result.line) for result in results}
+    room = _EXTREMES_SHARE * MOST_BYTES
+    steps: set[int] = set()
+    for curve in sorted(curves.values(), key=len, reverse=True):
+        new = {min(curve, key=curve.__getitem__), max(curve, key=curve.__getitem__)} - steps
+        room -= sum(sizes[step] for step in new)
+        if room < 0 or len(curve) == 1:  # a name with a counter is no curve
+            break
+        steps |= new
+    return steps

@@ -51,7 +51,9 @@ def damage(hosts, pattern, harm):
 @pytest.mark.parametrize("name", ["seat", "vote", "secagg"])
 async def test_a_lost_promise_stops_the_member_until_it_joins_as_a_new_one(name, harm, hosts):
     folder = damage(hosts, f"kept-{name}.*", harm)
-    if name != "secagg":
+    if name != "vote":
+        assert round_of(stored_model(folder).tensors["w"]) == 2
+    else:
         with pytest.raises(ConfigError, match=rf"kept-{name}\.safetensors.*another host") as error:
             stored_model(folder)
         assert "delete" not in str(error.value)

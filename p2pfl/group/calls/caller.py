@@ -25,6 +25,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
+from p2pfl.group.calls.lineage import Stamp, is_replaced
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
@@ -151,7 +152,8 @@ class GroupCaller(CallAdder):
             return None
         return RemoteProtocolError(
             f"the leader {self._leader_name} has other weights for a result than this member was given, so a sum "
-            "could show its update; check the code on that host, and begin a new run with another name in run="
+            "could show its update; if sites have restored backups, start this one again, and otherwise "
+            "check the code on that host, and begin a new run with another name in run="
         )
 
     def _loss(self, call: GroupCall) -> Outcome | None:
@@ -321,6 +323,8 @@ class GroupCaller(CallAdder):
             self._report_again()
             return
         self.steps.hear_patience(noted.patience)
+        if noted.stamp is not None and is_replaced(self._commits.state.lineage, Stamp(noted.version, noted.stamp)):
+            return  # the program must not begin with a model of another past; the longer past replaces the other one
         if not self._is_noted and leader is not self.steps.maker.own and noted.version <= report.status.version:
             self._is_noted = True
             self._node.notify_change()

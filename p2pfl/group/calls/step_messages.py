@@ -98,6 +98,8 @@ class StateVersion(Message, tag="group/noted", reveals=Reveals.NOTHING):
     version: int
     patience: float | None = 0.0
     """From the leader; see ReportStatus."""
+    stamp: int | None = None
+    """From the leader: the name in the `Stamp` of that version."""
 
 
 class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CALL):

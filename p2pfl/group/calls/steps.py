@@ -95,7 +95,8 @@ class StepLeader:
         if report.status.phase != "leaving":
             self._departures.note_return(peer.id)
         self._node.notify_change()
-        return StateVersion(self._commits.state.version, self.sent_patience)
+        state = self._commits.state
+        return StateVersion(state.version, self.sent_patience, stamp=state.lineage[-1].name if state.lineage else None)
 
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""

@@ -232,9 +232,8 @@ def _tag(name: str) -> str:
 def last_state(places: Sequence[Path]) -> GroupState:
     """The last committed state in these places of a run; the empty one if there is none. Raises JournalError."""
     for place in reversed(places):
-        kept = _kept_seat(place)
-        if kept is not None and _vote_in(place) is not None:
-            state = stored_state(Journal(Folder(place), kept.seat.run))
+        if _vote_in(place) is not None:
+            state = stored_state(Journal(Folder(place), run=""))
             if state is not None:
                 return state
     return GroupState()
@@ -249,9 +248,13 @@ def program_end_in(journal: Journal) -> ProgramEnd | None:
 
 
 def places_in(home: Path) -> list[Path]:
-    """The folders with the votes of a run and of those that have replaced it, the oldest first. Raises JournalError."""
+    """The folders with the votes of a run and of those that have replaced it, the oldest first."""
     later = (home / f"after-loss-{number}" for number in count(1))
-    return [home, *takewhile(lambda place: _kept_seat(place) is not None, later)]
+    return [home, *takewhile(lambda place: _has_any(place, _SEAT, VOTE), later)]
+
+
+def _has_any(place: Path, *names: str) -> bool:
+    return any((place / f"kept-{name}.safetensors").exists() for name in names)
 
 
 def _require_writable(folder: Path) -> None:
@@ -268,7 +271,7 @@ def _intact(place: Path, name: str, *later: str) -> State | None:
 
     `later`: the names of states that are only saved after this one, and so show that it has existed.
     """
-    has_existed = any((place / f"kept-{each}.safetensors").exists() for each in later)
+    has_existed = _has_any(place, *later)
     file = place / f"kept-{name}.safetensors"
     try:
         state = Journal(Folder(place), run="").intact(name)

@@ -52,7 +52,7 @@ class SiteVoice:
         """This rank's share of the last result."""
         self.history = PooledHistory()
         """The speaker's, as far as all ranks have got it."""
-        self._untold: list[PooledResult] | None = None  # the rest, once the speaker is a member
+        self._untold: list[PooledResult | int] | None = None  # the rest and dropped steps, once the speaker is a member
         self._speaker = speaker
         self._loop = asyncio.get_running_loop()
         self._cancelled: threading.Event | None = None  # during a call
@@ -82,8 +82,11 @@ class SiteVoice:
             if task is not None and task.cancel():
                 await asyncio.wait([task])
         self.facts = msgspec.convert(facts, MemberFacts)
-        for each in msgspec.convert(pooled, list[PooledResult]):
-            self.history.add(each)
+        for each in msgspec.convert(pooled, list[PooledResult | int]):
+            if isinstance(each, int):
+                self.history.drop(each)
+            else:
+                self.history.add(each)
         if self._untold is not None:
             del self._untold[: len(pooled)]
         return result
@@ -99,6 +102,7 @@ class SiteVoice:
             if self._untold is None and entry.program is not None:
                 self._untold = []
                 entry.program.results.follow(self._untold.append)
+                entry.program.results.on_drop = self._untold.append
             news.set_result([result, [node.id, node.name, *known, *listed], msgspec.to_builtins(self._untold or [])])
         except Exception as error:  # noqa: BLE001 - every rank raises it
             news.set_exception(error)

@@ -163,7 +163,7 @@ def accidents(base: Trial) -> Iterator[bool]:
         wide, narrow = (in_group(trial, outliers="skip", bits=bits) for bits in (32, 8))
         cells = f"{wanted:.1f} | {warn.accuracy:.1f} | {len(set(warn.warned))}"
         cells += f" | {wide.accuracy:.1f} | {narrow.accuracy:.1f}"
-        print(f"| {trial.optimizer} | {accident} | {first_round} | {cells} | {wide.sat_out}, {narrow.sat_out} |")
+        print(f"| {trial.optimizer} | {accident} | {first_round + 1} | {cells} | {wide.sat_out}, {narrow.sat_out} |")
         yield len(set(warn.warned)) == len(trial.rows) and min(wide.accuracy, narrow.accuracy) >= wanted - MOST_BEHIND
 
 

@@ -191,10 +191,9 @@ class Unpacker:
 
     def _device(self, saved: str) -> str:
         """The device of a tensor that the script has not made yet. Nothing would move one in a plain dict."""
-        import torch  # noqa: PLC0415 - optional
-
         if saved in self._moves:
             return self._moves[saved]
+        torch = sys.modules["torch"]
         device = torch.device(saved)
         kind = getattr(torch, device.type, None)
         return saved if kind is not None and (device.index or 0) < kind.device_count() else self._spare

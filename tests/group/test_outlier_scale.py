@@ -10,6 +10,8 @@ import pytest
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier, RoundSatOut
 from tests.group.members import Hosts
 
+MODES = ["warn", "skip"]
+
 
 def converging(count, outliers):
     """After a long first step, only site 2 still moves. It has an accident in the third round."""
@@ -24,7 +26,7 @@ def converging(count, outliers):
 
 
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.parametrize("outliers", ["warn", "skip"])
+@pytest.mark.parametrize("outliers", MODES)
 async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):
     hosts = Hosts(4, tmp_path, masked=masked)
     for count in (1, 3):

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import errno
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from p2pfl import ConfigError
 from p2pfl.app.inference.group_model import stored_model
+from p2pfl.consensus.replica import Derivation, Snapshot
 from p2pfl.crypto.keyfile import write_secret
 from p2pfl.errors import IdentityError
+from p2pfl.group.calls.byte_arrays import ByteArrays
+from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.lineage import Stamp, extended, is_replaced
+from p2pfl.group.calls.results import GroupState, LostSum
 from p2pfl.group.member.older_models import older_models_in
 from p2pfl.group.status import pooled
+from p2pfl.journal.certificate import Certificate
 from tests.group.folders import LARGE, finished, round_of
 
 
@@ -65,3 +72,16 @@ async def test_a_model_of_another_past_is_not_exported(tmp_path):
     model.path.rename(model._replace(stamp=Stamp(model.stamp.version, model.stamp.name ^ 1)).path)
     with pytest.raises(ConfigError, match="only rounds 0 and 2"):
         stored_model(tmp_path / "0", 1)
+
+
+@pytest.mark.parametrize(
+    ("lineage", "is_right"),
+    [([(1, 7)], True), ([(1, 7), (4, 8)], True), ([(1, 7), (3, 8)], False), ([(1, 8)], False), ([], False)],
+)
+async def test_a_leader_cannot_stamp_the_past(lineage, is_right):
+    before = GroupState(version=3, lineage=(Stamp(1, 7),))
+    after = replace(before.losing(LostSum("session", None, "")), lineage=tuple(map(Stamp._make, lineage)))
+    base, proposal = (Snapshot.of(ByteArrays(), state.held()) for state in (before, after))
+    proposed = SimpleNamespace(base=base, snapshot=proposal, derivation=Derivation())
+    wrong = await Commits("run", 0, None, before, is_masked=False).wrong_in(proposed, Certificate("run", 1, 1, "", ()))
+    assert (not wrong) == is_right

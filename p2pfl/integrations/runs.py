@@ -204,7 +204,7 @@ class TrainerGroup:
 
 def agreed_rounds(group: BlockingGroup, own: int, steps: int) -> int:
     """The mean of the sites' `own` numbers of rounds, halved until each has `steps` for all. Both calls are sums."""
-    mean = group.average(own, name="rounds of the trainer")
+    mean = round(group.average(own, name="rounds of the trainer"))
     choices = [mean >> halvings for halvings in range(mean.bit_length())]
     too_short = group.sum([int(steps < choice) for choice in choices], name=f"trainers too short for {mean}")
     return choices[too_short.index(0)]

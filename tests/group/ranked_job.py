@@ -174,6 +174,7 @@ def trees_keep_their_kinds():
         assert isinstance(mean["weight"], DTensor) == (SITE == 0) and mean["weight"].dtype == torch.bfloat16
         found = mean["weight"].full_tensor() if SITE == 0 else mean["weight"]
         assert found.shape == (5, 5) and (found - 1).abs().max() < 0.1 and group.latest["rest"][1] == 1
+        assert group.sum(0.25 if SITE == 2 else 1) == 2.25
         for each in group.rounds({"weight": weight}, 1):
             with torch.no_grad():
                 weight.fill_(2 * SITE)

@@ -570,11 +570,13 @@ async def test_a_stored_run_of_another_model_is_an_error(changed, named, tmp_pat
 async def test_a_member_that_makes_another_call_in_a_round_is_told():
     async def program(group, number):
         async for each in group.rounds({"w": 0.0}, 1):
-            await group.sum(1, name="loss" if number else "accuracy")
+            total = await group.sum(1, name="loss" if number else "accuracy")
             await each.average()
+        return total, each.counted
 
-    refused, *others = await Hosts(4).run(program)
-    assert others == [None] * 3 and isinstance(refused, InvalidTree) and "name='accuracy'" in str(refused)
+    hosts = Hosts(4)
+    assert await hosts.run(program) == [(1, True)] + [(3, True)] * 3
+    assert any("name='accuracy'" in str(each) and "name='loss'" in str(each) for each in hosts.troubles)
 
 
 @pytest.mark.smoke

@@ -23,6 +23,7 @@ from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.protocols.exact import Total
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.trees.layout import FLOATS, stored
+from p2pfl.sums.trees.numbers import for_true_mean
 
 __all__ = ["TOPIC", "WEIGHT", "ScriptAdder", "sum_name"]
 
@@ -152,12 +153,11 @@ class ScriptAdder:
 
     async def _serve_call(self, place: ScriptPlace, callers: dict[int, _HeardPlace]) -> float:
         """Returns the time at which to try again."""
-        [(call, _)] = Counter(each.told.call for each in callers.values() if each.told.call).most_common(1)
+        [(call, _)] = Counter(each.told.call.widened for each in callers.values() if each.told.call).most_common(1)
         if (outcome := self._results.at(place, call)) is None:
             if (deadline := self._deadline(place)) > self._clock():
                 return deadline
-            adding = {seat: each for seat, each in callers.items() if each.told.call == call and each.told.adds}
-            outcome = await self._added(CallOutcome(place, call), adding)
+            outcome = await self._added(*_planned(place, call, callers))
             await self._results.keep(outcome)
             self._longest_gap = max(self._longest_gap, self._opened.pop(place) - self._last_closed)
             self._last_closed = self._clock()
@@ -213,6 +213,24 @@ class ScriptAdder:
             return replace(blank, seats=tuple(adding), ids=ids, content=_content(blank.call, total))
         except CourseError as error:
             return replace(blank, failure=str(error))
+
+
+def _planned(
+    place: ScriptPlace, call: PooledCall, callers: dict[int, _HeardPlace]
+) -> tuple[CallOutcome, dict[int, _HeardPlace]]:
+    """The blank outcome of a widened call, and the sites whose values enter it."""
+    variants = {own for each in callers.values() if (own := each.told.call) and own.widened == call}
+    adding = {seat: each for seat, each in callers.items() if each.told.call in variants and each.told.adds}
+    if len(variants) == 1:
+        [call] = variants
+    if call.operation == "average":
+        call = call.with_layout(for_true_mean(call.layout))
+    counts = Counter(each.told.unnamed_before for each in callers.values() if each.told.unnamed_before is not None)
+    if len(counts) < 2 or call.name:
+        return CallOutcome(place, call), adding
+    [(usual, _)] = counts.most_common(1)
+    adding = {seat: each for seat, each in adding.items() if each.told.unnamed_before == usual}
+    return CallOutcome(place, call, unnamed_before=usual), adding
 
 
 def _content(call: PooledCall, total: Total) -> bytes:

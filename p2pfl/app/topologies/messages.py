@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Literal
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from p2pfl.errors import ImpossibleValue
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.numbers import widened
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -69,6 +70,14 @@ class PooledCall:
     def layout(self) -> TreeLayout:
         return TreeLayout.parse(np.frombuffer(self.leaves.encode(), np.uint8))
 
+    @property
+    def widened(self) -> PooledCall:
+        """Calls are pooled if they are equal in this, whatever the types of their single numbers."""
+        return self.with_layout(widened(self.layout))
+
+    def with_layout(self, layout: TreeLayout) -> PooledCall:
+        return replace(self, leaves=layout.encoded.tobytes().decode())
+
     def __str__(self) -> str:
         return f"group.{self.operation}" + f" with name={self.name!r}" * bool(self.name)
 
@@ -83,6 +92,8 @@ class CallOutcome:
     ids: tuple[str, ...] = ()
     content: bytes = b""
     failure: str = ""
+    unnamed_before: int | None = None
+    """That of most sites, if they differ in it; see PlaceTold. Only those are in an unnamed call."""
 
 
 class ScriptSeated(Message, reveals=Reveals.COURSE):
@@ -121,6 +132,8 @@ class PlaceTold(Message, reveals=Reveals.CALL):
     call: PooledCall | None = None
     adds: bool = False
     awaits_model: bool = False
+    unnamed_before: int | None = None
+    """The number of its unnamed calls in the round before, if it has run that; see group/calls/comparison.py."""
 
 
 class CallAnswered(Message, reveals=Reveals.POOLED):

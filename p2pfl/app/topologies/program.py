@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -25,6 +26,7 @@ from p2pfl.errors import (
     UserError,
     require,
 )
+from p2pfl.group.calls.comparison import CallsDiffer
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
@@ -35,6 +37,7 @@ from p2pfl.sums.exact.messages import bytes_of
 from p2pfl.sums.protocols.exact import Summand
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import values_of
+from p2pfl.sums.trees.numbers import converted
 from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.text import plain
 from p2pfl.wire.message import Message
@@ -65,6 +68,8 @@ class CourseProgram:
         self._adder = seat.adder
         self._told = PlaceTold(seat.home.facts.run, ScriptPlace())
         self._is_calling = False
+        self._unnamed: Counter[int] = Counter()  # the numbers of such calls, by round
+        self._has_told_of_difference = False
         self._promises = seat.home.read(_PROMISES, dict[str, str]) or {}  # the sites of each sum that it has entered
         self._node.add(self)
         self.tell()
@@ -119,6 +124,8 @@ class CourseProgram:
         )
         self.go_on()
         with self.turn(), self._taking_place():
+            if self.place.is_in_round:
+                self._unnamed[self.place.round] += not asked.name
             form, addend = await copy_tree(read, asked.weight)
             addend = addend._replace(weight=await self.noise.before_call(operation, asked.tree, asked.weight))
             identity = CallId(operation, name=asked.name, position=Position(self.place.stage, self.place.round))
@@ -128,12 +135,14 @@ class CourseProgram:
             except ImpossibleValue as error:
                 raise InvalidTree(f"in this topology, {error}; train a model with group.rounds") from None
             outcome, is_counted = await self._result(call, addend)
-        self.last = LastResult(form, np.frombuffer(outcome.content, np.uint8), outcome.ids, is_counted)
-        return form.rebuilt(self.last.content)
+        content, fractions = converted(np.frombuffer(outcome.content, np.uint8), outcome.call.layout, form.layout)
+        self.last = LastResult(form.with_fractions(fractions), content, outcome.ids, is_counted, fractions)
+        tree: TreeT = self.last.form.rebuilt(content)
+        return tree
 
     async def mean_weight(self, weight: float) -> float:
         """The mean of the sites' weights in this round."""
-        flat = FlatTree.of(weight)
+        flat = FlatTree.of(float(weight))
         with self._taking_place():
             call = PooledCall("average", "the weights of round.average", _text(flat))
             outcome, _ = await self._result(call, TreeAddend(flat.content, 1.0))
@@ -152,16 +161,22 @@ class CourseProgram:
         """Also returns whether it has this value."""
         place = self.place
         results = self.seat.results
-        if (outcome := results.at(place, call)) is not None and outcome.call == call:
+        if (outcome := results.at(place, call)) is not None and outcome.call.widened == call.widened:
             if place.stage is ScriptStage.AFTER:
                 self.warn(f"{call} gives its stored result from before this start, without the present values")
             return outcome, False
         outcome = await self._asked(call, addend)
-        if outcome.call != call:
+        if outcome.unnamed_before is not None:
+            if not self._has_told_of_difference:
+                self._has_told_of_difference = True
+                self._node.emit(CallsDiffer("others", str(call), place.round + 1))
+            if outcome.unnamed_before != self._told.unnamed_before or not outcome.seats:
+                return self._own_value(call, addend, f"{call} has no result, since the sites make other calls"), False
+        if outcome.call.widened != call.widened:
             difference = call.layout.difference(outcome.call.layout) or f"they call {plain(str(outcome.call))}"
-            if self.seat.course.is_in_step or not place.is_in_round:
+            if not place.is_in_round:
                 raise InvalidTree(f"{call} differs from that of the others: {difference}; make the same calls")
-            return self._substitute(call, addend, "the others make another call"), False
+            return self._substitute(call, addend, f"the others make another call ({difference})"), False
         if not outcome.seats:
             return self._substitute(call, addend, plain(outcome.failure)), False
         await results.keep(outcome)
@@ -174,17 +189,20 @@ class CourseProgram:
         if not place.is_in_round:
             raise TooFewMembers(f"{call} has no result, since {failure}; start the missing nodes, and this one again")
         lack = f"{call} has no result in round {place.round + 1}, since {failure}"
-        if (earlier := self.seat.results.latest(place, call)) is not None and earlier.call == call:
+        if (earlier := self.seat.results.latest(place, call)) is not None and earlier.call.widened == call.widened:
             self.warn(f"{lack}; it gives that of round {earlier.place.round + 1}")
             return earlier
+        return self._own_value(call, addend, lack)
+
+    def _own_value(self, call: PooledCall, addend: TreeAddend, lack: str) -> CallOutcome:
         self.warn(f"{lack}; it gives this site's own value")
-        return CallOutcome(place, call, ids=(self._node.id,), content=call.layout.joined(addend.content).tobytes())
+        return CallOutcome(self.place, call, ids=(self._node.id,), content=call.layout.joined(addend.content).tobytes())
 
     async def _asked(self, call: PooledCall, addend: TreeAddend) -> CallOutcome:
         seat, adder, place = self.seat, self._adder, self.place
         if addend.weight:
             self._contribute(call, addend)
-        self.tell(call=call, adds=bool(addend.weight))
+        self.tell(call=call, adds=bool(addend.weight), unnamed_before=self._unnamed.get(place.round - 1))
 
         def is_answered() -> bool:
             return adder.answer is not None and adder.answer.place == place
@@ -222,7 +240,7 @@ class CourseProgram:
                 reals[str(number)] = [weight * Fraction(each) for each in values.tolist()]
             return Summand(reals=reals)
 
-        floors = replace(self.seat.floors, terms=digest_of(call))
+        floors = replace(self.seat.floors, terms=digest_of(call.widened))
         rules = SumRules(lambda peer_id: peer_id == self._adder.chosen(), promise, floors)
         Contributor(name, TOPIC, self._node.transport.signer, rules, answer).serve(self._node)
 

@@ -66,6 +66,5 @@ class ScriptResults:
 
 def _file_of(place: ScriptPlace, call: PooledCall) -> str:
     """Within rounds, the name of a call does not count. It may have the round's number, and so a file for each."""
-    return (
-        f"result-{digest_of(place.stage, place.is_after_mean, place.calls, None if place.is_in_round else call)}.json"
-    )
+    known_by = None if place.is_in_round else call.widened
+    return f"result-{digest_of(place.stage, place.is_after_mean, place.calls, known_by)}.json"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import numpy as np
@@ -13,7 +13,7 @@ from p2pfl.errors import AggregationAborted, ConfigError, InvalidTree, P2pflErro
 from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
-from p2pfl.group.calls.step_messages import Shortage
+from p2pfl.group.calls.step_messages import CallVerdict, Shortage
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
@@ -29,6 +29,7 @@ from p2pfl.sums.protocols.ranges import Measurement, own_and_others
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import KEY_BYTES, SessionStage, digest_of
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.numbers import converted, widened
 from p2pfl.sums.trees.values import TreeAddend
 
 __all__ = ["CallVector", "GroupCall", "OutlierTest", "WeightDominates"]
@@ -108,6 +109,21 @@ class GroupCall:
     is_withdrawn: bool = False
     excess: Excess | None = None
     """The excess that has made its value an outlier, if any."""
+    verdict: CallVerdict | None = None
+    refused_for: CallId | None = None
+    """The call that the others make in its place."""
+
+    @property
+    def widened(self) -> CallId:
+        """Its identity with all single numbers as doubles."""
+        return replace(self.id, layout=widened(self.layout).digest)
+
+    def convert(self, layout: TreeLayout) -> None:
+        """Give its single numbers other types."""
+        content, _ = converted(self.addend.content, self.layout, layout)
+        self._addend = self.addend._replace(content=content)
+        self.id = replace(self.id, layout=layout.digest)
+        self.layout = layout
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
         """Whether a result has this call's value, and not one that its member has given before."""

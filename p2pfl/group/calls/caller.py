@@ -30,11 +30,13 @@ from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import MAX_REASON, StepResult
+from p2pfl.group.calls.round_calls import RoundCalls
 from p2pfl.group.calls.step_messages import (
     AskLoop,
     CallStatus,
     EndCall,
     GiveUpSums,
+    JudgeCall,
     LoopAnswer,
     Phase,
     RefuseTree,
@@ -51,6 +53,7 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.numbers import widened
 from p2pfl.text import plain
 
 __all__ = ["GroupCaller"]
@@ -78,6 +81,7 @@ class GroupCaller(CallAdder):
         self.steps = StepLeader(self._node, commits, departures, self, is_masked=commits.is_masked)
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
+        self.round_calls = RoundCalls()
         self._misses = MissWatch(self._node, commits, timer, self.fewest)
         self._has_entered = False
         self._has_called = False
@@ -251,6 +255,10 @@ class GroupCaller(CallAdder):
             has_ended=call.has_ended,
             has_abandoned=call.has_abandoned,
             has_given=call.id in self._given_starts,
+            widened=call.widened if history.may_widen(call, state) else None,
+            verdict=call.verdict,
+            unnamed_before=self.round_calls.unnamed_before,
+            gaps=self.round_calls.gaps,
         )
 
     # -- reports -----------------------------------------------------------------------------------------------------
@@ -355,6 +363,16 @@ class GroupCaller(CallAdder):
                     self._end(call, _needed(call))
         return StateVersion(self._commits.state.version)
 
+    @JudgeCall.handler
+    async def hear_verdict(self, request: JudgeCall, peer: Peer) -> StateVersion:
+        if (call := await self._named_call(peer, request.ticket)) is not None:
+            if request.verdict == "types":
+                if self.history.may_widen(call, self._commits.state):
+                    call.convert(widened(call.layout))
+            elif call.id.is_in_round and (call.id.is_pooling or request.verdict == "others"):
+                call.verdict = request.verdict
+        return StateVersion(self._commits.state.version)
+
     @SitOut.handler
     async def leave_mean(self, request: SitOut, peer: Peer) -> StateVersion:
         call = await self._named_call(peer, request.ticket)
@@ -389,6 +407,7 @@ class GroupCaller(CallAdder):
     @RefuseTree.handler
     async def refuse(self, request: RefuseTree, peer: Peer) -> StateVersion:
         if (call := await self._named_call(peer, request.ticket)) is not None:
+            call.refused_for = request.call
             cause = f"this member calls {call.id}, and the others call {plain(str(request.call))}"
             has_same_name = call.id.name == request.call.name or call.id.operation == "round.average"
             if call.id.operation == request.call.operation and has_same_name:

@@ -6,6 +6,7 @@ member gets it only if its value cannot be added, or if the leader says that the
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from p2pfl.errors import InvalidTree, P2pflError, SumLost, TooFewMembers, UserError
@@ -17,6 +18,7 @@ from p2pfl.group.calls.round_calls import latest_result_of, may_be_result_of
 from p2pfl.group.calls.step_messages import Phase, Shortage
 from p2pfl.modules.meanings import meanings_difference
 from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.numbers import widened
 
 __all__ = ["SHORTAGE_WORDS", "CallHistory", "Outcome", "ambiguous"]
 
@@ -57,6 +59,9 @@ class CallHistory:
         """Whether the mean of the present round is lost, so that the model is the same as after the round before."""
         self.ended_at = 0
         """The version at which the program has come to its end before a restart; 0 if it has not."""
+        self.calls_since_result = 0
+        """Outside of rounds, with the open one. After a call that has failed, the member may be ahead."""
+        self.has_other_model = False
         self.models = GivenModels()
         self._run = run
         self._is_masked = is_masked
@@ -128,7 +133,7 @@ class CallHistory:
         if call.is_watching:
             return "watching"
         is_behind = call.id.is_sum and self._is_masked and self.models.are_behind(state, call.id.position.stage)
-        if call.is_used or is_behind:
+        if call.is_used or is_behind or call.verdict in ("own", "unproven"):
             return "stale"
         if call.id.is_in_round:
             common = state.common(call.id.position.stage)
@@ -136,6 +141,16 @@ class CallHistory:
         if not self.is_unseen(call.id, state) or (call.id.operation == "sum" and self._is_up_to_date(state)):
             return "ready"
         return "stale" if self._may_be_outdated(call.id, state) else "unsure"
+
+    def may_widen(self, call: GroupCall, state: GroupState) -> bool:
+        """Whether a call may change the types of its single numbers, and with them its key.
+
+        A value that was in a sum must not. Outside of rounds, a member that is out of step may be at another call.
+        """
+        if not call.id.is_pooling or call.sessions or self.repeated(call.id, state) is not None:
+            return False
+        is_in_step = self.calls_since_result <= 1 and (self.follows(state) or call.id.key not in state.results)
+        return call.id.is_in_round or is_in_step
 
     def _is_up_to_date(self, state: GroupState) -> bool:
         """Whether the program has had the newest result, or has the group's model and no result that is outdated."""
@@ -181,10 +196,15 @@ class CallHistory:
         if call.id.is_in_round:
             exact = self._of_own_round.get((call.id.key, call.id.position.round))
             is_exact = result is not None and result.call.position.round == call.id.position.round
-            result = result if is_exact else exact or latest_result_of(call, state)
+            result = result if is_exact else exact or self._with_other_types(call) or latest_result_of(call, state)
         if result is None or result.call.position.round < call.id.position.round:
             return _no_result(call.id)
         return self._unless_ambiguous(call, result)
+
+    def _with_other_types(self, call: GroupCall) -> StepResult | None:
+        """The result of this call of a round, if the others' single numbers had other types."""
+        alike = (each for each in self._of_own_round.values() if replace(each.call, layout=call.id.layout) == call.id)
+        return next((each for each in alike if widened(TreeLayout.parse(each.layout)) == widened(call.layout)), None)
 
     def repeated(self, call: CallId, state: GroupState) -> StepResult | None:
         """The result of a call that a restart makes again with the same values. Only a loop tells that."""
@@ -303,12 +323,14 @@ class CallHistory:
             difference = call.layout.difference(TreeLayout.parse(result.layout), "there") or "its tensors differ"
         elif call.terms is not None and result.loop is not None:
             if sentence := meanings_difference(call.terms.meanings or {}, result.loop.terms.meanings or {}):
+                self.has_other_model = True
                 return InvalidTree(
                     f"{sentence}; if {self._run} has begun with the wrong one, pass another name in run="
                 )
             difference = _other_terms(call.terms, result.loop.terms)
         if not difference:
             return None
+        self.has_other_model = True
         return InvalidTree(
             f"{self._run} has another model: {difference}; use the same one on each host, or begin a new run with "
             "another name in run="
@@ -334,6 +356,7 @@ class CallHistory:
         else:
             self._note_outside_rounds(call, result, state)
         self.step = result.step
+        self.calls_since_result = 0
         self.models.note(result, is_start=call.id.is_start and not call.id.is_in_round)
         self._given = {key: version for key, version in self._given.items() if key in state.results}
         self._given[call.id.key] = result.version

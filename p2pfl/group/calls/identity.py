@@ -11,7 +11,7 @@ import msgspec
 from p2pfl.errors import ImpossibleValue
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS
 
-__all__ = ["MAX_NAME", "NO_ROUND", "SKIP", "CallId", "Operation", "Position", "loop_key"]
+__all__ = ["MAX_NAME", "MEAN_PLACE", "NO_ROUND", "SKIP", "CallId", "Operation", "Position", "loop_key"]
 
 Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.average", "join", "finish"]
 """`buffers` averages those of a new loop's model, and `rounds` gets the loop's common state.
@@ -19,6 +19,8 @@ Operation = Literal["start_from", "average", "sum", "buffers", "rounds", "round.
 `join` gets the round with which a member goes on.
 """
 MAX_NAME = 100
+MEAN_PLACE = 1 << 30
+"""That of a round's mean, however many calls come before it. So members whose other calls differ still meet there."""
 NO_ROUND = -1
 SKIP = "skip"
 """The name of a round's mean from which outliers withdraw. Any other has none."""
@@ -32,7 +34,7 @@ class Position:
     """0 before the first loop of `rounds`, 1 within it, 2 after it, 3 within the second, and so on."""
     round: int = NO_ROUND
     place: int = 0
-    """The number of earlier calls in the round."""
+    """The number of earlier calls in the round; from its mean on, counted from MEAN_PLACE."""
 
     @property
     def is_in_loop(self) -> bool:
@@ -79,6 +81,10 @@ class CallId:
     def is_step(self) -> bool:
         """Whether it is a sum that the program has asked for, and that `group.step` counts."""
         return self.is_sum and not self.is_opening
+
+    @property
+    def is_pooling(self) -> bool:
+        return self.operation in ("average", "sum")
 
     @property
     def is_mean(self) -> bool:

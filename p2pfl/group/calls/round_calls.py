@@ -15,7 +15,7 @@ from traceback import walk_stack
 from typing import NamedTuple
 
 from p2pfl.group.calls.call import GroupCall
-from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
 from p2pfl.group.calls.results import GroupState, StepResult
 
 __all__ = ["RoundCalls", "SourceLine", "calling_line", "latest_result_of", "may_be_result_of"]
@@ -29,8 +29,8 @@ class SourceLine(NamedTuple):
     file: str
     origin: str
     """A hash of the function's bytecode, which has no names or constants, and the offset in it. Peers see this."""
-    callers: Hashable
-    """The lines through which that function was reached."""
+    callers: tuple[int, ...]
+    """Its line, and those through which that function was reached."""
 
 
 def calling_line() -> SourceLine:
@@ -46,6 +46,12 @@ class RoundCalls:
     """Notices when the rounds of one loop make different calls of the same kind."""
 
     def __init__(self) -> None:
+        self.unnamed_before: int | None = None
+        """The number of unnamed calls in the round before; None unless the member has run all of that round."""
+        self.gaps: tuple[tuple[Position, Position], ...] = ()
+        """The latest ranges of positions in which the script has made no call."""
+        self.has_failed = False
+        """Whether a call of this round has raised an error, after which the script may skip others."""
         self._made: dict[Hashable, list[Hashable]] = defaultdict(list)  # in this round, by kind
         self._usual: dict[Hashable, list[Hashable]] = {}  # the same, in the first round that had the kind
         self._irregular: set[Hashable] = set()  # kinds
@@ -60,6 +66,14 @@ class RoundCalls:
                 self._irregular.add(kind)
         self._made.clear()
         self._origins.clear()
+
+    def note_move(self, old: Position, new: Position, unnamed: int) -> None:
+        """Record a move to a round or to its mean. `unnamed`: the number of such calls in the old position's round."""
+        is_orderly = old.round != NO_ROUND and old < new and new.round - old.round in (0, 1) and not self.has_failed
+        self.gaps = (*self.gaps[-1:], (old, new)) if is_orderly else ()
+        if not new.place:
+            self.unnamed_before = unnamed if is_orderly else None
+            self.has_failed = False
 
     def note(self, call: CallId, line: SourceLine) -> tuple[str, bool]:
         """Record a call. Returns its `origin` and `is_ambiguous`; see StepResult."""

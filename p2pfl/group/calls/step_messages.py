@@ -21,11 +21,13 @@ __all__ = [
     "AskLoop",
     "BeginSum",
     "CallStatus",
+    "CallVerdict",
     "CheckMembers",
     "EndCall",
     "FetchTree",
     "FirstTree",
     "GiveUpSums",
+    "JudgeCall",
     "LoopAnswer",
     "MemberKeys",
     "MembersChecked",
@@ -56,6 +58,13 @@ A member that has `withdrawn` its value as an outlier only waits for the result.
 Shortage = Literal["left", "weights", "policies"]
 """The reason why too few members can make a call."""
 
+CallVerdict = Literal["types", "others", "own", "unproven"]
+"""The leader's finding about a call; see comparison.py.
+
+`types`: its single numbers must become doubles. `others`: some members make other calls. `own`: this member does, so
+its value stays out. `unproven`: its value stays out, since it comes from another line in its member's first round.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class CallStatus:
@@ -82,6 +91,12 @@ class CallStatus:
     """Whether it had to end the loop there instead, because too few members were left."""
     has_given: bool = False
     """Whether a leader has got its first weights for this start."""
+    widened: CallId | None = None
+    """The call with its single numbers as doubles, if the member would make that instead."""
+    verdict: CallVerdict | None = None
+    unnamed_before: int | None = None
+    gaps: tuple[tuple[Position, Position], ...] = ()
+    """For these two, see RoundCalls."""
 
     @property
     def is_adding(self) -> bool:
@@ -230,6 +245,13 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
     ticket: str
     reason: Literal["passed", "too few", "ambiguous", "needed"]
     shortage: Shortage = "left"
+
+
+class JudgeCall(Request[StateVersion], tag="group/judge", reveals=Reveals.CALL):
+    """The members' calls differ. This one stays open."""
+
+    ticket: str
+    verdict: CallVerdict
 
 
 class SitOut(Request[StateVersion], tag="group/sit-out", reveals=Reveals.CALL):

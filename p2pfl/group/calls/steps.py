@@ -14,12 +14,22 @@ from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice, LoopEntry, can_sum, overtaken
 from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.comparison import verdicts
 from p2pfl.group.calls.departures import Departures, Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
-from p2pfl.group.calls.step_messages import EndCall, Phase, RefuseTree, ReportStatus, RunRound, Shortage, StateVersion
+from p2pfl.group.calls.step_messages import (
+    EndCall,
+    JudgeCall,
+    Phase,
+    RefuseTree,
+    ReportStatus,
+    RunRound,
+    Shortage,
+    StateVersion,
+)
 from p2pfl.group.calls.wait_rule import Activity
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -304,11 +314,16 @@ class StepLeader:
         if not trees:
             return "the others to end their round"
         choice = CallChoice(trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts)
+        judged = {peer: JudgeCall(trees[peer].status.ticket, verdict) for peer, verdict in verdicts(choice).items()}
+        return "" if await self.maker.dismiss(judged) else await self._serve_choice(reports, calls, choice)
+
+    async def _serve_choice(self, reports: Reports, calls: Reports, choice: CallChoice) -> str:
+        trees = choice.calls
         if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
             return ""
         if step.terms is not None and not step.terms.is_former:
             step = replace(step, terms=replace(step.terms, meanings=choice.meanings))
-        lost = {each.call for each in state.lost}  # they are part of the program, although they have no result
+        lost = {each.call for each in choice.state.lost}  # they are part of the program, although they have no result
         repeating = [peer for peer in choice.mistaken if trees[peer].status.call in lost]
         if await self._end(trees, repeating, "passed"):
             return ""

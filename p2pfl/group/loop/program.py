@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -14,13 +14,25 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import numpy as np
 
 from p2pfl.consensus.founding import SETTLE_SECONDS
-from p2pfl.errors import ConfigError, InvalidTree, JournalError, P2pflError, PolicyError, UserError, require
+from p2pfl.errors import (
+    ConfigError,
+    InvalidTree,
+    JournalError,
+    P2pflError,
+    PolicyError,
+    SumLost,
+    TooFewMembers,
+    UserError,
+    require,
+)
 from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.comparison import CallsDiffer
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
-from p2pfl.group.calls.identity import MAX_NAME, NO_ROUND, CallId, Operation, Position
+from p2pfl.group.calls.identity import MAX_NAME, MEAN_PLACE, NO_ROUND, CallId, Operation, Position
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
+from p2pfl.group.calls.step_messages import CallVerdict
 from p2pfl.group.loop.noise import GroupNoise, NoiseSite
 from p2pfl.group.loop.recorder import HistoryRecorder, NumberNames
 from p2pfl.group.loop.update_checks import VarianceCheck
@@ -29,10 +41,12 @@ from p2pfl.group.status.absences import Excuse
 from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced
 from p2pfl.group.status.pooled import PooledHistory
 from p2pfl.group.status.script import LoopEnding
+from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, named_statistics, values_of
+from p2pfl.sums.trees.numbers import converted, for_true_mean, widened
 from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import release_idle
@@ -53,6 +67,7 @@ TreeT = TypeVar("TreeT")
 _LEAST_WEIGHT = 1e-12
 SECOND_CALL = "another call of this group is under way; await it first, or put both pytrees into one dict"
 _IDLE_SECONDS = 1.0  # a call that follows sooner reuses the last one's buffers; otherwise the training needs the room
+_RESTART_SECONDS = 120.0  # between the first and the last host of a restart by hand
 _SHARE_OF_A_CHANGE = 0.25  # of the norm of the weights; no training shrinks a model so much in one step
 
 
@@ -75,6 +90,8 @@ class LastResult(NamedTuple):
     content: Vector
     contributors: tuple[str, ...]
     is_counted: bool
+    fractions: Sequence[tuple[int, float]] = ()
+    """See `FlatTree.with_fractions`."""
 
 
 class ReadOnce(Generic[TreeT]):
@@ -101,7 +118,7 @@ class Program:
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
         self._background: set[asyncio.Task[Any]] = set()  # until it ends
-        self._round_calls = RoundCalls()
+        self._differences: dict[Hashable, int] = {}  # the last round of each finding that calls differ
         self._node = member.node
         self._names = NumberNames(member.node)
         self._caller = member.caller
@@ -132,10 +149,18 @@ class Program:
 
     def move_to(self, stage: int, round: int = NO_ROUND) -> None:
         """Begin a stage of the program, or a round."""
+        self._caller.round_calls.note_move(self.position, Position(stage, round), self._repeats[""])
         self._caller.position = Position(stage, round)
         self._repeats.clear()
         self._names.begin_round()
         self._node.notify_change()
+
+    def move_to_mean(self) -> Position:
+        """Go on to the mean of this round. Returns its position."""
+        mean = replace(self.position, place=MEAN_PLACE)
+        self._caller.round_calls.note_move(self.position, mean, self._repeats[""])
+        self._caller.position = mean
+        return mean
 
     @property
     def resumes_former_loop(self) -> bool:
@@ -147,13 +172,14 @@ class Program:
         """Begin a loop of so many rounds. Returns its stage."""
         stage = self.position.stage + 1
         self.move_to(stage)
-        self._round_calls = RoundCalls()
+        self._caller.round_calls = RoundCalls()
+        self._differences.clear()
         self.member.script.begin_loop(stage, count)
         return stage
 
     def begin_round(self) -> None:
         self.history.begin_round()
-        self._round_calls.begin_round()
+        self._caller.round_calls.begin_round()
 
     def end_loop(self, stage: int, end: LoopEnd, ending: LoopEnding) -> None:
         """A loop that too few members were left in has not ended for good, so a restart continues it."""
@@ -179,19 +205,64 @@ class Program:
             names = self._names.names_in(identity, form.layout)
             variances = await self._watch_variances(call)
             del addend  # the call frees it as soon as it can
+            self._choose_types(call)
             if is_in_round:
-                call.origin, call.is_ambiguous = self._round_calls.note(identity, line)
+                call.origin, call.is_ambiguous = self._caller.round_calls.note(call.id, line)
             else:
                 call.is_ambiguous = not name and self._is_ambiguous(identity, (line.file, line.origin))
-            with self._caller.calling(call):
-                result = await self._outcome(call)
-                leaves = await offload(form.layout.numel, form.separated, result.content)
-                await self._compare_with_start(identity, form.layout, result)
-                if variances is not None and (warning := variances.warning(result.content)) is not None:
-                    self._node.emit(warning)
-                self._hand_over(call, form, result)  # no wait follows, so a cancelled call has got nothing
-                self.recorder.note_numbers(result, form.layout, names)
+            try:
+                with self._caller.calling(call):
+                    result = await self._outcome(call)
+                    if variances is not None and (warning := variances.warning(result.content)) is not None:
+                        self._node.emit(warning)
+                    if call.verdict != "own" or call.given_at is not None:
+                        return await self._tree(result, call, form, names)
+                    self.history.note(call, result, self.member.state)
+            except (InvalidTree, SumLost, TooFewMembers):  # a metric that the others lack must not end a training
+                do_differ = any(self.position.round - round <= 1 for round in self._differences.values())
+                if not (is_in_round and do_differ and identity.is_pooling) or call.given_at is not None:
+                    raise
+            tree = self._own_tree(call, form, line)
+        if call.refused_for is not None and name not in ("", call.refused_for.name):
+            self._caller.position = identity.position  # it may be a further call, so that the next one is the others'
+        return tree
+
+    def _choose_types(self, call: GroupCall) -> None:
+        """A call that has a result, as from `start_from` or from before a restart, goes on with the types of that."""
+        state = self.member.state
+        known = state.results.get(call.id.key)
+        if not call.id.is_pooling or (known is not None and known.call.position.round == call.id.position.round):
+            return
+        if call.id.is_mean:
+            call.convert(for_true_mean(call.layout, is_distinct=not call.id.is_in_round))
+        if self.history.repeated(call.id, state) is None and self.history.repeated(call.widened, state) is not None:
+            call.convert(widened(call.layout))
+
+    async def _tree(self, result: StepResult, call: GroupCall, form: FlatTree[TreeT], names: dict[int, str]) -> TreeT:
+        layout = form.layout if result.call.layout == form.layout.digest else TreeLayout.parse(result.layout)
+        content, fractions = converted(result.content, layout, form.layout)
+        form = form.with_fractions(fractions)
+        leaves = await offload(layout.numel, form.separated, content)
+        await self._compare_with_start(call.id, layout, result)  # no wait follows, so a cancelled call has got nothing
+        self.last = self._hand_over(call, form, result)._replace(content=content, fractions=fractions)
+        self.recorder.note_numbers(result, layout, names)
         return form.assembled(leaves)
+
+    def _own_tree(self, call: GroupCall, form: FlatTree[TreeT], line: SourceLine) -> TreeT:
+        self._caller.is_absent = False
+        refusal = "" if call.refused_for is None else f" ({call.outcome})"
+        self._tell_of_difference("own", f"{call.id} in line {line.callers[0]} of {line.file}{refusal}")
+        content, _ = converted(call.addend.content, call.layout, form.layout)
+        self.last = LastResult(form, content, (self._node.id,), is_counted=False)
+        return form.rebuilt(content)
+
+    def _tell_of_difference(self, verdict: CallVerdict, call: str) -> None:
+        """Warn once while a difference lasts."""
+        round = self.position.round
+        finding = call if verdict == "own" else verdict
+        if round - self._differences.get(finding, -math.inf) > 1:
+            self._node.emit(CallsDiffer(verdict, call, round + 1))
+        self._differences[finding] = round
 
     async def _watch_variances(self, call: GroupCall) -> VarianceCheck | None:
         """The check for a mean with fewer bits, which has seen this call's value; None for any other call."""
@@ -221,7 +292,7 @@ class Program:
         with self._caller.calling(call):
             result = await self._outcome(call)
             if form is not None:
-                self._hand_over(call, form, result)
+                self.last = self._hand_over(call, form, result)
         self.recorder.note_model(result)
         return result
 
@@ -251,17 +322,37 @@ class Program:
             self._is_calling = False
             self._releasing = asyncio.get_running_loop().call_later(_IDLE_SECONDS, release_idle)
 
+    async def outlast_restart(self) -> None:
+        """Stay for a while if the run has another model. Hosts that restart later need a majority to learn that too."""
+        member = self.member
+        if member.is_new or not self.history.has_other_model:
+            return
+        if member.state.common(self.position.stage + 1) is not None:  # so calls before that loop get stored results
+            self.move_to(self.position.stage + 1)
+        awaited = member.commits.consensus.seats.keys() - self._caller.departures.left
+
+        def is_any_awaited() -> bool:
+            awaited.difference_update(member.ids)
+            return bool(awaited) and member.state.newest_version == self.history.entered and not member.has_finished
+
+        with self._node.waiting("the other hosts to restart; this one then ends, since the run has another model"):
+            await wait_while(self._node, is_any_awaited, _RESTART_SECONDS)
+            await wait_while(self._node, lambda: len(member.ids) > 1, SETTLE_SECONDS)
+
     def _excuse(self, reason: Excuse) -> None:
         """A failure within a step stays secret: it can show this member's weight, and an overflow is nobody's fault."""
         if not self._was_in_step:
             self.member.attendance.excuse(reason)
 
     @contextmanager
-    def taking_place(self) -> Iterator[None]:
+    def taking_place(self, *, is_mean: bool = True) -> Iterator[None]:
         """A call takes its place in the round even if it fails, since the others have made theirs."""
-        position = self.position
+        position = self.move_to_mean() if is_mean else self.position
         try:
             yield
+        except BaseException:
+            self._caller.round_calls.has_failed = True
+            raise
         finally:
             if self.position == position:  # the loop may have been left meanwhile
                 self._caller.position = replace(position, place=position.place + 1)
@@ -270,7 +361,7 @@ class Program:
     @contextmanager
     def _counted(self, name: str) -> Iterator[int]:
         self._repeats[name] += 1
-        with self.taking_place():
+        with self.taking_place(is_mean=False):
             yield self._repeats[name] - 1
 
     @contextmanager
@@ -279,6 +370,7 @@ class Program:
             yield self._repeats[name]
             self._repeats[name] += 1
         else:
+            self.history.calls_since_result += 1
             yield 0
 
     async def _compare_with_start(self, call: CallId, layout: TreeLayout, result: StepResult) -> None:
@@ -304,6 +396,8 @@ class Program:
         awaited = f"the group's result of {call.id}" if call.id.has_tree else "the group's answer"
         with self._node.waiting(lambda: self.member.awaited_words(awaited)):
             await self.member.until(has_ended, deadline)
+        if call.verdict is not None:
+            self._tell_of_difference("unproven" if call.verdict == "unproven" else "others", str(call.id))
         if isinstance(call.outcome, P2pflError):
             self._was_in_step = call.given_at is not None
             raise call.outcome
@@ -347,16 +441,16 @@ class Program:
             self._is_expected = True
             self._node.emit(RunJoined(str(self.member.site.run), f"step {state.step}"))
 
-    def _hand_over(self, call: GroupCall, form: FlatTree[Any], result: StepResult) -> None:
+    def _hand_over(self, call: GroupCall, form: FlatTree[Any], result: StepResult) -> LastResult:
         state = self.member.state
         holders = self._node.members.reserved
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
-        self.last = LastResult(form, result.content, contributors, call.is_in(result, self._node.seat))
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
             self._has_told_of_forgetting = True
             self._node.emit(ResultsForgotten())
+        return LastResult(form, result.content, contributors, call.is_in(result, self._node.seat))
 
 
 async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
@@ -135,19 +136,21 @@ class RankEntry:
         tree = SplitTree(self._ranks, lambda: asked.tree)
         result: Vector | None = None
 
-        async def speak(speaker: ProcessEntry[Any]) -> None:
+        async def speak(speaker: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
             nonlocal result
             program = await speaker.admitted()
             await program.call(asked, tree.whole)
             assert program.last is not None, "the call has a result"
             result = program.last.content
+            return program.last.fractions
 
         async def make() -> Vector:
             await asyncio.to_thread(tree.gather, call)
             if tree.is_valid and asked.operation != "sum":  # a sum is never loaded as weights
                 check = self._copies.check_start if asked.operation == "start_from" else self._copies.check_training
                 await asyncio.to_thread(check, call, dict(walk(asked.tree)[0]))
-            await self._voice.spoken(call, speak, asked.weight)
+            fractions = await self._voice.spoken(call, speak, asked.weight)
+            tree.form = tree.form.with_fractions(fractions)
             tree.release()
             return await asyncio.to_thread(tree.scatter, call, result)
 

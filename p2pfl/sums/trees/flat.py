@@ -9,6 +9,7 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
@@ -109,6 +110,13 @@ class FlatTree(Generic[TreeT]):
         """Only what `rebuilt` needs."""
         return replace(self, content=np.empty(0, np.uint8), lent=())
 
+    def with_fractions(self, fractions: Sequence[tuple[int, float]]) -> FlatTree[TreeT]:
+        """The form that gives these floats in place of the integers in some leaves."""
+        likes = list(self._likes)
+        for number, value in fractions:
+            likes[number] = partial(_fraction, likes[number], value)
+        return replace(self, _likes=likes)
+
     def rebuilt(self, content: Vector) -> TreeT:
         """A new tree with these numbers, and with the containers, types and devices of the first one."""
         return self.assembled(self.separated(content))
@@ -158,6 +166,11 @@ def write_leaf(tensor: Any, spec: TensorSpec, entries: Vector) -> None:
     from p2pfl.modules.shards import write_part  # noqa: PLC0415 - needs torch, which the tensor's owner has loaded
 
     write_part(tensor, to_torch(spec, entries.view(np.uint8).data))
+
+
+def _fraction(like: Callable[[Vector], Any], value: float, raw: Vector) -> Any:
+    """Arithmetic keeps the library and the device of the integer, and chooses the type of float that is usual there."""
+    return like(raw) * 0 + value
 
 
 def _blocks(sizes: dict[int, int]) -> list[dict[int, int]]:

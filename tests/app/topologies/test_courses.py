@@ -365,3 +365,22 @@ def test_check_reads_the_course_file_of_a_script(tmp_path, capsys):
     for mended in (f'{ring}[course]\nprivacy = "plain"', ring.replace("ring", "star")):
         file.write_text(mended)
         assert main(["check", str(file)]) == 0 and "is sound" in capsys.readouterr().out
+
+
+@BOTH
+def test_single_numbers_are_pooled_whatever_their_types(topology):
+    def during(group, round):
+        own = [0, 0, torch.tensor(1), np.float32(0.5)][group.index]
+        return float(group.average(own)), float(group.sum(own)), group.average(int(group.index == 0))
+
+    assert [seen[0] for _, seen in run(counting, topology, arguments=[1, during]).results] == [(0.375, 1.5, 0.25)] * 4
+
+
+@BOTH
+def test_all_are_told_of_a_further_call_at_one_site_which_then_stays_apart(topology, caplog):
+    def during(group, round):
+        return [group.average(each) for each in ([0.5, 2.0] if group.index == 3 else [2.0])]
+
+    results = run(counting, topology, arguments=[3, during]).results
+    assert [seen[1] + seen[2] for _, seen in results] == [[2, 2]] * 3 + [[0.5, 2] * 2]
+    assert "script differs" in caplog.text

@@ -206,7 +206,7 @@ class Group:
         return await self._call(TreeCall("start_from", tree, 1, name, calling_line()))
 
     async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
-        """The weighted mean over the members that take part in this step. Integers are rounded.
+        """The weighted mean over the members that take part in this step. Integers in or beside arrays are rounded.
 
         With `weight=0`, this member adds nothing. `name` tells calls with pytrees of the same shapes apart. If this
         member has missed the step, it gets a result of this same call without its value; see `counted`.

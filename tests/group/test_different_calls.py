@@ -8,6 +8,7 @@ from collections import defaultdict
 import numpy as np
 import pytest
 
+from p2pfl import InvalidTree
 from p2pfl.group.calls.comparison import CallsDiffer
 from tests.group.members import Hosts, until
 
@@ -159,3 +160,33 @@ async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_
     hosts.start(3, edited)
     assert await hosts.outcomes() == [None] * 4
     assert losses[0] == [2] * 3 + [2 if adds_a_call else 3] * 3
+
+
+async def test_a_further_call_does_not_part_the_means_that_overlap():
+    _, found = await run_calls(4, lambda number, _: [MEAN, LOSS] if number else [MEAN, LOSS, NAMED], overlap=True)
+    assert found[1, 2.0] == [2] * 4
+
+
+@pytest.mark.parametrize("pools_first", [True, False])
+async def test_hosts_that_restart_one_by_one_with_another_model_all_learn_that(pools_first, tmp_path):
+    async def script(group, number):
+        if pools_first:
+            await group.sum(1)
+        async for each in group.rounds(np.zeros(size), 3):
+            await asyncio.sleep(10)
+            await each.average()
+
+    size = 2
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, script)
+    await asyncio.sleep(20)
+    for number in range(4):
+        await hosts.kill(number)
+    size = 3
+    for number in range(4):
+        hosts.start(number, script)
+        await asyncio.sleep(20)
+    assert all(isinstance(each, InvalidTree) and "run=" in str(each) for each in await hosts.outcomes())
+    hosts.options["run"] = "second"
+    assert await hosts.run(script) == [None] * 4

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfl.errors import UserError
+from p2pfl.errors import InvalidTree, UserError
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings, checked_bits
@@ -89,5 +89,7 @@ class GroupEntry(ProcessEntry[Program]):
         await program.await_background()  # the end of its loop has cancelled it
         if error is None or issubclass(error, Exception):
             await program.member.finish_founding()
+        if error is InvalidTree:
+            await program.outlast_restart()
         if error is None:
             await program.member.take_leave(program.ended_loops)

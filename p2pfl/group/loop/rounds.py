@@ -229,7 +229,7 @@ class GroupRounds(Generic[ModelT]):
     async def _send(self, due: FragmentDue) -> RoundTraining | None:
         """Make the mean of a round as its last call, and if possible beside the next training."""
         program = self._calls.program
-        call = replace(due.call, id=replace(due.call.id, position=program.position))
+        call = replace(due.call, id=replace(due.call.id, position=program.move_to_mean()))
         self._enter(RoundAveraging(due.number))
         if self._calls.is_followed(due.number):
             return RoundTraining(due.number + 1, TravellingMean(self._calls, call))

@@ -120,15 +120,16 @@ class Founding:
     def _needed(self) -> int:
         return self.hosts.size if self._is_unanimous else self.hosts.majority
 
-    async def win(self, unlisted: str = "") -> None:
+    async def win(self, unlisted: str = "", waited: float = 0.0) -> None:
         """Vote until this node is the founder. That never happens if another host is, or if this one is not listed.
 
-        `unlisted`: what the node reports that it waits for, until it has found itself in the list.
+        `unlisted`: what the node reports that it waits for, until it has found itself in the list. `waited`: the
+        seconds for which it has waited for links already.
 
         Raises ConfigError if too many hosts have other settings, and JournalError if the vote cannot be stored.
         """
         node = self._node
-        began = asyncio.get_running_loop().time()
+        began = asyncio.get_running_loop().time() - waited
         await self.until_listed(unlisted)
         with node.waiting("the listed hosts") as reword:
             while True:

@@ -58,6 +58,11 @@ class HostCensus:
         # Stored, so that a restart does not wait for them again.
         self._lost = set() if kept is None else set(str(kept["hosts"]).split())
 
+    def relist(self, addresses: Collection[str], gone: Collection[str]) -> None:
+        """Replace the listed addresses, and the ids of the lost hosts."""
+        self._hosts = HostList(self.node, addresses)
+        self._gone = gone
+
     @property
     def _allowed(self) -> frozenset[str] | None:
         return None if self._allowing is None else self._allowing.allowed_ids()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 
@@ -55,6 +56,18 @@ class HostList:
         """The other listed hosts that are linked now, each with an address."""
         addresses = {self.id_at(address): address for address in self.addresses}
         return {peer: addresses[peer.id] for peer in self.node.peers if peer.id in addresses}
+
+    @property
+    def dialling(self) -> list[str]:
+        """The addresses that have never answered, if as many nodes only dial. Each is taken to stand for one."""
+        node = self.node
+        ids = {address: self.id_at(address) for address in self.addresses if address not in node.dialler.elsewhere}
+        silent = [address for address, owner in ids.items() if owner is None]
+        places = set(map(short_address, silent))
+        records = (node.members.own, *(node.members.get(peer.id) for peer in node.peers))
+        announced = (each.addresses for each in records if each is not None and each.id not in ids.values())
+        diallers = sum(places.issuperset(map(short_address, addresses)) for addresses in announced)
+        return silent if diallers >= len(silent) and 2 * len(silent) < len(ids) else []  # most hosts must listen
 
     @property
     def elsewhere(self) -> list[str]:

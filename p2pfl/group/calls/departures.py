@@ -132,7 +132,7 @@ class Departures:
 
     def leaves_too_few(self, absent: Collection[str]) -> bool:
         """Whether no step can be made without these members. Dead voters count, since they may return."""
-        voters = self._voters
+        voters = self.voters
         members = voters | self._linked | {self._node.id}
         return not members.isdisjoint(absent) and len(members.difference(absent)) + self.to_come < self._fewest
 
@@ -142,13 +142,13 @@ class Departures:
         left = self.left
         if not left or self._consensus.leadership is not None:
             return False
-        voters = self._voters
+        voters = self.voters
         return self.leaves_too_few(left) or len(voters - left) < majority(len(voters))
 
     @property
     def can_give_up_vote(self) -> bool:
         """Whether this member has a vote that the leader would take from it, for the sake of those that stay."""
-        voters = self._voters
+        voters = self.voters
         staying = self._linked - self.left
         if self._node.id not in voters or not staying or self._consensus.lacks_quorum:
             return False
@@ -159,6 +159,7 @@ class Departures:
         return {peer.id for peer in self._consensus.members()}
 
     @property
-    def _voters(self) -> set[str]:
+    def voters(self) -> set[str]:
+        """Their ids."""
         voters = self._consensus.voters
         return {peer_id for peer_id, seat in self._consensus.seats.items() if seat in voters}

@@ -13,6 +13,7 @@ from p2pfl.consensus.ending import tell_end
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.host_census import HostCensus
 from p2pfl.consensus.host_list import HostList
+from p2pfl.consensus.quorums import majority
 from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
 from p2pfl.group.calls.caller import GroupCaller
@@ -22,12 +23,13 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState, LoopEnd
 from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
+from p2pfl.group.member.gone_hosts import SHORT_ID
 from p2pfl.group.member.indexes import IndexKeeper, OwnIndex
-from p2pfl.group.member.runs import GroupSeat, ProgramEnd
+from p2pfl.group.member.runs import RESTORE, GroupSeat, ProgramEnd
 from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
 from p2pfl.group.status.board import GroupBoard
-from p2pfl.group.status.counts import means_counted
+from p2pfl.group.status.counts import means_counted, member_names
 from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
@@ -60,7 +62,7 @@ async def become_member(site: GroupSite, own: OwnIndex, *, is_masked: bool) -> A
             "pass masked=False or --unmasked. A later member can list one host"
         )
     node = site.node
-    hosts = HostList(node, (address for address in site.hosts if address not in site.run.gone))
+    hosts = HostList(node, site.run.listed_without(site.run.gone))
     admitter = Admitter(hosts, site.run, is_masked=is_masked)
     attendance = GroupAttendance(hosts, admitter.is_elsewhere)
     script = ScriptProgress()
@@ -69,7 +71,9 @@ async def become_member(site: GroupSite, own: OwnIndex, *, is_masked: bool) -> A
     watching.add_done_callback(lambda task: task.cancelled() or task.exception())  # it fails when the node stops
     try:
         async with _shown(site, hosts, attendance, script, is_masked=is_masked):
-            seat = await _seat_of(admitter, attendance)
+            survivors = f"all survivors to have gone={site.run.gone} (add any host that is lost, or that another names)"
+            with node.waiting(survivors) if site.run.former_disks() else nullcontext():
+                seat = await _seat_of(admitter, attendance)
             member = GroupMember(site, hosts, admitter, seat, attendance, script, is_masked=is_masked)
             async with member.running(own):
                 yield member
@@ -127,7 +131,7 @@ class GroupMember:
         self.program_end = run.program_end()
         """The point at which its program has ended before."""
         self.began = asyncio.get_running_loop().time()
-        first = run.inherited_state() if seat.seat == FOUNDER else GroupState()
+        first = run.first_state(seat.run) if seat.seat == FOUNDER else GroupState()
         journal = run.journal(seat.run)
         self.commits = Commits(seat.run, seat.seat, journal, first, is_masked=is_masked)
         saved = self.commits.saved_state().results.values()
@@ -136,9 +140,8 @@ class GroupMember:
         pledges = Pledges(run.journal_of_pledges(seat.run), site.minimums, is_endless=True, reads_given=False)
         departures = Departures(hosts, self.commits.consensus, FEWEST_MASKED if is_masked else 1, site.addresses)
         timer = WorkTimer(run.journal_of_pledges(seat.run))
-        lost_addresses = set(map(short_address, run.gone))
-        gone = {owner for owner, address in site.addresses.items() if address in lost_addresses}
-        census = HostCensus(hosts, departures, run.journal(seat.run), gone)
+        self._census = census = HostCensus(hosts, departures, run.journal(seat.run))
+        self._relist()
         self.caller = GroupCaller(self.commits, census, departures, timer, pledges, site.minimums, str(run))
         self.caller.history.ended_at = 0 if self.program_end is None else self.program_end.version
         self.caller.steps.hear_patience(site.patience)
@@ -149,6 +152,8 @@ class GroupMember:
         if self._older_models is not None:
             self.caller.episodes.keep_model = self._older_models.keep_before_accident
         if journal is not None and self.commits.lacks_state:
+            if len(self.commits.consensus.seats) == 1:
+                raise JournalError(f"{loss_of_state(journal)}; the run has no other member, so {RESTORE}")
             log.warning("%s; %s", loss_of_state(journal), _REGAINING)
             journal.damage.clear()
         run.report_damage()
@@ -174,14 +179,36 @@ class GroupMember:
     def advice(self) -> str:
         """The end of a sentence about a wait, if its user may have to act; otherwise empty."""
         if self.commits.lacks_state:
-            return f" (its folder has lost the last state; {_REGAINING})"
+            holders = self._names(self.commits.consensus.seats.keys() - self.ids)
+            start = f"start {' or '.join(holders)}; " if holders else ""
+            return f" (its folder has lost the last state; {start}if no host has it, {RESTORE})"
         if not self.commits.consensus.lacks_quorum:
             return ""
         if self._admitter.has_rival(self._seat):
             return (
                 " (other hosts have another run of this name; if they have declared this one gone, delete its folder)"
             )
-        return " (start the missing hosts; if they are lost for good, name them in gone=)"
+        voters = self.caller.departures.voters
+        missing = voters.difference(self.ids)
+        lacking = max(1, majority(len(voters)) - len(voters - missing))
+        some = f"{lacking} of " if lacking < len(missing) else ""
+        why = "" if voters.issuperset(self.ids) else ", since hosts that were away have no vote yet"
+        start = f"start {some}{joined(self._names(missing)) if missing else 'the missing hosts'}{why}"
+        return f" ({start}; if they are lost for good, restart all others with gone={self._to_declare(missing)})"
+
+    def _names(self, ids: set[str]) -> list[str]:
+        seated = self.attendance.seated
+        return sorted(ids if seated is None else member_names(ids, self.hosts, seated).values())
+
+    def _to_declare(self, voters: set[str]) -> list[str]:
+        """The value of `gone` with which the linked hosts go on without these voters."""
+        there = {self.node.id, *(peer.id for peer in self.node.peers)}
+        lost = {short_address(address) for address in self.site.hosts if self.hosts.id_at(address) not in there}
+        if self.hosts.position is None:  # behind some routers, a node cannot dial itself
+            lost.difference_update(map(short_address, self.node.addresses))
+        if lost <= self.site.run.gone_hosts.known:  # those alone would change nothing
+            lost.update(voter[:10] for voter in voters)
+        return sorted(lost)
 
     def awaited_words(self, what: str) -> str:
         """Describe a call's wait for `what`. A follower names those that hold it up, as its leader has told it."""
@@ -234,9 +261,10 @@ class GroupMember:
             self._start(caller.timer.keep_saved())
             self._start(self._keep_older_models())
             self._start(self._raise_trouble())
+            self._start(self._note_returns())
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
-            with node.waiting(lambda: f"a majority of the group, and its leader{self.advice()}"):
+            with node.waiting(lambda: f"a majority of the voters, and their leader{self.advice()}"):
                 await self._hear_group()
                 self._start(indexes.run())
                 await self.until(lambda: indexes.is_settled or commits.consensus.lacks_quorum)
@@ -255,6 +283,33 @@ class GroupMember:
             looked = self.node.changes
             await self._older_models.note(self.state)  # `Commits.catch_up` notifies of each new state
             await self.node.change(looked)
+
+    def _relist(self) -> None:
+        run = self.site.run
+        own = set(map(short_address, self.node.dialler.own)) - run.gone_hosts.given  # it may replace a lost host
+        self.hosts.addresses = run.listed_without(run.gone_hosts.absent - own)
+        gone = run.gone_hosts.uncounted
+        owners = {owner for owner, address in self.site.addresses.items() if address in gone}
+        self._census.relist(run.listed_without(gone), {*owners, *filter(SHORT_ID.fullmatch, gone)})
+
+    async def _note_returns(self) -> None:
+        """Count a lost address again once a member answers there."""
+        node = self.node
+        run = self.site.run
+        gone = run.gone_hosts
+        met = {node.id}
+        while vacant := [each for each in self.site.hosts if short_address(each) in gone.known - gone.returned]:
+            looked = node.changes
+            members = {node.id, *self.ids}
+            for address in vacant:
+                if self.hosts.proven_id_at(address) in members:
+                    with suppress(JournalError):  # the next vote reports the disk
+                        await run.keep_returned({*gone.returned, short_address(address)})
+                    self._relist()
+                elif members - met - self._census.ids:  # the dialler may have given the address up
+                    node.spawn(node.dialler.identify(address))
+            met = members
+            await node.change(looked)
 
     async def _raise_trouble(self) -> None:
         raise await self.site.trouble()
@@ -299,7 +354,8 @@ class GroupMember:
                 return []
             there.update(self.ids)
             there.update(each for each in self.commits.consensus.seats.keys() - there if self._is_unlinked(each))
-            absent = (address for address in hosts.addresses if hosts.id_at(address) not in there)
+            dialling = () if self.caller.departures.to_come else hosts.dialling
+            absent = (each for each in hosts.addresses if hosts.id_at(each) not in there and each not in dialling)
             return [f"{address} ({_LINGERING})" if address in hosts.elsewhere else address for address in absent]
 
         def is_any_elsewhere() -> bool:

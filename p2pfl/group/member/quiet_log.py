@@ -42,14 +42,21 @@ class QuietLog(Observer):
     return. A terminal also gets the line that says what a loop shares. All other events keep their levels.
     """
 
-    def __init__(self, node: Node, listed: Collection[str], is_member: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        node: Node,
+        listed: Collection[str],
+        is_member: Callable[[], bool],
+        is_vacant: Callable[[str], bool] = lambda address: False,
+    ) -> None:
         self._is_member = is_member
         self._node = node
         self._listed = listed
+        self._is_expected: Callable[[str], bool] = lambda address: address in listed and not is_vacant(address)
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._patience = Patience()
         self._warning_patience = Patience()
-        self._outages = Outages(node, lambda address: address in listed)
+        self._outages = Outages(node, self._is_expected)
         self._waits: list[Waiting] = []  # those of one report, which share a line
         self._wait_seconds = 0.0  # the length of the present wait, as it was last reported
         self._reported_at = 0.0  # on the event loop's clock
@@ -91,7 +98,8 @@ class QuietLog(Observer):
             sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
 
     def _unreached(self, event: PeerUnreached) -> None:
-        is_listed = event.address in self._listed
+        # A host that answers with a wrong key is worth a line even where none was expected.
+        is_listed = event.address in self._listed if event.fault == "other" else self._is_expected(event.address)
         if is_listed and self._is_terminal:
             self._log(logging.WARNING, event)
             return

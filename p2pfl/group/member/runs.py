@@ -19,22 +19,27 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2pfl.consensus.voter import VOTE
+from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import ConfigError, JournalError
 from p2pfl.group.calls.commits import stored_state
 from p2pfl.group.calls.results import GroupState, LoopEnd
+from p2pfl.group.member.dialling import stored_addresses
+from p2pfl.group.member.gone_hosts import GoneHosts
 from p2pfl.group.member.older_models import OlderModels, drop_older_models, member_disk, older_models_in
 from p2pfl.journal.disk import Disk, Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
 from p2pfl.journal.writable import check_writable, remedy_for
+from p2pfl.node.naming import short_address
 
-__all__ = ["GroupSeat", "KeptRun", "ProgramEnd", "home_in", "last_state", "places_in", "program_end_in"]
+__all__ = ["RESTORE", "GroupSeat", "KeptRun", "ProgramEnd", "home_in", "last_state", "places_in", "program_end_in"]
 
 log = logging.getLogger(__name__)
 
+RESTORE = "restore this folder from a backup, or begin a new run with another name in run="
 _SEAT = "seat"  # in the journal
 _LEFT = "left"
+_RETURNED = "returned-hosts"
 _DISCARDED = "discarded"
 _PLEDGES = ("secagg", "secagg-earlier")
 _SHOWN = 40  # characters of a run's name in that of its folder
@@ -64,12 +69,13 @@ class ProgramEnd:
 class KeptRun:
     """All that a member keeps of one run. Without a folder, it keeps nothing."""
 
-    def __init__(self, folder: Path | None, name: str, gone: Collection[str]) -> None:
-        """`gone`: the addresses of the hosts that are declared gone. Raises ConfigError and JournalError."""
+    def __init__(self, folder: Path | None, name: str, gone: Collection[str], listed: Collection[str] = ()) -> None:
+        """`gone` and `listed`: the command's `gone` and `peers`. Raises ConfigError and JournalError."""
         self.name = name
         self.tag = _tag(name)
         """Stands for the name where peers see it."""
-        self.gone = sorted(set(gone))
+        self.gone_hosts = GoneHosts(set(map(short_address, gone)))
+        self._listed = listed
         self.disk: Disk | None = None
         """Has the seat, the votes and the states."""
         self._folder = folder
@@ -89,6 +95,27 @@ class KeptRun:
                 for pledges in _PLEDGES:
                     _intact(self.home, pledges)
 
+    @property
+    def gone(self) -> list[str]:
+        """The hosts that nobody waits for. Survivors found a new run only if they agree on them."""
+        return sorted(self.gone_hosts.absent)
+
+    def listed_without(self, gone: Collection[str]) -> tuple[str, ...]:
+        """The other addresses of `peers`, as they are written there."""
+        return tuple(address for address in dict.fromkeys(self._listed) if short_address(address) not in gone)
+
+    def check_gone(self) -> None:
+        """See `GoneHosts.check`. A new host calls this late, since a leader may tell it which hosts are known."""
+        if not self._former:
+            self.gone_hosts.check(self._listed)
+
+    async def keep_returned(self, returned: set[str]) -> None:
+        """See `GoneHosts.returned`. Raises JournalError."""
+        if returned != self.gone_hosts.returned:
+            self.gone_hosts.returned = returned
+            if self.home is not None:
+                await Journal(member_disk(self.home), "").keep(_RETURNED, {"hosts": _encoded(returned)})
+
     @contextmanager
     def _advising(self) -> Iterator[None]:
         """Add the cure to the error about a lost file. It spares the identity, the other runs and the local state."""
@@ -97,7 +124,7 @@ class KeptRun:
         except JournalError as error:
             files = "kept-* and after-loss-*" if self.home and any(self.home.glob("after-loss-*")) else "kept-*"
             cure = f"delete {files} in {self.home}, and this host joins the others as a new member"
-            raise JournalError(f"{error}; {cure}") from error
+            raise JournalError(f"{error}; {cure}. If no other host is left, {RESTORE}") from error
 
     def require_pledges(self) -> None:
         """Raise JournalError if a member that has been in a masked sum has no pledges. It could add its value twice."""
@@ -107,9 +134,12 @@ class KeptRun:
 
     def _present_place(self, home: Path) -> Path:
         places = places_in(home)
-        kept = _kept_seat(places[-1])
-        if kept is not None and not set(self.gone) <= set(kept.gone):
-            places.append(home / f"after-loss-{len(places)}")
+        if (kept := _kept_seat(places[-1])) is not None:
+            returned = _hosts_in(self._opened(Folder(home), "").kept(_RETURNED) or {}, "hosts")
+            self.gone_hosts = gone = GoneHosts(self.gone_hosts.given, kept.gone, kept.heard_gone, returned)
+            if gone.given - gone.known:
+                gone.check([*self._listed, *stored_addresses(Folder(places[-1]))])
+                places.append(home / f"after-loss-{len(places)}")
         *self._former, place = places
         return place
 
@@ -162,14 +192,17 @@ class KeptRun:
         return kept.seat
 
     async def keep_seat(self, seat: GroupSeat, node_id: str, *, is_masked: bool) -> None:
-        """Store a new seat. From then on, this member never follows a former run again. Raises JournalError."""
+        """Store a new seat. This member then never follows a former run again. Raises ConfigError and JournalError."""
+        gone = self.gone_hosts
+        self.check_gone()
+        gone.declared |= gone.given
+        await self.keep_returned(gone.returned - gone.given)
         if self.home is not None and not self._former:  # they may be of another run, whose other files were deleted
             for model in older_models_in(self.home):
                 await Folder(self.home).delete(model.path.name)
         if (journal := self.journal(seat.run)) is not None:
-            earlier = (host for kept in self._former_seats() for host in kept.gone)
-            gone = msgspec.json.encode(sorted({*self.gone, *earlier})).decode()
-            await journal.keep(_SEAT, {**seat._asdict(), "id": node_id, "masked": int(is_masked), "gone": gone})
+            hosts = {"gone": _encoded(gone.declared), "heard_gone": _encoded(gone.heard)}
+            await journal.keep(_SEAT, {**seat._asdict(), "id": node_id, "masked": int(is_masked), **hosts})
 
     # -- the runs that this one replaces -----------------------------------------------------------------------------
 
@@ -185,6 +218,12 @@ class KeptRun:
         """The last state that one of them has committed; the empty one if there is none. Raises JournalError."""
         with self._advising():
             return last_state(self._former).without_seats()
+
+    def first_state(self, run: str) -> GroupState:
+        """The founder's. After the first commit, a damaged file of a former run must not stop it."""
+        vote = _vote_in(self.disk.path) if isinstance(self.disk, Folder) else None
+        has_committed = vote is not None and Voter.restored(run, vote).committed is not None
+        return GroupState() if has_committed else self.inherited_state()
 
     def _former_seats(self) -> list[_KeptSeat]:
         return [kept for place in self._former if (kept := _kept_seat(place)) is not None]
@@ -290,7 +329,8 @@ class _KeptSeat(NamedTuple):
     seat: GroupSeat
     id: str
     is_masked: bool
-    gone: list[str]
+    gone: set[str]
+    heard_gone: set[str]
 
 
 def _kept_seat(place: Path) -> _KeptSeat | None:
@@ -298,8 +338,17 @@ def _kept_seat(place: Path) -> _KeptSeat | None:
     if kept is None:
         return None
     seat = GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))
-    gone = msgspec.json.decode(str(kept.get("gone", "[]")), type=list[str])
-    return _KeptSeat(seat, str(kept["id"]), bool(kept["masked"]), gone)
+    return _KeptSeat(
+        seat, str(kept["id"]), bool(kept["masked"]), _hosts_in(kept, "gone"), _hosts_in(kept, "heard_gone")
+    )
+
+
+def _encoded(hosts: Collection[str]) -> str:
+    return msgspec.json.encode(sorted(hosts)).decode()
+
+
+def _hosts_in(kept: State, name: str) -> set[str]:
+    return set(map(short_address, msgspec.json.decode(str(kept.get(name, "[]")), type=list[str])))
 
 
 def _readable(name: str) -> str:

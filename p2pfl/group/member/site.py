@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.consensus.host_list import HostList
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, P2pflError, UserError, require
 from p2pfl.group.member.dialling import MemberDialling, stored_addresses
@@ -33,6 +34,7 @@ from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.sums.thresholds import FEWEST_MASKED
+from p2pfl.text import joined
 from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals
 
@@ -110,6 +112,11 @@ class GroupSite:
     is_member: bool = False
     """Whether this node has been admitted."""
 
+    def is_vacant(self, address: str) -> bool:
+        """Whether no answer is expected at a listed address, since its host is gone or only dials."""
+        gone = self.run.gone
+        return short_address(address) in gone or address in HostList(self.node, self.run.listed_without(gone)).dialling
+
     async def trouble(self) -> P2pflError:
         """Wait for a reason why this member cannot go on, such as another host with its identity."""
         if self.host is None:
@@ -123,7 +130,6 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
     policy = checked_policy(options.policy, is_masked=options.masked, has_folder=options.folder is not None)
     network = _network_of(options)
     hosts = options.peers if network is None else network.hosts
-    _check_gone(options.gone, hosts)
     folder = _path(options.folder)
     async with AsyncExitStack() as held:
         minimums = policy.floors
@@ -131,7 +137,8 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
             held.enter_context(_taken(folder))
             if policy.sessions_per_hour:
                 minimums = replace(minimums, record=SumRecord(None if options.is_simulated else folder / _SUMS))
-        run = KeptRun(folder, options.run, options.gone)
+        run = KeptRun(folder, options.run, options.gone, hosts)
+        _check_gone(run, hosts)
         host = None
         if network is None:
             node = await held.enter_async_context(_on_node(_usable(options.node), run))
@@ -146,11 +153,11 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         for addresses in (*map(stored_addresses, run.former_disks()), stored):
             site.addresses |= {owner: short_address(address) for address, owner in addresses.items()}
         if network is None:
-            node.observers.logger = QuietLog(node, hosts, lambda: site.is_member)
+            node.observers.logger = QuietLog(node, hosts, lambda: site.is_member, site.is_vacant)
             held.callback(setattr, node.observers, "logger", None)
         else:
             site.is_proxied = network.is_proxied
-            node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member))
+            node.observe(QuietLog(node, (*network.hosts, *network.relays), lambda: site.is_member, site.is_vacant))
             if not (network.listen or options.dial_only):
                 await _listen(site, network, stored, is_masked=options.masked)
         await held.enter_async_context(dialling.running(node.dialler.wanted if network is None else ()))
@@ -162,10 +169,17 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         yield site
 
 
-def _check_gone(gone: tuple[str, ...], hosts: tuple[str, ...]) -> None:
-    for address in gone:
-        require(address in hosts, f"gone has {address}, which is not in peers; write it as it stands there")
-    require(not gone or bool(set(hosts) - set(gone)), "gone has all hosts of peers; list only those that are lost")
+def _check_gone(run: KeptRun, hosts: tuple[str, ...]) -> None:
+    gone = run.gone_hosts
+    if gone.given - gone.known:
+        is_any_left = bool(run.listed_without(gone.absent))
+        require(is_any_left, "gone has all hosts of peers; list the survivors in peers, and only the lost ones in gone")
+    elif unsaid := sorted(gone.absent.intersection(map(short_address, hosts)) - gone.given):
+        log.warning(
+            "%s no longer waits for %s; keep lost hosts in gone, or take them out of peers", run, joined(unsaid)
+        )
+    if back := sorted(gone.given & gone.returned):
+        log.warning("gone has %s, where a member has joined since; take it out unless that is lost too", joined(back))
 
 
 def _path(folder: str | Path | None) -> Path | None:
@@ -198,7 +212,7 @@ async def _on_own_host(network: GroupNetwork, run: KeptRun, options: GroupOption
 async def _listen(site: GroupSite, network: GroupNetwork, stored: Mapping[str, str], *, is_masked: bool) -> None:
     """Open this host's port in the list; its former one, if it has several. `stored`: see `stored_addresses`."""
     node = site.node
-    listed = [address for address in site.hosts if address not in site.run.gone]
+    listed = list(site.run.listed_without(site.run.gone_hosts.given))
     listed.sort(key=lambda address: stored.get(address) != node.id)
     fewest = FEWEST_MASKED if is_masked else FEWEST_MASKED - 1
     if failure := await listen_as_listed(node, listed, fewest, has_certificate=network.security.has_certificate):

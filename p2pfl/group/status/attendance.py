@@ -168,7 +168,7 @@ class GroupAttendance:
         linked = {peer.id: peer for peer in node.peers}
         silent = [address for address, peer_id in ids.items() if peer_id is None]
         unplaced = {peer.id for peer in linked.values() if peer.seat is not None} - set(ids.values())
-        is_self_unplaced = bool(node.addresses) and node.id not in ids.values()
+        is_self_unplaced = node.id not in ids.values()
         if len(silent) > len(unplaced) + is_self_unplaced:  # otherwise they may be members that only dial this host
             for address in silent:
                 yield AbsentHost(name=short_address(address), reason="unlinked", address=address)

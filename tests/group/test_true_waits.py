@@ -126,6 +126,47 @@ async def test_hosts_that_are_lost_again_at_the_same_addresses(tmp_path, caplog)
     await replace_host(sites, 0, gone=gone)
 
 
+async def test_hosts_that_have_come_back_survive_the_next_loss(tmp_path):
+    sites = await running(4, tmp_path)
+    await restart(sites, [2, 3], gone=["host0", "host1"])
+    for number in (0, 1):
+        await replace_host(sites, number)
+    await sites.crash(0, 2)
+    await restart(sites, [1, 3], gone=await advised_gone(sites))
+    await restart(sites, [1], gone=["host3"])
+
+
+async def test_a_later_host_learns_who_is_gone(tmp_path):
+    sites = await running(4, tmp_path)
+    await restart(sites, [2, 3], gone=["host0", "host1"])
+    await replace_host(sites, 1)
+    assert sites.hosts.groups[1].index == 1
+    await restart(sites, [1, 2, 3], gone=["host0"])
+    assert losses(tmp_path, 1) == 0
+    await restart(sites, [1, 2], gone=["host3"])
+    await replace_host(sites, 3, gone=["host0"], peers=["host1", "host2", "host3"])
+
+
+async def test_a_later_host_learns_who_has_come_back(tmp_path):
+    sites = await running(4, tmp_path)
+    await restart(sites, [2, 3], gone=["host0", "host1"])
+    await replace_host(sites, 0)
+    await sites.crash(0)
+    await replace_host(sites, 1)
+    await sites.stop()
+    for number in range(3):
+        sites.start(number, gone=["host3"])
+    await asyncio.sleep(20)
+    assert "gone=['host3']" in waits(sites, 1)
+    assert "gone=['host1', 'host3']" in waits(sites, 0)  # it has missed that return
+    await restart(sites, [0, 1, 2], gone=["host1", "host3"])
+
+
+async def test_new_hosts_found_no_run_with_an_unknown_host_in_gone():
+    errors = await Sites(Hosts(3, gone=["host9"]), 1).hosts.outcomes(10)
+    assert all(isinstance(error, ConfigError) for error in errors)
+
+
 async def test_masked_sums_do_not_wait_for_a_lost_host_and_count_its_replacement(tmp_path, monkeypatch):
     monkeypatch.setattr(dialling, "ABSENCE_SECONDS", 10)
     sites = Sites(Hosts(4, tmp_path, peers=["host0", "host1", "host2"]), 999)
@@ -237,6 +278,7 @@ async def test_a_member_that_only_dials_is_neither_awaited_nor_warned_of(listed,
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     began = now()
     sites = Sites(Hosts(4, peers=[f"host{number}" for number in range(listed)]), 200)
+    await until(lambda: 3 in sites.hosts.groups, seconds=7)
     await sites.reach(1)
     assert sites.members[0] == [0, 1, 2, 3] and sites.ended[0] - began < 15
     await sites.reach(10)

@@ -41,6 +41,9 @@ class Admitted(Message, tag="group/admitted", reveals=Reveals.NODE):
     seat: int | None = None
     leader: str = ""
     founder: str = ""
+    gone: tuple[str, ...] = ()
+    returned: tuple[str, ...] = ()
+    """For these two, see GoneHosts."""
 
 
 class Admit(Request[Admitted], tag="group/admit", reveals=Reveals.NODE):
@@ -155,7 +158,8 @@ class Admitter:
         with self._node.waiting("the leader of the group to admit this node"):
             while clock() < (end := self._leader_seen + _ELECTION_SECONDS):
                 await change_by(self._node, self._node.changes, end)
-        await founding.win(unlisted=self._why_unlisted())
+        self._run.check_gone()
+        await founding.win(unlisted=self._why_unlisted(), waited=SETTLE_SECONDS if self._hosts.dialling else 0.0)
 
     def _why_unlisted(self) -> str:
         if not self._hosts.addresses:
@@ -191,6 +195,8 @@ class Admitter:
             answer = await peer.ask(Admit(self._is_masked, self._tag))
         self._check_masked(answer.masked, peer.label)
         if answer.seat is not None:
+            self._run.gone_hosts.hear(answer.gone)
+            await self._run.keep_returned(self._run.gone_hosts.heard.intersection(answer.returned))
             return GroupSeat(answer.run, answer.seat, answer.founder)
         if (leader := self._node.members.get(answer.leader)) is not None:
             self._leader_seen = asyncio.get_running_loop().time()
@@ -210,7 +216,9 @@ class Admitter:
         if consensus.leads:
             with suppress(Deposed):
                 admitted = await consensus.admit(peer.id)
-                return Admitted(self._is_masked, seat.run, admitted, founder=seat.founder)
+                gone = tuple(sorted(self._run.gone_hosts.known))
+                returned = tuple(sorted(self._run.gone_hosts.returned))
+                return Admitted(self._is_masked, seat.run, admitted, founder=seat.founder, gone=gone, returned=returned)
         lead = consensus.leadership
         leader = None if lead is None else self._node.members.at(lead.seat)
         return Admitted(self._is_masked, leader="" if leader is None else leader.id)

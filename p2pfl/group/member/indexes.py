@@ -85,6 +85,11 @@ class OwnIndex:
         self._read_size = 0
 
     @property
+    def only_dials(self) -> bool:
+        """False for a node of the user's own, which may answer through a web application."""
+        return self._site.network is not None and not self._site.node.ports.addresses
+
+    @property
     def claim(self) -> IndexClaim:
         site = self._site
         node = site.node
@@ -218,6 +223,8 @@ class IndexKeeper:
                 await change_by(node, node.changes, end)
 
     def _may_find_itself(self) -> bool:
+        if self._own.only_dials:
+            return False
         claim = self._own.claim
         return claim.held is None and claim.position is None and not all(map(self._hosts.id_at, self._hosts.addresses))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ _SAMPLE_SECONDS = 0.5  # for a site outside of this round, which may just have b
 _SUM_SECONDS = 60.0  # all sites of a sum wait in their call, so only a hung one takes longer
 _LEAST_SECONDS = 300.0  # for a site that is at work, as in a round of a course
 _PATIENT_GAPS = 10  # the same, in the longest time between two calls
+_RECENT_GAPS = 64  # about twenty rounds with a few calls each; an older stall is forgotten
 
 
 def sum_name(run: str, place: ScriptPlace) -> str:
@@ -75,7 +76,7 @@ class ScriptAdder:
         self._missed_since: dict[int, float] = {}
         self._opened: dict[ScriptPlace, float] = {}
         self._last_closed = self._clock()
-        self._longest_gap = 0.0
+        self._gaps = deque([0.0], _RECENT_GAPS)
 
     def chosen(self) -> str | None:
         """The id of the node that adds for this one; None while there is no link to it."""
@@ -159,7 +160,7 @@ class ScriptAdder:
                 return deadline
             outcome = await self._added(*_planned(place, call, callers))
             await self._results.keep(outcome)
-            self._longest_gap = max(self._longest_gap, self._opened.pop(place) - self._last_closed)
+            self._gaps.append(self._opened.pop(place) - self._last_closed)
             self._last_closed = self._clock()
         self._answered |= callers
         answer = CallAnswered(replace(outcome, content=b""), bulk(outcome.content))
@@ -177,7 +178,7 @@ class ScriptAdder:
             self._opened[place] = now
             return math.inf if sum(each.has_reached(place) for each in places.values()) < self._needed else 0.0
         opened = self._opened.setdefault(place, now)
-        gap = max(self._longest_gap, opened - self._last_closed)
+        gap = max(*self._gaps, opened - self._last_closed)
         rejoin_seconds = self._course.shape.settings.rejoin_seconds
         missing = (seat for seat in self._course.sites if seat not in places or not places[seat].has_reached(place))
         behind = {seat: places.get(seat) for seat in missing if (seat, places.get(seat)) not in self._late.items()}

@@ -623,7 +623,7 @@ class ConsensusDriver:
             return ""
         signatures = f"{machine.lacking_signatures} more signatures of voters"
         missing = self._absent_voters() if machine.lacking_voters else signatures
-        return f"{missing}, to commit round {machine.voter.rounds + 1}"
+        return f"{missing}, to commit the next result"
 
     def _absent_voters(self) -> str:
         node = self._node

@@ -175,7 +175,7 @@ async def test_a_cancelled_proposal_is_pending_and_slow_voters_are_not_waited_fo
         stage.puppets[2].seconds = 1000
         proposing = asyncio.create_task(stage.driver.propose(stage.node, "model", "state", certificate().contributions))
         await asyncio.sleep(5)
-        assert [what for what, _ in stage.node.waits() if "1 more signatures of voters, to commit round 1" in what]
+        assert [what for what, _ in stage.node.waits() if "1 more signatures of voters, to commit" in what]
         await cancel(proposing)
         assert stage.driver.pending == certificate(model="model", state="state")
         assert set((await stage.driver.certify(stage.node, stage.driver.pending)).signatures) == set(named(0, 1))

@@ -53,6 +53,13 @@ def test_the_index_of_a_new_host(come, linked, newcomer, expected):
     assert (table.index_of("new"), len(table)) == expected
 
 
+@pytest.mark.parametrize("gone", ["", "b"])
+def test_an_unlisted_member_that_is_down_is_replaced_only_at_its_address(gone):
+    table = founded().granting("e", claim("e", "a", gone), "acd")
+    assert table.granting("new", claim("e", "a", gone), "acd").index_of("new") == table.index_of("e")
+    assert table.granting("new", claim("f", "a", gone), "acd").index_of("new") == len(table)
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_no_claim_moves_a_member_or_takes_the_index_of_a_linked_one(seed):
     rng = random.Random(seed)

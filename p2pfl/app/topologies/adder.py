@@ -145,10 +145,13 @@ class ScriptAdder:
         return self._course.shape.settings.min_clients or len(self._course.sites)
 
     async def outlast(self) -> None:
-        """Wait until no script needs this node to add."""
+        """Wait until no script needs this node to add. While all scripts are at work, none is late."""
         with self._node.waiting("the end of the other sites' scripts"):
             while self.chosen() == self._node.id:
-                if (deadline := self._deadline(ScriptPlace(ScriptStage.LEFT))) <= self._clock():
+                stages = {each.told.place.stage for each in self._places().values()}
+                do_all_work = stages and ScriptStage.LEFT not in stages
+                deadline = math.inf if do_all_work else self._deadline(ScriptPlace(ScriptStage.LEFT))
+                if deadline <= self._clock():
                     return
                 await change_by(self._node, self._node.changes, deadline)
 

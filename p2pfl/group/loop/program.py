@@ -475,7 +475,7 @@ def _noise_site(member: GroupMember) -> NoiseSite:
     def seat_in_trial() -> int | None:
         if site.network is not None and site.network.addresses.are_others_local:
             with suppress(ConfigError):
-                return member.index
+                return member.own.index
         return None
 
     return NoiseSite(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from typing import NamedTuple
 
 from p2pfl.errors import ImpossibleValue
@@ -15,6 +17,7 @@ __all__ = ["MOST_INDEXES", "IndexClaim", "IndexTable", "marks_of"]
 MOST_INDEXES = 256
 _MARK_BYTES = 5
 _ID_CHARACTERS = 16  # each round's certificate has the whole table
+_ROW = re.compile(r"(?P<address>\w{0,10})(?P<sign>[:?])(?P<holder>\S{0,16})")
 
 
 def marks_of(addresses: Iterable[str]) -> tuple[str, ...]:
@@ -50,9 +53,13 @@ class IndexClaim:
 
 class _IndexRow(NamedTuple):
     address: str = ""
-    """Empty for a host that is in no list."""
     holder: str = ""
     """The start of an id; empty until the host has come."""
+    is_listed: bool = True
+    """Otherwise it means nothing that a list lacks the address."""
+
+    def __str__(self) -> str:
+        return f"{self.address}{':' if self.is_listed else '?'}{self.holder}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +71,11 @@ class IndexTable:
     @classmethod
     def parse(cls, text: str) -> IndexTable:
         """The inverse of `str`."""
-        words = (word.partition(":") for word in text.split()[:MOST_INDEXES])
-        return cls(tuple(_IndexRow(mark[: 2 * _MARK_BYTES], holder[:_ID_CHARACTERS]) for mark, _, holder in words))
+        rows = islice(_ROW.finditer(text), MOST_INDEXES)
+        return cls(tuple(_IndexRow(row["address"], row["holder"], row["sign"] == ":") for row in rows))
 
     def __str__(self) -> str:
-        return " ".join(map(":".join, self.rows))
+        return " ".join(map(str, self.rows))
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -85,9 +92,11 @@ class IndexTable:
             index = table._index_for(claim, {each[:_ID_CHARACTERS] for each in linked})
         if index is None or index >= MOST_INDEXES:
             return self
-        rows = [*table.rows, *[_IndexRow()] * (index + 1 - len(table))]
-        address = rows[index].address if claim.position is None else claim.address
-        rows[index] = _IndexRow(address, peer_id[:_ID_CHARACTERS])
+        rows = [*table.rows, *[_IndexRow(is_listed=False)] * (index + 1 - len(table))]
+        row = rows[index]
+        if claim.position is not None or not row.is_listed or row.address in claim.gone:
+            row = _IndexRow(claim.address, is_listed=claim.position is not None)
+        rows[index] = row._replace(holder=peer_id[:_ID_CHARACTERS])
         return IndexTable(tuple(rows))
 
     def _with_listed(self, claim: IndexClaim) -> IndexTable:
@@ -104,7 +113,7 @@ class IndexTable:
             return vacant[0]
         if claim.position is not None:
             return None if any(row.address == claim.address for row in self.rows) else len(self)
-        may_be_listed = any(row.address and not row.holder for row in self.rows) or (claim.listed and not self.rows)
+        may_be_listed = any(row.is_listed and not row.holder for row in self.rows) or (claim.listed and not self.rows)
         return None if may_be_listed else len(self)
 
     def _vacant(self, claim: IndexClaim, linked: Collection[str]) -> list[int]:
@@ -116,6 +125,6 @@ class IndexTable:
             return [*at_address, *gone]
         unlisted = [index for index, row in absent.items() if row.address not in claim.listed]
         in_place = [position] if position in unlisted and len(claim.listed) == len(self) else []
-        lists_all = all(row.address in ("", *claim.listed) for row in self.rows if row.holder in linked)
-        dropped = [index for index in unlisted if lists_all and absent[index].address and absent[index].holder]
+        lists_all = all(row.address in claim.listed for row in self.rows if row.is_listed and row.holder in linked)
+        dropped = [index for index in unlisted if lists_all and absent[index].is_listed and absent[index].holder]
         return [*at_address, *in_place, *sorted([*gone, *dropped])]

@@ -126,6 +126,7 @@ class GroupMember:
         self.hosts = hosts
         self.attendance = attendance
         self.script = script
+        self.own: OwnIndex  # once it runs
         self.is_new = admitter.is_new
         """Whether this is the member's first start in the run."""
         self.program_end = run.program_end()
@@ -240,6 +241,7 @@ class GroupMember:
     @asynccontextmanager
     async def running(self, own: OwnIndex) -> AsyncIterator[None]:
         """Take part while the block lasts. It begins once this member has heard the group."""
+        self.own = own
         node = self.node
         commits = self.commits
         caller = self.caller

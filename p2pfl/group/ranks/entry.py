@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from p2pfl.errors import ConfigError, RankLost, UserError, require
 from p2pfl.group.loop.last_loop import LastLoop
-from p2pfl.group.loop.program import TreeCall
+from p2pfl.group.loop.program import LastResult, TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.stay import ProcessEntry
@@ -141,8 +141,9 @@ class RankEntry:
             program = await speaker.admitted()
             await program.call(asked, tree.whole)
             assert program.last is not None, "the call has a result"
-            result = program.last.content
-            return program.last.fractions
+            last: LastResult = program.last
+            result = last.content
+            return last.fractions
 
         async def make() -> Vector:
             await asyncio.to_thread(tree.gather, call)

@@ -18,3 +18,12 @@ def test_a_stall_of_all_is_forgotten(monkeypatch):
 
     monkeypatch.setattr("p2pfl.app.topologies.adder._RECENT_GAPS", 2)
     assert run(counting, STAR, arguments=[2, during]).results[0][1][0] == [4, 4, 4, 3]
+
+
+@pytest.mark.slow
+def test_a_server_outlasts_a_long_evaluation_after_the_last_mean():
+    def during(group, round):
+        time.sleep(1800)
+        return group.sum(1)
+
+    assert run(counting, STAR, arguments=[1, during]).results[0][1] == {0: 4}

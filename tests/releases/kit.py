@@ -25,6 +25,7 @@ FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
 FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
 SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
 SEVENTH = SAMPLES / "b6a50ddf"  # 0.7.0, whose formats have the version 7
+FORMAT_8 = SAMPLES / "3bef0f57"  # between releases
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")

@@ -61,7 +61,7 @@ class Membership:
         self._first_hand: set[str] = set()  # nodes that sent their record themselves, over a link
         self._near: set[str] = set()  # nodes on this host, whose loopback addresses are valid here
         self._clocks_told: set[str] = set()  # nodes whose wrong clocks were reported
-        self._early: dict[Peer, dict[str, Member]] = {}  # records from the future, by their sender and their id
+        self._early: dict[str, dict[str, Member]] = {}  # records from the future, by their sender's id and their own
         self._heard_from: Counter[str] = Counter()  # the number of other nodes that each peer has told us about
         self._changed: Callable[[], None] = lambda: None
         self._spread: Spread = lambda ids, source: None
@@ -315,23 +315,23 @@ class Membership:
         latest = _latest_version()
         for member in members:
             if member.version <= latest:
-                self._early.get(peer, {}).pop(member.id, None)  # its node has restarted with a better clock
+                self._early.get(peer.id, {}).pop(member.id, None)  # its node has restarted with a better clock
                 continue
-            if peer not in self._early:
-                self._early[peer] = {}
+            if peer.id not in self._early:
+                self._early[peer.id] = {}
                 peer.spawn(self._retry_early(peer))
-            early = self._early[peer]
+            early = self._early[peer.id]
             if len(early) < MAX_RECORDS or member.id in (peer.id, self._own_id, *early):
                 early[member.id] = member
 
     async def _retry_early(self, peer: Peer) -> None:
-        early = self._early[peer]
+        early = self._early[peer.id]
         while early and peer.connected:  # a new link brings all records again
             latest = _latest_version()
             for member in [each for each in early.values() if each.version <= latest]:
                 self._take_roster(Roster([early.pop(member.id)]), peer)
             await asyncio.sleep(_RETRY_SECONDS)
-        del self._early[peer]
+        del self._early[peer.id]
 
     def _locate(self, roster: Roster, peer: Peer) -> set[str]:
         """Note which nodes run on this host. Gives the new ones, so that other nodes on it learn of them as well."""

@@ -27,7 +27,9 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
         "no link", "it has no link to this host", "check that it runs, its address, its key and the allow lists"
     ),
     "outside": AbsenceWords(
-        "has not joined", "it is linked, but has not joined this run", "give all hosts the same run and gone"
+        "has not joined",
+        "it is linked, but has not joined this run",
+        "give all hosts the same run and gone, and check their clocks",
     ),
     "elsewhere": AbsenceWords(
         "another run",

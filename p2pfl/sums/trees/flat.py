@@ -104,7 +104,7 @@ class FlatTree(Generic[TreeT]):
     @staticmethod
     def of_bytes(layout: TreeLayout, content: Vector) -> FlatTree[None]:
         """A tree that is known only by its numbers, and is rebuilt as None."""
-        return FlatTree(layout, content, [lambda _: None] * len(layout.leaves), lambda _: None)
+        return FlatTree(layout, content, [lambda _: 0] * len(layout.leaves), lambda _: None)
 
     def without_content(self) -> FlatTree[TreeT]:
         """Only what `rebuilt` needs."""

@@ -162,6 +162,29 @@ async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_
     assert losses[0] == [2] * 3 + [2 if adds_a_call else 3] * 3
 
 
+async def test_an_edited_site_adds_at_once_if_the_others_have_too_few_known_hosts(tmp_path):
+    async def first(group, number):
+        async for each in group.rounds(np.zeros(2), 5):
+            await asyncio.sleep(5)
+            await each.average()
+            losses[number].append(await group.average(2.0))
+
+    async def edited(group, number):
+        async for each in group.rounds(np.zeros(2), 5):
+            await each.average()
+            await group.average(6.0)
+
+    losses = defaultdict(list)
+    hosts = Hosts(3, tmp_path)
+    for number in range(4):  # the last one is not listed
+        hosts.start(number, first)
+    await until(lambda: len(losses[2]) == 2)
+    await hosts.kill(2)
+    hosts.start(2, edited)
+    assert await hosts.outcomes() == [None] * 4
+    assert losses[0] == [2, 2, 3, 3, 3]
+
+
 async def test_a_further_call_does_not_part_the_means_that_overlap():
     _, found = await run_calls(4, lambda number, _: [MEAN, LOSS] if number else [MEAN, LOSS, NAMED], overlap=True)
     assert found[1, 2.0] == [2] * 4

@@ -21,7 +21,8 @@ _WORDS = {
     "unnamed calls may mix different quantities",
     "own": "{call} gives this site's own value, because the script differs among the sites, which make other calls",
     "unproven": "{call} gives the others' result without this site's value, since this site has just joined with "
-    "another script; if that makes other calls, the result may be another quantity",
+    "another script; if that makes the same calls, it counts from the next round on, and otherwise the result may be "
+    "another quantity",
 }
 
 
@@ -58,8 +59,11 @@ def verdicts(choice: CallChoice) -> dict[Peer, CallVerdict]:
         proven = [choice.calls[peer] for peer in counts if counts[peer] == usual and statuses[peer].is_adding]
         lines = {report.origin for report in proven}
         if all(lines) and can_sum(max(choice.fewest, each.fewest) if choice.fewest > 1 else 1 for each in proven):
-            new = (peer for peer in counts if counts[peer] is None and statuses[peer].is_adding)
-            found |= {peer: "unproven" for peer in new if choice.calls[peer].origin not in lines}
+            new = (peer for peer in counts if counts[peer] is None and statuses[peer].verdict is None)
+            edited = (peer for peer in new if choice.calls[peer].origin not in lines)
+            found |= {peer: "unproven" for peer in edited if statuses[peer].is_adding}
+        if choice.needs_all:  # the others have too few known hosts for a sum of their own
+            found |= {peer: "others" for peer in counts if statuses[peer].verdict == "unproven"}
     return {peer: verdict for peer, verdict in found.items() if statuses[peer].verdict != verdict}
 
 

@@ -49,7 +49,8 @@ class ListDiffers(Trouble):
         index, size = self.committed
         return (
             f"WARNING: peers has this host at place {position} of {count}, but in this run its group.index is {index}, "
-            f"and group.size is {size}; only a new name in run= numbers the hosts anew"
+            f"and group.size is {size}; the index of a departed host waits for its replacement, and only a new name "
+            "in run= numbers the hosts anew"
         )
 
 

@@ -136,6 +136,16 @@ async def test_hosts_that_have_come_back_survive_the_next_loss(tmp_path):
     await restart(sites, [1], gone=["host3"])
 
 
+async def test_a_new_host_at_a_lost_address_counts_itself_even_if_it_lists_only_a_survivor(tmp_path, caplog):
+    listed = [f"memory:host{number}" for number in range(4)]
+    sites = Sites(Hosts(4, tmp_path, masked=False, peers=listed), 999)
+    await sites.reach(2)
+    await restart(sites, [2, 3], gone=listed[:2])
+    await replace_host(sites, 0, peers=listed[2:3])
+    assert "gone has memory:host0, where a member has joined" in caplog.text
+    await restart(sites, [0], gone=listed[2:])
+
+
 async def test_a_later_host_learns_who_is_gone(tmp_path):
     sites = await running(4, tmp_path)
     await restart(sites, [2, 3], gone=["host0", "host1"])

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from p2pfl.errors import ConfigError
 from p2pfl.node.naming import short_address
+from p2pfl.text import joined
 
 __all__ = ["SHORT_ID", "GoneHosts"]
 
+log = logging.getLogger("p2pfl.events")
 SHORT_ID = re.compile(r"[a-z2-7]{10}")
 _MOST_HEARD = 256  # hosts, and characters of each; a leader must not fill this host's disk
 
@@ -46,6 +49,14 @@ class GoneHosts:
     def hear(self, hosts: Iterable[str]) -> None:
         """Note the ones that the leader knows."""
         self.heard.update(short_address(host[:_MOST_HEARD]) for host in sorted(hosts)[:_MOST_HEARD])
+
+    def warn_of_returned(self) -> None:
+        if back := sorted(self.given & self.returned):
+            log.warning(
+                "gone has %s, where a member has joined since; masked sums count that as a known host only after you "
+                "take it out, so do that unless it is lost too",
+                joined(back),
+            )
 
     def check(self, addresses: Collection[str]) -> None:
         """Raise ConfigError if the command has a new address that is none of these, and so may be mistyped."""

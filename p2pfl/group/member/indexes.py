@@ -131,7 +131,7 @@ class OwnIndex:
             return "group.index is taken by a linked member with this host's address; stop it, or change advertise"
         return (
             "group.index is unknown, since this host has not found itself in peers, and may be a listed one that has "
-            "not come; list all hosts in peers, and pass this one's address as advertise"
+            "not come; if it is listed, pass that address as advertise, and otherwise start it after the listed hosts"
         )
 
     def adopt(self, table: IndexTable) -> None:

@@ -300,14 +300,16 @@ class GroupMember:
         run = self.site.run
         gone = run.gone_hosts
         met = {node.id}
-        while vacant := [each for each in self.site.hosts if short_address(each) in gone.known - gone.returned]:
+        addresses = (*self.site.hosts, *node.addresses)  # a new host need not list itself
+        while vacant := [each for each in addresses if short_address(each) in gone.known - gone.returned]:
             looked = node.changes
             members = {node.id, *self.ids}
             for address in vacant:
-                if self.hosts.proven_id_at(address) in members:
+                if address in node.addresses or self.hosts.proven_id_at(address) in members:
                     with suppress(JournalError):  # the next vote reports the disk
                         await run.keep_returned({*gone.returned, short_address(address)})
                     self._relist()
+                    gone.warn_of_returned()
                 elif members - met - self._census.ids:  # the dialler may have given the address up
                     node.spawn(node.dialler.identify(address))
             met = members

@@ -178,8 +178,7 @@ def _check_gone(run: KeptRun, hosts: tuple[str, ...]) -> None:
         log.warning(
             "%s no longer waits for %s; keep lost hosts in gone, or take them out of peers", run, joined(unsaid)
         )
-    if back := sorted(gone.given & gone.returned):
-        log.warning("gone has %s, where a member has joined since; take it out unless that is lost too", joined(back))
+    gone.warn_of_returned()
 
 
 def _path(folder: str | Path | None) -> Path | None:

@@ -2,8 +2,9 @@
 
 import pytest
 
+from tests.group.fuzz.changes import CHANGES, changes_of, try_changes
 from tests.group.fuzz.trial import try_seed
-from tests.sweeps import sweep
+from tests.sweeps import SEEDS, sweep
 
 pytestmark = pytest.mark.slow
 IN_CI = (
@@ -16,8 +17,18 @@ IN_CI = (
     322,  # a member that becomes slower, a limited link, and a named periodic call through a helper
     343,  # a lost mean with overlap, and a cancelled call
 )
+CHANGES_IN_CI = (5, 12, 37, 124)
 
 
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*IN_CI, *range(100), 367]), IN_CI))
 async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)
+
+
+@pytest.mark.parametrize("seed", sweep(dict.fromkeys([*CHANGES_IN_CI, *range(SEEDS)]), CHANGES_IN_CI))
+async def test_a_run_keeps_its_indexes_and_one_past_through_changes(seed, tmp_path):
+    await try_changes(seed, tmp_path)
+
+
+def test_the_seeds_in_ci_draw_every_change():
+    assert {change for seed in CHANGES_IN_CI for change in changes_of(seed)} == set(CHANGES)

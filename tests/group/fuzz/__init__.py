@@ -6,4 +6,7 @@ a range of seeds.
 plan.py draws the settings, script.py is what the members run, and trial.py inflicts the faults. record.py notes what
 happens. Afterwards, contents.py checks the values in each sum, attendance.py who is in it, and notices.py what the
 members were told.
+
+With `changes` after LAST, a seed draws what operators do to a long run instead. changes.py makes those changes, and
+fleet.py has the sites, their script and the checks.
 """

@@ -8,16 +8,18 @@ import traceback
 from pathlib import Path
 
 import p2pfl
+from tests.group.fuzz.changes import try_changes
 from tests.group.fuzz.trial import try_seed
 
 
-def main(first, last):
+def main(first, last, kind="faults"):
     logging.disable(logging.CRITICAL)
+    trial = {"faults": try_seed, "changes": try_changes}[kind]
     failed = []
     for seed in range(first, last + 1):
         with tempfile.TemporaryDirectory() as folder:
             try:
-                p2pfl.run_virtual(try_seed(seed, Path(folder)))
+                p2pfl.run_virtual(trial(seed, Path(folder)))
             except Exception:
                 failed.append(seed)
                 print(f"seed {seed}: {traceback.format_exc(limit=-2)}", flush=True)
@@ -26,4 +28,4 @@ def main(first, last):
 
 
 if __name__ == "__main__":
-    sys.exit(main(*map(int, sys.argv[1:])))
+    sys.exit(main(*map(int, sys.argv[1:3]), *sys.argv[3:]))

@@ -121,6 +121,13 @@ async def test_a_shorter_list_changes_no_index_and_the_start_says_so(run):
     assert run.told(ListDiffers) == [ListDiffers((2, 3), (3, 4))]
 
 
+async def test_a_restart_of_all_with_a_longer_list_gives_all_the_new_size(run):
+    await run.stop()
+    run.addresses = listing(0, 1, 2, 3, 4)
+    assert await run.enter(0, 1, 2, 3) + await run.enter(4) == [(index, 5) for index in range(5)]
+    assert not run.told(RunGrown | ListDiffers)
+
+
 async def test_a_later_host_gets_a_new_index_and_peers_are_known_by_theirs(run):
     assert await run.enter(4, peers=listing(1)) == [(4, 5)]
     assert run.told(RunGrown) == [RunGrown(4, 5)] * 4

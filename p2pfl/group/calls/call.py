@@ -130,6 +130,10 @@ class GroupCall:
         return self.given_at == result.version - 1 and seat in result.seats
 
     @property
+    def is_spent(self) -> bool:
+        return self._addend is None
+
+    @property
     def addend(self) -> TreeAddend:
         """The numbers of the tree, with its weight. Raises AggregationAborted after `spend`."""
         if self._addend is None:

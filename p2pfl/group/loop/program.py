@@ -220,7 +220,7 @@ class Program:
                     self.history.note(call, result, self.member.state)
             except (InvalidTree, SumLost, TooFewMembers):  # a metric that the others lack must not end a training
                 do_differ = any(self.position.round - round <= 1 for round in self._differences.values())
-                if not (is_in_round and do_differ and identity.is_pooling) or call.given_at is not None:
+                if not (is_in_round and do_differ and identity.is_pooling) or call.is_spent:
                     raise
             tree = self._own_tree(call, form, line)
         if call.refused_for is not None and name not in ("", call.refused_for.name):

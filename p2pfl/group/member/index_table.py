@@ -97,14 +97,15 @@ class IndexTable:
         if claim.position is not None or not row.is_listed or row.address in claim.gone:
             row = _IndexRow(claim.address, is_listed=claim.position is not None)
         rows[index] = row._replace(holder=peer_id[:_ID_CHARACTERS])
-        return IndexTable(tuple(rows))
+        return IndexTable(tuple(rows))._with_listed(claim)
 
     def _with_listed(self, claim: IndexClaim) -> IndexTable:
-        """The first list gives the rows, and a longer one adds rows, as far as it does not replace hosts."""
+        """The first list gives the rows. One that only appends addresses adds rows, unless a host is gone."""
         known = {row.address for row in self.rows}
-        if claim.position is None or known.intersection(claim.gone) or claim.address in known:
+        if claim.position is None or known.intersection(claim.gone) or known != set(claim.listed[: len(self)]):
             return self
-        return IndexTable((*self.rows, *(_IndexRow(each) for each in claim.listed[len(self) :] if each not in known)))
+        added = (each for each in claim.listed[len(self) :] if not (self.rows and each in claim.gone))
+        return IndexTable((*self.rows, *map(_IndexRow, added)))
 
     def _index_for(self, claim: IndexClaim, linked: Collection[str]) -> int | None:
         if claim.held is not None:

@@ -56,14 +56,14 @@ class ListDiffers(Trouble):
 
 @dataclass(frozen=True, slots=True)
 class RunGrown(Trouble):
-    """A host has got a new index since the script has read the size."""
+    """The run has got a new index since the script has read the size."""
 
     before: int
     size: int
 
     def __str__(self) -> str:
         return (
-            f"WARNING: a host has joined, so group.size is now {self.size}; if the script has divided its data by "
+            f"WARNING: a host was added, so group.size is now {self.size}; if the script has divided its data by "
             f"{self.before}, start it again"
         )
 
@@ -233,18 +233,18 @@ class IndexKeeper:
         """Returns whether this member's claim is still open."""
         node = self._node
         claim = self._own.claim
-        has_index = table.index_of(node.id) is not None
         is_due = table.granting(node.id, claim, self._linked) != table
-        if (is_due or not self.is_settled) and await self._ask_leader(claim) != table:
+        is_current = (self.is_settled and not is_due) or await self._ask_leader(claim) == table
+        if is_due or not is_current:
             return True
-        if has_index or (table and not is_due):
+        if table:
             self._own.adopt(table)
             await self._own.save()
-        if not self.is_settled and (has_index or not is_due):
+        if not self.is_settled:
             self.is_settled = True
             self._own.compare_list()
             node.notify_change()
-        return is_due or not has_index
+        return table.index_of(node.id) is None
 
     async def _ask_leader(self, claim: IndexClaim) -> IndexTable | None:
         """The leader's table; None without an answer."""

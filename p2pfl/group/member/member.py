@@ -195,7 +195,8 @@ class GroupMember:
         some = f"{lacking} of " if lacking < len(missing) else ""
         why = "" if voters.issuperset(self.ids) else ", since hosts that were away have no vote yet"
         start = f"start {some}{joined(self._names(missing)) if missing else 'the missing hosts'}{why}"
-        return f" ({start}; if they are lost for good, restart all others with gone={self._to_declare(missing)})"
+        cure = f"restart all others with every host's present address in peers, and gone={self._to_declare(missing)}"
+        return f" ({start}; if they are lost for good, {cure})"
 
     def _names(self, ids: set[str]) -> list[str]:
         seated = self.attendance.seated

@@ -553,6 +553,9 @@ class Consensus:
         self._rounds_of[member] = state.rounds
         if not self.lineup.contradicts(member):
             self._hear_of(state.term)
+            proposed = self.voter.rounds + (self.voter.accepted is not None)
+            if self._tenure is not None and self._tenure.term == 1 and state.rounds > proposed:
+                self._forget_leader()  # it has resumed its term from a backup
 
     def _hear_of(self, term: int) -> None:
         self._highest_term = max(self._highest_term, term)

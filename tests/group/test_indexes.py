@@ -11,6 +11,7 @@ from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.group.member.index_table import MOST_INDEXES, IndexClaim, IndexTable, marks_of
 from p2pfl.group.member.indexes import ListDiffers, RunGrown
 from tests.group.members import Hosts, until
+from tests.group.sites import Sites
 
 
 def claim(address, listed, gone="", held=None):
@@ -174,3 +175,24 @@ async def test_hosts_that_each_list_themselves_first_get_different_indexes():
     for number in range(3):
         hosts.start(number, place, peers=hosts.addresses[number:] + hosts.addresses[:number])
     assert sorted(await hosts.outcomes()) == [0, 1, 2] and len(hosts.told(ListDiffers)) == 2
+
+
+@pytest.mark.slow
+async def test_a_member_that_reaches_only_the_leader_still_waits_for_its_index(run):
+    leader = run.leader
+    await run.enter(4)
+    await run.stop(4)
+    for number in {0, 1, 2, 3} - {leader}:
+        run.network.partition([run.nodes[4].id], [run.nodes[number].id])
+    shutil.rmtree(run.folder / "4")
+    assert await run.enter(4, peers=listing(4, 0, 1, 2, 3)) == [(4, 5)]
+
+
+@pytest.mark.slow
+async def test_patience_ends_when_another_host_has_the_index(tmp_path):
+    sites = Sites(Hosts(4, tmp_path, patience=5000), 6)
+    await sites.reach(2)
+    await sites.crash(1)
+    await asyncio.sleep(100)
+    sites.hosts.start(4, lambda group, _: sites.script(group, group.index), peers=listing(0, 4, 2, 3))
+    assert await sites.hosts.outcomes(200) == [None] * 4 and not sites.missed_by(1)

@@ -52,6 +52,7 @@ class Departures:
         self._began = asyncio.get_running_loop().time()
         self._relations = -1  # see Node.relations
         self._present: set[str] = set()  # as of the last look
+        self._indexed: set[str] = set()  # the missing ones that had an index when they were lost
         self._missing_since: dict[str, float] = {}  # by id, on the event loop's clock
 
     @Conclude.handler
@@ -80,6 +81,7 @@ class Departures:
         lost = dict.fromkeys(self._present - present, asyncio.get_running_loop().time())
         unlinked = self._consensus.seats.keys() - present
         self._missing_since = {each: time for each, time in (self._missing_since | lost).items() if each in unlinked}
+        self._indexed = unlinked & {*self._indexed, *filter(self._has_index, lost)}
         self._present = present
         self.addresses |= {each: address for each in present if (address := self._node.members.address_of(each))}
         if len(self.addresses) > MOST_SEATS:
@@ -101,7 +103,12 @@ class Departures:
         self.look()
         return None if peer_id in self._present else self._missing_since.get(peer_id or "", self._began)
 
+    def _has_index(self, peer_id: str) -> bool:
+        return self._node.members.index_of(peer_id) is not None
+
     def _is_replaced(self, peer_id: str) -> bool:
+        if peer_id in self._indexed and not self._has_index(peer_id):
+            return True
         seats = self._consensus.seats
         later = (each for each in self._present if seats.get(each, -1) > seats[peer_id])
         return any(self._addresses_of(each) & self._addresses_of(peer_id) for each in later)

@@ -270,7 +270,7 @@ class GroupMember:
             with node.waiting(lambda: f"a majority of the voters, and their leader{self.advice()}"):
                 await self._hear_group()
                 self._start(indexes.run())
-                await self.until(lambda: indexes.is_settled or commits.consensus.lacks_quorum)
+                await self.until(lambda: indexes.is_settled or self._is_leaderless)
             await self.site.dialling.remember_own()
             caller.enter()
             self.script.entered = self.state.newest_version
@@ -334,6 +334,12 @@ class GroupMember:
             await self._await_stayers()
             await wait_while(node, lambda: not is_member(), SETTLE_SECONDS)
         await self.until(lambda: is_member() or (self.has_finished and consensus.lacks_quorum))
+
+    @property
+    def _is_leaderless(self) -> bool:
+        """Whether nobody can commit an index. A follower that has just started may lack links that its leader has."""
+        consensus = self.commits.consensus
+        return consensus.lacks_quorum and (consensus.leadership is None or consensus.leads or self.has_finished)
 
     async def _await_stayers(self) -> None:
         """Wait for the members that this one has left behind in a loop. Only they know whether it is unfinished."""

@@ -553,9 +553,14 @@ class Consensus:
         self._rounds_of[member] = state.rounds
         if not self.lineup.contradicts(member):
             self._hear_of(state.term)
-            proposed = self.voter.rounds + (self.voter.accepted is not None)
-            if self._tenure is not None and self._tenure.term == 1 and state.rounds > proposed:
-                self._forget_leader()  # it has resumed its term from a backup
+            if self._has_resumed_from_backup(state):
+                self._forget_leader()
+
+    def _has_resumed_from_backup(self, other: VoterState) -> bool:
+        """Whether this first leader has committed nothing since its start, and lacks rounds of its own term."""
+        tenure = self._tenure
+        is_resuming = tenure is not None and tenure.term == 1 and tenure.first_round == self.voter.rounds
+        return is_resuming and other.rounds > self.voter.rounds + (self.voter.accepted is not None)
 
     def _hear_of(self, term: int) -> None:
         self._highest_term = max(self._highest_term, term)

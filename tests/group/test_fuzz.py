@@ -17,7 +17,7 @@ IN_CI = (
     322,  # a member that becomes slower, a limited link, and a named periodic call through a helper
     343,  # a lost mean with overlap, and a cancelled call
 )
-CHANGES_IN_CI = (5, 12, 37, 124)
+CHANGES_IN_CI = (5, 12, 37, 124, 165)
 
 
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*IN_CI, *range(100), 367]), IN_CI))

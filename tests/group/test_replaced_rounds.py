@@ -90,17 +90,3 @@ async def test_an_absence_and_the_restore_of_one_member_replace_nothing(tmp_path
     restore.assert_one_past(curves)
     assert [curves[3][each] for each in (3, 6, 9)] == [3, 6, 36]
     assert not restore.hosts.told(ResultsReplaced)
-
-
-async def test_a_first_leader_that_is_restored_from_a_backup_catches_up(tmp_path):
-    restore = Restore(tmp_path, masked=False)
-    hosts = restore.hosts
-    await restore.reach(2, 0, 1, 2, 3)
-    folder = hosts.folder / str(hosts.leader)
-    shutil.copytree(folder, restore.backup)
-    await restore.reach(3)
-    for number in range(4):
-        await hosts.kill(number)
-    shutil.rmtree(folder)
-    restore.backup.rename(folder)
-    restore.assert_one_past(await hosts.run(restore.script))

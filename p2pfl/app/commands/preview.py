@@ -12,7 +12,6 @@ from rich.console import Console
 
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
-from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
 from p2pfl.app.course.options import names_course, parse_options
@@ -232,6 +231,7 @@ def _more(setup: Setup) -> dict[str, list[str]]:
 def _checked_file(options: CheckOptions) -> Config[Any]:
     file = Path(options.course)
     if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
+        from p2pfl.app.course.building.script_tables import chosen_tables, with_sites  # noqa: PLC0415 - loads the node
         from p2pfl.app.topologies.course import ScriptCourse  # noqa: PLC0415 - loads torch
 
         return ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()

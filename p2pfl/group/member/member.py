@@ -269,12 +269,13 @@ class GroupMember:
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the voters, and their leader{self.advice()}"):
                 await self._hear_group()
-                self._start(indexes.run())
-                await self.until(lambda: indexes.is_settled or self._is_leaderless)
+            self._start(indexes.run())
             await self.site.dialling.remember_own()
             caller.enter()
             self.script.entered = self.state.newest_version
             node.notify_change()
+            with node.waiting("the leader to commit this member's index"):  # the next step already waits for it
+                await self.until(lambda: indexes.is_settled or self._is_leaderless)
             yield
         finally:
             await self._stop()

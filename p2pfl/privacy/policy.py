@@ -26,11 +26,12 @@ class Policy:
     `of_data`, so that it cannot be checked in full without the site's data.
     """
 
-    require: Literal["secure-sum", "noise"] | None = field(
+    require: Literal["secure-sum", "all-sites", "noise"] | None = field(
         default=None, metadata={"example": "secure-sum", "usual": True}
     )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
-    sites besides the hub, or among peers besides the one that reads it. `noise`: they leave only with differential
+    sites besides the hub, or among peers besides the one that reads it. `all-sites`: the same, and each sum has all
+    known hosts and no other node, so a missing site pauses the run. `noise`: updates leave only with differential
     privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too. Without this rule, whoever
     collects the updates can see those of this site."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
@@ -112,8 +113,14 @@ class Policy:
             needs_masks=bool(self.sum_rules),
             forbids_single_rows=bool(self.row_rule),
             forbids_unequal_sums=bool(self.sum_rules) and not self.unequal_sums,
-            forbids_fallback=self.require == "secure-sum",
+            forbids_fallback=self.requires_sums,
+            needs_all_sites=self.require == "all-sites",
         )
+
+    @property
+    def requires_sums(self) -> bool:
+        """Whether `require` demands secure aggregation."""
+        return self.require in ("secure-sum", "all-sites")
 
     @property
     def row_rule(self) -> str:
@@ -125,7 +132,7 @@ class Policy:
     def sum_rules(self) -> list[str]:
         """The rules that only a course with masked sums can keep."""
         given = {
-            'require = "secure-sum"': self.require == "secure-sum",
+            f'require = "{self.require}"': self.requires_sums,
             "min_cohort": self.min_cohort is not None,
             "min_threshold": self.min_threshold is not None,
             "sessions_per_hour": self.sessions_per_hour > 0,

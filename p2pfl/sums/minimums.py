@@ -54,6 +54,8 @@ class SiteMinimums:
     """The hosts that count in this sum among peers; None under a fixed server."""
     forbids_fallback: bool = False
     """Whether the site stays out of a sum among peers in which it would have to trust the leader."""
+    needs_all_sites: bool = False
+    """Whether the site refuses a sum that lacks one of its known hosts, or has another node."""
     terms: str = ""
     """What decides the site's answers besides the question, such as the hash of its course. The masks of an exact sum
     cancel out only among sites with the same terms."""

@@ -89,7 +89,7 @@ nav:
       - Design, and where to begin: explanation/design.md
       - Architecture: explanation/architecture.md
       - Privacy and threats: explanation/privacy.md
-      - If a peer cheats: explanation/threat-model.md
+      - The threat model: explanation/threat-model.md
       - What the members of a group learn: explanation/group-secrets.md
       - Faults: explanation/faults.md
       - How long a run waits: explanation/waiting.md

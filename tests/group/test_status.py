@@ -406,7 +406,7 @@ async def test_all_show_a_wait_for_listed_hosts_and_then_who_trusts_the_leader(t
     await asyncio.sleep(600)
     for status in statuses(boards, but="host2"):
         assert (status.state, status.group.waits_for) == ("running", [])
-        assert ("No single member" in status_text(status)) == (status.name in ("host3", "host4"))
+        assert ("as far as sums show it" in status_text(status)) == (status.name in ("host3", "host4"))
     await stop(hosts)
 
 

@@ -10,6 +10,7 @@ import msgspec
 from p2pfl.app.site.exposure import DECLARED
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
+from p2pfl.host.status.answers import SUMS_SHOW
 from p2pfl.host.status.status import PrivacyAnswer, Viewpoint
 from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import MIN_ROWS
@@ -61,15 +62,17 @@ def who_can_read(config: Mapping[str, Any], view: Viewpoint) -> PrivacyAnswer:
     if terms.sums in _SUMS:
         detail = _sums_seen(terms, who)
         if mode != "ddp":
-            detail += " Sums of several rounds can still reveal one."
-        elif terms.settings.server_trains or terms.settings.is_elected:
+            return PrivacyAnswer(f"{who}, as far as sums show it", f"{detail} {SUMS_SHOW}")
+        if terms.settings.server_trains or terms.settings.is_elected:
             detail += " Epsilon holds against one site, and against more only as course.secagg.adversaries allows."
         return PrivacyAnswer("Nobody directly", detail)
     if mode in ("ldp", "decor"):
         limit = "" if mode == "ldp" else f", as long as each keeps to the protocol and {_colluders(terms.colluders)}"
         unit = "each example" if terms.noise_unit == "example" else "a node"
         return PrivacyAnswer(f"{who}, with noise", f"Epsilon limits what others learn about {unit}{limit}.")
-    more = "Noise is added only afterwards, to the sum." if mode == "cdp" else "Secure aggregation would hide it."
+    more = (
+        "Noise is added only afterwards, to the sum." if mode == "cdp" else "With secure aggregation, only sums leave."
+    )
     return PrivacyAnswer(who, f"{_GUESSED} {more}")
 
 

@@ -15,6 +15,7 @@ from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.site.rules import Breach, SiteFacts, noise_suffices
 from p2pfl.app.site.terms import Terms
+from p2pfl.host.status.answers import SUMS_SHOW
 from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import Policy
 from p2pfl.text import one_line
@@ -126,8 +127,8 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
     answer = who_can_read(terms.tables, "gossip" if terms.family == "gossip" else "client")
     if _is_server(terms, site) and terms.kind.trains:
         yield (
-            "Nobody directly: this site is the server. The other sites get the global model, so together they can "
-            "compute this site's update."
+            "The other sites, as far as sums show it: this site is the server. They get the global model, so together "
+            f"they can compute this site's update. {SUMS_SHOW}"
         )
     else:
         yield f"{answer.answer}. {answer.detail}"

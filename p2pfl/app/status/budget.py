@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.errors import PolicyError
+from p2pfl.host.status.answers import NO_NOISE
 from p2pfl.host.status.status import BudgetStatus, PrivacyAnswer
 from p2pfl.host.status.words import counted
 from p2pfl.privacy.spent import Spent
@@ -107,9 +108,7 @@ def budget_answer(facts: CourseFacts, budget: BudgetStatus | None) -> PrivacyAns
         if epsilon := facts.shape.settings.label_epsilon:
             return PrivacyAnswer(f"{epsilon:g} for each label", "Columns get no noise. Earlier runs are not counted.")
         plain = facts.shape.noise_mode == "plain"
-        return (
-            PrivacyAnswer("None: p2pfl adds no noise") if plain else PrivacyAnswer(detail="Other nodes add the noise.")
-        )
+        return NO_NOISE if plain else PrivacyAnswer(detail="Other nodes add the noise.")
     if account.plan.spec.deterministic_noise:
         return PrivacyAnswer("No protection", "privacy.deterministic_noise is set, so anybody can subtract the noise.")
     answer = f"{budget.spent:.2f}" if budget.limit is None else f"{budget.spent:.2f} of {budget.limit:g}"

@@ -19,6 +19,7 @@ from p2pfl.app.runs.verdict_lines import common_hash, verdict_value
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.errors import ConfigError
+from p2pfl.host.status.answers import NO_NOISE
 from p2pfl.host.status.status import (
     BudgetStatus,
     MachineStatus,
@@ -153,7 +154,7 @@ def _viewpoint(algorithm: str, seat: int | None) -> Viewpoint:
 def _spent(result: Result) -> tuple[PrivacyAnswer, BudgetStatus | None]:
     shape, privacy = CourseShape(result.config), result.report.get("privacy", {})
     if "privacy" in result.config and shape.noise_mode == "plain":
-        return PrivacyAnswer("None: no noise is added"), None
+        return NO_NOISE, None
     if privacy.get("epsilon") is None:
         return PrivacyAnswer(detail="The folder has no report of it."), None
     if not privacy.get("valid"):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.status.census import PeerCensus
 from p2pfl.group.status.script import LoopEnding
+from p2pfl.host.status.answers import NO_NOISE, SUMS_SHOW
 from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS
@@ -31,15 +32,15 @@ def group_privacy(*, is_masked: bool, has_folder: bool, trusts_leader: bool = Fa
     record = "sent.jsonl in this member's folder lists each message."
     if not has_folder:
         record = "Without a folder, no message is recorded."
-    spent = PrivacyAnswer("None: no noise is added", "A result can itself tell about the data.")
     if not is_masked:
         readers = PrivacyAnswer("The leader", "Any member can become the leader.")
-        return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=spent)
-    readers = PrivacyAnswer("No single member", "Among listed hosts, even a leader that cheats alone gets only sums.")
+        return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=NO_NOISE)
+    readers = PrivacyAnswer("Any member, as far as sums show it", f"Others learn each sum. {SUMS_SHOW}")
     if trusts_leader:
-        readers = PrivacyAnswer("A leader that cheats", as_sentence(f"too few hosts are known here; {LIST_THE_HOSTS}"))
+        cause = as_sentence(f"too few hosts are known here; {LIST_THE_HOSTS}")
+        readers = PrivacyAnswer("A leader that cheats", f"{cause} {readers.detail}")
     left = PrivacyAnswer("Masked values", f"First weights travel without a mask. {record}")
-    return PrivacyStatus(left=left, readers=readers, spent=spent)
+    return PrivacyStatus(left=left, readers=readers, spent=NO_NOISE)
 
 
 def add_sentences(

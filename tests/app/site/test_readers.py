@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from p2pfl.app.site.readers import who_can_read
+from p2pfl.host.status.answers import SUMS_SHOW
 from p2pfl.host.status.status import Viewpoint
 
 PAGE = re.sub(
@@ -40,11 +41,11 @@ def test_each_promise_is_in_the_table_with_all_its_limits(setting: str, view: Vi
         config["course"] = {"privacy": "secagg"}
         config["privacy"]["epsilon"] = 1.0
     said, curious = who_can_read(config, "gossip" if "gossip" in setting else view), ROWS[setting][0].strip()
-    assert ("Nobody" in said.answer) == curious.startswith("Sees only")
+    assert ("Nobody" in said.answer) == (curious.startswith("Sees only") and "epsilon" in curious)
     if "noise" in said.answer or "Epsilon" in said.detail:
         assert "at most epsilon" in curious and "sees the update" not in curious
-    if "Nobody" in said.answer and "epsilon" not in curious:
-        assert "Sums of several rounds can still reveal one" in said.detail
+    if curious.startswith("Sees only") and "epsilon" not in curious:
+        assert "as far as sums show it" in said.answer and SUMS_SHOW in said.detail
     assert set(re.findall(r"sums of (\d+)", said.detail)) <= {"3"}
     for words, limit in LIMITS.items():
         assert words not in "".join(ROWS[setting]) or limit in said.detail

@@ -20,9 +20,9 @@ from tests.releases.test_releases import unpacked
 @pytest.mark.parametrize(
     ("sample", "host", "sentence", "readers", "spent"),
     [
-        ("server", "first", "Not finished: 0.611 after 4 of 12 rounds", "This host", "None"),
-        ("server", "ann", "Not finished", "The server", "None"),
-        ("gossip", "bob", "Not finished: 0.611 after 4 of 12 rounds", "Its neighbours", "None"),
+        ("server", "first", "Not finished: 0.611 after 4 of 12 rounds", "This host", "Unlimited"),
+        ("server", "ann", "Not finished", "The server", "Unlimited"),
+        ("gossip", "bob", "Not finished: 0.611 after 4 of 12 rounds", "Its neighbours", "Unlimited"),
         ("private", "ann", "Not finished", "The server", "Not known"),
     ],
 )

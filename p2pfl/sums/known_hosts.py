@@ -50,6 +50,10 @@ class KnownHosts:
         """The number of known hosts among some members."""
         return len(self.ids.intersection(members))
 
+    def are_exactly(self, members: Collection[str]) -> bool:
+        """Whether these members are all listed hosts, and no other node."""
+        return len(self.ids) == self.count and self.ids == set(members)
+
     def accepts(self, members: Collection[str]) -> bool:
         """Whether the member adds to a sum of these."""
         return self.among(members) >= FEWEST_MASKED or (self.remaining is not None and self.remaining.issubset(members))

@@ -15,8 +15,9 @@ if TYPE_CHECKING:
     from p2pfl.sums.sum_record import SumRecord
     from p2pfl.sums.thresholds import ThresholdPlan
 
-__all__ = ["NEARLY_ALL", "SiteMinimums"]
+__all__ = ["ALL_SITES", "NEARLY_ALL", "SiteMinimums"]
 
+ALL_SITES = 'require = "all-sites"'
 NEARLY_ALL = 0.9
 """A sum does not hide a site that has this share of its weight."""
 
@@ -99,6 +100,8 @@ class SiteMinimums:
 
     def admit_hosts(self, peers: Collection[str]) -> None:
         """The part of `admit` that counts known hosts. It holds for the survivors of a list too."""
+        if self.needs_all_sites and (self.hosts is None or not self.hosts.are_exactly(peers)):
+            raise AggregationAborted(f"the sum lacks a listed host or has another node, which {ALL_SITES} forbids")
         if self.hosts is not None:
             self.hosts.check(peers, may_fall_back=not self.forbids_fallback)
 

@@ -15,7 +15,7 @@ import hashlib
 import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,7 +55,7 @@ class Charge(msgspec.Struct, frozen=True, omit_defaults=True):
     curve: tuple[float, ...]
     before: str  # the hash of the previous line; in the first line, of the data's name
     seat: int | None = None  # of the node that was charged; older ledgers do not have it
-    copied: str = ""  # the hash of the line that was copied from an older ledger
+    copied: str = ""  # the hash of the line that was copied from another ledger
     steps: tuple[Steps, ...] = ()  # of DP-SGD: the sampling rate, the noise multiplier, and their number
     person: str = ""  # the column whose persons the noise protects; empty: single rows, or the node in its own ledger
 
@@ -82,6 +82,9 @@ class PrivacyLedger:
         self.charges: list[Charge] = []
         self._nodes: dict[tuple[str, int | None], Spent] = {}  # by run and seat
         self._own_seat = seat
+        self._kind = name.partition("-")[0]  # without the name of the data, which may change during a run
+        self._originals: set[str] = set()  # for each charge, the hash of the line in which it was first written
+        self._copy: PrivacyLedger | None = None
         self._head = _hash(name.encode())
         self._end = 0  # position after the last line that was read or written
         self._file: BinaryIO | None = None
@@ -148,13 +151,21 @@ class PrivacyLedger:
 
         Raises JournalError if that ledger cannot be read, or is still being written.
         """
+        return self._merge(_lines_of(older))
+
+    def keep_copy(self, home: Path) -> None:
+        """Write further charges to a run's folder too, and take over those that only it has, as in a new container."""
+        if self._file is not None:
+            path = home / f"charged-{self._kind}.ledger"
+            self._copy = PrivacyLedger(path.stem, path)
+            self.adopt(path)
+
+    def _merge(self, found: Iterable[tuple[Charge, bytes]]) -> int:
         assert self._file is not None, "only a ledger with a file can adopt another"
-        found = _lines_of(older)
         with self._turn(self._file):
-            known = {charge.copied for charge in self.charges}
             head, lines = self._head, []
             for charge, line in found:
-                if (copied := _hash(line)) not in known:
+                if (copied := charge.copied or _hash(line)) not in self._originals:
                     lines.append(msgspec.json.encode(msgspec.structs.replace(charge, before=head, copied=copied)))
                     head = _hash(lines[-1])
             if lines:
@@ -165,6 +176,8 @@ class PrivacyLedger:
         """Close the file."""
         if self._file is not None:
             self._file.close()
+        if self._copy is not None:
+            self._copy.close()
 
     def _is_own(self, run: str, other: str, seat: int | None) -> bool:
         return other != run or seat in (None, self._own_seat)
@@ -188,6 +201,8 @@ class PrivacyLedger:
             self._take(charge, line)
         else:
             self._append(self._file, [line])
+        if (copy := self._copy) and copy.path and copy.path.exists():  # a script may outlast its run's folder
+            copy._merge([(charge, line)])
 
     def _check(self, round: int, after: Spent, limit: Limit, whose: str, hint: str = "") -> None:
         """Raise PrivacySpent if the total `after` this round is above the limit."""
@@ -262,6 +277,7 @@ class PrivacyLedger:
         self._nodes[node] = self._nodes.get(node, Spent()) + charge.spent
         self.charges.append(charge)
         self._head = _hash(line)
+        self._originals.add(charge.copied or self._head)
         self._end += len(line) + 1
 
     def __enter__(self) -> Self:

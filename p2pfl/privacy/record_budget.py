@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
 from bisect import bisect_left
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from p2pfl.errors import PrivacySpent
 from p2pfl.host.status.status import BudgetStatus, PrivacyAnswer
+from p2pfl.journal.disk import Folder
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
 from p2pfl.privacy.pld import Steps
@@ -18,6 +21,7 @@ from p2pfl.privacy.spent import Spent
 __all__ = ["NO_GUARANTEE", "RecordBudget"]
 
 NO_GUARANTEE = "in a simulation, batches and noise follow from the seed, so this model has no privacy guarantee"
+_UNCOVERED = "uncovered.txt"  # in a run's folder, since a restart does not undo what the model has learnt
 
 
 class RecordBudget:
@@ -29,7 +33,11 @@ class RecordBudget:
         self.is_simulated = is_simulated
         self.refusal = ""
         """A sentence, once a step was beyond a limit. No further step is allowed in this process."""
-        self._ledgers = ledgers
+        self.uncovered = ""
+        """The words for a training of this model for which no epsilon holds."""
+        self.ledgers = ledgers
+        self._home: Path | None = None
+        self._is_guarded = False
         self._uncharged = Spent()
         self._is_overdrawn = False  # steps beyond a limit are in the model
         self._kind = (0.0, 0.0)  # the sampling rate and the noise multiplier of the last step
@@ -38,7 +46,7 @@ class RecordBudget:
         self._turn = threading.Lock()  # the thread of a cancelled charge goes on
         self._open("", None, None)
 
-    def enter_run(self, run: str, seat: int | None, cap: Limit | None) -> None:
+    def enter_run(self, run: str, seat: int | None, cap: Limit | None, home: Path | None) -> None:
         """Charge further steps to this run. `cap`: the limit of the site's policy. Raises JournalError.
 
         `seat`: given in a trial on one host, where the other members of the run have other rows, but this ledger.
@@ -46,11 +54,22 @@ class RecordBudget:
         with self._turn:
             self._closing()
             self._open(run, seat, cap)
+            self._is_guarded = True
+            self._home = home
+            if home is not None:
+                self._ledger.keep_copy(home)
+                self.void(bytes(Folder(home).read(_UNCOVERED) or b"").decode(errors="replace") or self.uncovered)
+
+    def void(self, what: str) -> None:
+        """Record a training for which no epsilon holds, unless `what` is empty. Raises JournalError."""
+        self.uncovered = self.uncovered or what
+        if what and self._home is not None and not (self._home / _UNCOVERED).exists():
+            Folder(self._home).store(_UNCOVERED, what.encode())
 
     def _open(self, run: str, seat: int | None, cap: Limit | None) -> None:
         self._run = run
         self._seat = seat
-        self._ledger: PrivacyLedger = self._ledgers.of_data(seat, unit="example")
+        self._ledger: PrivacyLedger = self.ledgers.of_data(seat, unit="example")
         self._ledger.limit = cap
         self._closing = weakref.finalize(self, self._ledger.close)
         self._allowed = 0
@@ -64,7 +83,7 @@ class RecordBudget:
         """That of all runs on these data, with the steps that are not charged yet."""
         with self._turn:
             self._ledger.refresh()
-            return (self._charged + self._uncharged).epsilon(self.limit.delta)
+            return math.inf if self.uncovered else (self._charged + self._uncharged).epsilon(self.limit.delta)
 
     @property
     def has_uncharged(self) -> bool:
@@ -75,7 +94,10 @@ class RecordBudget:
         with self._turn:
             if self.refusal:
                 return False
-            if self._kind != (rate, multiplier):
+            known = len(self._ledger.charges)
+            if not self._is_guarded:
+                self._ledger.refresh()
+            if self._kind != (rate, multiplier) or len(self._ledger.charges) > known:
                 self._kind = rate, multiplier
                 self._allowed = 0
             if not self._allowed:
@@ -85,6 +107,10 @@ class RecordBudget:
                 return False
             self._allowed -= 1
             self._uncharged += Spent(steps=(Steps(rate, multiplier, 1),))
+            if not self._is_guarded:  # nobody would charge it before the model leaves
+                self._ledger.charge(self._run, 0, self._uncharged, 0, self.limit.delta)
+                self._uncharged = Spent()
+                self._usual += 1
             return True
 
     def _most_steps(self) -> int:
@@ -142,8 +168,10 @@ class RecordBudget:
         self._uncharged = Spent()
         self._allowed = 0  # the ledger now has the charges of other processes, too
 
-    def status(self) -> tuple[PrivacyAnswer, BudgetStatus]:
+    def status(self) -> tuple[PrivacyAnswer, BudgetStatus | None]:
         """The charged epsilon, against the lower of the limits."""
+        if self.uncovered:
+            return PrivacyAnswer("No guarantee", f"No epsilon covers {self.uncovered}."), None
         spent, limit = self._charged, self.limit
         if (cap := self._ledger.limit) is not None and cap.epsilon < limit.epsilon:
             spent, limit = self._ledger.spent, cap

@@ -7,6 +7,7 @@ refused if the site's policy demands noise.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, require
@@ -22,8 +23,13 @@ ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one
 _NO_METRICS = "keep such numbers at this site; it has the global model, and can measure that by itself"
 _PLAIN_OPACUS = (
     "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
-    "subtract its noise, and its accountant begins at zero after a restart; pass noise=p2pfl.RecordNoise(...)"
+    "subtract its noise, and its accountant begins at zero after a restart; make one p2pfl.RecordNoise before the "
+    "loop, and pass it as noise="
 )
+_ONLY_STEPS = (
+    "make one RecordNoise before the loop, let only its optimizer learn, and step on each batch, even if empty"
+)
+_OF_TRAINING = ("parameters", "personal", "training")  # the kinds of warnings after which the model has no epsilon
 
 
 @runtime_checkable
@@ -35,6 +41,8 @@ class NoisyTraining(Protocol):
     steps: int
 
     def trains(self, leaf: Any) -> bool: ...
+
+    def begin_loop(self, shared: Iterable[Any]) -> None: ...
 
     def begin_training(self, module: Any) -> None: ...
 
@@ -64,8 +72,11 @@ class RecordGuard:
         self._told: set[str] = set()  # the kinds of warnings
         self._earlier_values = ""  # the words for some that have left before there was noise
         self._steps_sent = 0  # `noise.steps` at the last mean
+        self._module: Any = None
 
-    def adopt(self, noise: NoisyTraining, run: str, seat: int | None, *, is_simulated: bool = False) -> None:
+    def adopt(
+        self, noise: NoisyTraining, run: str, seat: int | None, home: Path | None, *, is_simulated: bool = False
+    ) -> None:
         """Guard this training from now on. `seat`: see `RecordBudget.enter_run`. It blocks. Raises UserError."""
         policy = self._policy
         budget = noise.budget
@@ -76,15 +87,18 @@ class RecordGuard:
             raise PolicyError(f"the policy has {policy.noise_rule}, but epsilon is above {WEAK_EPSILON:g}; lower it")
         self.charge_or_refuse()  # the steps of a former training may be in this model
         cap = Limit(policy.example_epsilon_max, policy.epsilon_delta, "example_epsilon_max of the policy")
-        budget.enter_run(run, seat, cap if cap.epsilon else None)
+        budget.enter_run(run, seat, cap if cap.epsilon else None, home)
         self.noise = noise
         self._steps_sent = 0
+        if budget.uncovered:
+            self._uncovered("training", f"{budget.uncovered}, earlier in this model's training", "begin a new run")
 
     def check_model(self, shared: Mapping[str, Any], others: Iterable[Any]) -> None:
         """Call it before the first weights leave. `others`: the site's further tensors. Raises PolicyError."""
         if (noise := self.noise) is None:
             self._check_without_noise("this model", shared.items())
             return
+        noise.begin_loop(shared.values())
         outside = {name: leaf for name, leaf in shared.items() if not noise.trains(leaf)}
         if trained := [name for name, leaf in outside.items() if getattr(leaf, "requires_grad", False)]:
             cure = "freeze it, or give it to that optimizer"
@@ -106,6 +120,7 @@ class RecordGuard:
 
     def begin_training(self, module: Any) -> None:
         """Call it when a round has loaded its weights. `module`: None for a pytree."""
+        self._module = module
         if self.noise is not None:
             self.noise.begin_training(module)
 
@@ -114,13 +129,19 @@ class RecordGuard:
 
         Raises PolicyError and JournalError.
         """
-        if (noise := self.noise) is None or not weight:
+        if (noise := self.noise) is None:
+            if self._module is not None and _is_trained_by_opacus(("", each) for each in self._module.parameters()):
+                self._say("opacus", _PLAIN_OPACUS)
+            if weight:
+                self._earlier_values = self._earlier_values or "the updates of an earlier loop without noise"
+            return weight
+        if what := noise.other_training():
+            self._uncovered("training", what, _ONLY_STEPS)
+        if not weight:
             return weight
         if weight not in (1, noise.rows):
             what = f"the weight {weight:g}, which is not the public number of rows"
             self._uncovered("weight", what, f"pass {noise.rows}, which is len(loader.dataset)")
-        if what := noise.other_training():
-            self._uncovered("training", what, "let only the step of Opacus' optimizer learn from the records")
         is_idle = noise.steps == self._steps_sent
         self._steps_sent = noise.steps
         may_leave = self.charge(round)
@@ -140,7 +161,7 @@ class RecordGuard:
         if self.noise is not None and self.noise.budget.is_simulated:
             self._say("simulation", f"{NO_GUARANTEE}; this host's ledger is not charged")
         if self._earlier_values:
-            self._uncovered("values", self._earlier_values, _NO_METRICS)
+            self._uncovered("values", self._earlier_values, "send nothing from private rows before the noise begins")
 
     def charge(self, round: int, *, is_forced: bool = False) -> bool:
         """See `RecordBudget.charge`."""
@@ -169,6 +190,8 @@ class RecordGuard:
     def _uncovered(self, kind: str, what: str, cure: str) -> None:
         if rule := self._policy.noise_rule:
             raise PolicyError(f"the policy has {rule}, but the epsilon does not cover {what}; {cure}")
+        if kind in _OF_TRAINING and self.noise is not None:
+            self.noise.budget.void(what)
         self._say(kind, f"the epsilon does not cover {what}; {cure}")
 
     def _say(self, kind: str, sentence: str) -> None:

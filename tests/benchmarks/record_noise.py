@@ -133,6 +133,7 @@ def accuracy(source: str) -> bool:
 # -- the audit ---------------------------------------------------------------------------------------------------------
 
 STATED = 3.0
+MIXED, NEW_LEDGER, LATE = "in mixed precision", "with a new ledger in each round", "made within each round"
 CANARIES, ROUNDS, MEMBERS = 1000, 2, 3  # of one run, whose rounds are epochs
 STEPS = ROUNDS * BATCHES
 THRESHOLDS = np.arange(0.5, 4.5, 0.5)  # in standard deviations of the stated noise
@@ -142,8 +143,9 @@ RISK = 0.05 / (2 * 2 * len(THRESHOLDS))  # shared by two scores, two rates and a
 class AuditedScript:
     """Row i is blank, or a canary whose gradient is 1 at weight i. The weights count how often each was drawn."""
 
-    def __init__(self, planted: np.ndarray, seed: int, ledgers: Path | None) -> None:
+    def __init__(self, planted: np.ndarray, seed: int, ledgers: Path | None, *, is_mixed: bool = False) -> None:
         """`ledgers`: None for Opacus alone."""
+        self.is_mixed = is_mixed
         torch.manual_seed(seed)
         self.bare = zero_model(CANARIES, 1)
         data = TensorDataset(torch.diag(torch.from_numpy(planted).float()))
@@ -156,7 +158,9 @@ class AuditedScript:
     def train(self) -> None:
         for (rows,) in self.loader:
             self.optimizer.zero_grad()
-            (-self.model(rows).mean()).backward()
+            with torch.autocast("cpu", torch.bfloat16, enabled=self.is_mixed):
+                loss = -self.model(rows).mean()
+            loss.backward()
             self.optimizer.step()
 
 
@@ -188,12 +192,52 @@ async def seen_by_auditor(make_script: Callable[[], AuditedScript], seed: int) -
     return MEMBERS * weights_of(idle[1])
 
 
-def one_run(seed: int, has_record_noise: bool) -> np.ndarray:
+async def seen_beyond_budget(planted: np.ndarray, seed: int, folder: Path, way: str) -> np.ndarray:
+    """The model of a site that tries to train for four budgets, with a new RecordNoise in each round.
+
+    With `NEW_LEDGER`, each round is a restart on an empty ledger. Otherwise the loop is never given the noise.
+    """
+    seen = np.zeros(CANARIES)
+    steps = []
+
+    async def with_late_noise(group: p2pfl.Group, _: int) -> None:
+        model = zero_model(CANARIES, 1)
+        async for round in group.rounds(model, 4 * ROUNDS):
+            script = AuditedScript(planted, seed, folder / "ledgers")
+            script.train()
+            steps.append(script.noise.steps)
+            model.weight.data += script.bare.weight.data
+            await round.average()
+        seen[:] = weights_of(model)
+
+    async def restarted(group: p2pfl.Group, _: int) -> None:
+        script = AuditedScript(planted, seed, folder / f"ledgers{len(steps)}")
+        async for round in group.rounds(script.bare, 100, noise=script.noise):
+            script.train()
+            steps.append(script.noise.steps)
+            if steps[-1]:
+                await round.average()
+            seen[:] = weights_of(script.bare)
+            raise InterruptedError
+
+    for program in [restarted] * 4 * ROUNDS if way == NEW_LEDGER else [with_late_noise]:
+        [outcome] = await Hosts(1, folder, masked=False).run(program)
+        assert isinstance(outcome, InterruptedError | None), outcome
+    assert sum(steps) == STEPS, steps
+    return seen
+
+
+def one_run(seed: int, has_record_noise: bool, way: str = "") -> np.ndarray:
     """Three rows: whether each canary was planted, its score, and its score without the replayed noise."""
     planted = np.random.default_rng().random(CANARIES) < 0.5
     with TemporaryDirectory() as folder, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         of_site, of_auditor = (Path(folder, name) if has_record_noise else None for name in ("site", "auditor"))
-        seen = runner.run(seen_by_auditor(lambda: AuditedScript(planted, seed, of_site), seed))
+        if way in (NEW_LEDGER, LATE):
+            seen = runner.run(seen_beyond_budget(planted, seed, Path(folder), way))
+        else:
+            seen = runner.run(
+                seen_by_auditor(lambda: AuditedScript(planted, seed, of_site, is_mixed=way == MIXED), seed)
+            )
         replay = AuditedScript(np.zeros(CANARIES), seed, of_auditor)
         for _ in range(ROUNDS):
             replay.train()
@@ -212,10 +256,10 @@ def lower_bound(planted: np.ndarray, scores: np.ndarray) -> float:
     return float(np.log(max(1, *((least_true - DELTA) / most_false))))
 
 
-def audited(name: str, runs: int, *, has_record_noise: bool = True, share: float = 1.0) -> float:
+def audited(name: str, runs: int, *, has_record_noise: bool = True, share: float = 1.0, way: str = "") -> float:
     """`share`: plants a fault, with which RecordNoise adds only this part of the standard deviation that it charges."""
     with patch.object(records, "add_noise", lambda source, total, std: add_noise(source, total, share * std)):
-        planted, *scores = np.hstack([one_run(seed, has_record_noise) for seed in range(runs)])
+        planted, *scores = np.hstack([one_run(seed, has_record_noise, way) for seed in range(runs)])
     direct, replayed = (lower_bound(planted > 0, each) for each in scores)
     noise = scores[0][planted == 0].std() / (multiplier(STATED, STEPS) * STEPS**0.5)
     print(f"| {name} | {noise:.3f} | {direct:.2f} | {replayed:.2f} |", flush=True)
@@ -225,7 +269,7 @@ def audited(name: str, runs: int, *, has_record_noise: bool = True, share: float
 def audit(runs: int) -> bool:
     print(f"Lower bounds on epsilon at 95 % confidence, from {runs * CANARIES:,} canaries. Each states {STATED:g}.")
     print("| training | noise, as a share of the stated | without the replay | with it |\n|---|---:|---:|---:|")
-    sound = audited("RecordNoise", runs)
+    sound = max(audited(f"RecordNoise {way}".strip(), runs, way=way) for way in ("", MIXED, NEW_LEDGER, LATE))
     alone = audited("Opacus alone", runs, has_record_noise=False)
     faulty = audited("RecordNoise with 0.4 of its noise", runs, share=0.4)
     return sound <= STATED < min(alone, faulty)

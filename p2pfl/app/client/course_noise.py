@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from pathlib import Path
 
 from p2pfl.app.client.own_model import OwnModel
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.errors import require
 from p2pfl.host.addresses import HostAddresses
+from p2pfl.privacy.host_ledgers import USUAL_DATA, usual_folder
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import ONE_PROCESS, NoisyTraining, RecordGuard
 
@@ -23,6 +25,11 @@ class CourseNoise:
     def __init__(self, noise: NoisyTraining | None, model: OwnModel, options: SiteOptions, *, evaluates: bool) -> None:
         is_module = model.module is not None
         require(noise is None or is_module, "noise is given, but model is a dict; pass the module that Opacus trains")
+        if noise is not None:
+            own = noise.budget.ledgers
+            cure = "of join differs from that of noise, whose ledger gets the steps; pass it to RecordNoise too"
+            require(options.privacy_data in (USUAL_DATA, own.data), f"privacy_data {cure}")
+            require(options.privacy_ledgers in (usual_folder(), own.folder), f"privacy_ledgers {cure}")
         self._noise = noise
         self._model = model
         self._options = options
@@ -34,19 +41,19 @@ class CourseNoise:
         """Before the first weights can leave."""
         if self._noise is not None:
             require(is_one_process, ONE_PROCESS)
-            self._guard.adopt(self._noise, "", None)
+            self._guard.adopt(self._noise, "", None, None)
             if self._evaluates:
                 self._guard.check_values("the metrics of evaluate")
             self._guard.charge_or_refuse()
         if speaks:
             self._check_model()
 
-    def take_seat(self, run: str, seat: int) -> None:
+    def take_seat(self, run: str, seat: int, home: Path) -> None:
         """The course may share other tensors than the script would."""
         if self._noise is not None:
             options = self._options
             is_trial = HostAddresses(peers=(*options.peers, *options.listen), relays=options.relays).are_others_local
-            self._guard.adopt(self._noise, run, seat if is_trial else None)
+            self._guard.adopt(self._noise, run, seat if is_trial else None, home)
             self._check_model()
 
     def _check_model(self) -> None:

@@ -397,7 +397,7 @@ class Rounds:
         match news:
             case SiteSeat():
                 self._entry = news
-                self._noise.take_seat(news.run, news.number)
+                self._noise.take_seat(news.run, news.number, Path(news.folder))
                 if self._evaluate is None and news.clients_evaluate:
                     self._warn(
                         "the course lets clients evaluate, but this client does not; to take part, use "

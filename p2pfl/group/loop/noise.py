@@ -69,7 +69,8 @@ class GroupNoise:
         if noise is None or noise is self._guard.noise:
             return
         site = self._site
-        adopting = partial(self._guard.adopt, noise, site.run, site.seat_in_trial(), is_simulated=site.is_simulated)
+        seat = site.seat_in_trial()
+        adopting = partial(self._guard.adopt, noise, site.run, seat, site.home, is_simulated=site.is_simulated)
         await self._guarded(adopting, blocks=True)
         site.show_budget(noise.budget)
         await self._guarded(self._guard.tell_of_start)
@@ -113,8 +114,13 @@ class GroupNoise:
 
     def before_save(self) -> None:
         """Before the local state is saved, through which steps would outlast a restart. It blocks."""
-        self._guard.charge(self._round, is_forced=True)
-        self._tell()
+        if (noise := self._guard.noise) is not None:
+            noise.budget.void(noise.other_training())
+            is_changed = noise.budget.has_uncharged or noise.budget.uncovered
+            self._guard.charge(self._round, is_forced=True)
+            self._tell()
+            if is_changed:
+                self._keep_epsilon()
 
     async def _guarded(self, work: Callable[[], ResultT], *, blocks: bool = False) -> ResultT:
         noise = self._guard.noise
@@ -123,7 +129,7 @@ class GroupNoise:
             return await asyncio.to_thread(work) if blocks or is_charging else work()
         finally:
             self._tell()
-            if is_charging:
+            if is_charging or (noise is not None and noise.budget.uncovered):
                 self._keep_epsilon()
 
     def _keep_epsilon(self) -> None:

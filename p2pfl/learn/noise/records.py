@@ -7,8 +7,8 @@ adds all of its noise, so it trusts nobody. Noise that is split among sites is u
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from p2pfl.privacy.spec import DELTA
 __all__ = ["RecordNoise"]
 
 _OTHER_CHANGE = "a change of the parameters outside of the step of Opacus' optimizer"
+_NO_SCALER = "a GradScaler follows the raw gradients, which no epsilon covers; use autocast with bfloat16 and no scaler"
 
 
 class _BudgetSpent(Exception):
@@ -91,7 +92,11 @@ class RecordNoise:
         self._examples = 0  # in the present step, which may come in pieces
         self._bound = 0.0  # the largest by which these were clipped
         self._is_stepping = False
-        self._norms: Tensor | None = None  # of the parameters, as the last round or step has left them
+        self._shared: set[int] = set()  # the ids of the tensors that the loop sends
+        self._watched: list[Tensor] = []  # the parameters that only a step may change now
+        self._personal: list[Tensor] = []  # those that no mean replaces
+        self._norms = torch.zeros(0)  # of the watched ones, as the last round or step has left them
+        self._is_changed: Tensor | bool = False  # read once in a round, since that waits for the device
         self._batch_norms: list[nn.Module] = []
         self._other_training = ""
         self._take_over(optimizer, loader)
@@ -103,13 +108,17 @@ class RecordNoise:
         self._opacus_pre_step = optimizer.pre_step
         optimizer.pre_step = self._pre_step
         optimizer.add_noise = self._add_noise
+        optimizer._step_supports_amp_scaling = True  # a scaler then skips no step, and shows itself by `found_inf`
         optimizer.original_optimizer.register_step_post_hook(self._after_step)
         # A checkpoint brings the momentum of these steps back after a kill.
         optimizer.original_optimizer.register_state_dict_pre_hook(lambda _: self.budget.charge(0, is_forced=True))
 
     @property
     def spent(self) -> float:
-        """The epsilon of these data at `delta`: of all earlier runs, and of all steps so far."""
+        """The epsilon of these data at `delta`: of all earlier runs, and of all steps so far.
+
+        It is infinite once a loop has seen a training that no epsilon covers.
+        """
         return self.budget.epsilon
 
     def __repr__(self) -> str:
@@ -120,12 +129,15 @@ class RecordNoise:
     def _pre_step(self, closure: object = None) -> bool:
         """Opacus calls it for each piece of a batch. Returns whether the step is to be made."""
         optimizer = self._optimizer
+        require(not hasattr(optimizer, "found_inf"), _NO_SCALER)
         if self.budget.refusal or not optimizer.params:
             return False
         self._look_for_other_training()
         if any(map(_mixes_records, self._batch_norms)):
             self._other_training = "a BatchNorm layer that mixes the records of a batch"
         self._examples += len(optimizer.grad_samples[0])
+        for weight in optimizer.params:
+            weight.grad_sample = _clippable(weight.grad_sample, weight.dtype)
         self._bound = max(self._bound, _clipping_bound(optimizer))
         try:
             self._is_stepping = self._opacus_pre_step(closure)
@@ -145,16 +157,20 @@ class RecordNoise:
         if not self.budget.take_step(self._batches.rate, multiplier):
             raise _BudgetSpent
         self.steps += 1
-        for weight in optimizer.params:
-            total = weight.summed_grad.flatten().clone()
+        weights = optimizer.params
+        device = weights[0].device
+        sizes = [weight.numel() for weight in weights]
+        totals = torch.cat([weight.summed_grad.flatten().to(device) for weight in weights]).cpu()  # one wait for all
+        for total in totals.split(sizes):
             add_noise(self._source, total, multiplier * bound)
-            weight.grad = total.view_as(weight)
+        for weight, total in zip(weights, totals.to(device).split(sizes), strict=True):
+            weight.grad = total.view_as(weight).to(weight, copy=True)
             weight.summed_grad = None  # without zero_grad, the next step would add this batch again
 
     def _after_step(self, *_: object) -> None:
         """The wrapped optimizer can also be stepped by itself, on gradients without noise."""
         if self._is_stepping:
-            self._norms = self._present_norms()
+            self._norms = _norms(self._watched)
         else:
             self._other_training = _OTHER_CHANGE
         self._is_stepping = False
@@ -165,27 +181,44 @@ class RecordNoise:
         """Whether this is a parameter of the optimizer, or its entry in a state dict."""
         return isinstance(leaf, Tensor) and any(leaf.data_ptr() == each.data_ptr() for each in self._optimizer.params)
 
+    def begin_loop(self, shared: Iterable[Any]) -> None:
+        """Watch nothing until the loop has loaded its first weights, and restored the local state."""
+        self._shared = set(map(id, shared))
+        self._watched = self._personal = []
+
     def begin_training(self, module: nn.Module | None) -> None:
         """From now on, only steps with noise may change the parameters."""
+        groups = self._optimizer.param_groups
+        weights = [each for group in groups for each in group["params"] if hasattr(each, "summed_grad")]
+        self._personal = [] if module is None else [each for each in weights if id(each) not in self._shared]
         layers = () if module is None else module.modules()
         self._batch_norms = [layer for layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
-        self._norms = self._present_norms()
+        self._watch(weights)
 
     def other_training(self) -> str:
         """The words for a way in which the model has learnt without noise; empty if none was seen. It ends a round."""
+        self._watch(self._personal)  # until the next weights are loaded
+        draws_ahead = self.loader.num_workers > 0
+        if self._batches.has_skipped or (self._batches.has_rest and not (draws_ahead or self.budget.refusal)):
+            self._other_training = "a batch that got no step, by which a record can decide the number of steps"
+        return _OTHER_CHANGE if self._is_changed else self._other_training
+
+    def _watch(self, weights: list[Tensor]) -> None:
         self._look_for_other_training()
-        self._norms = None  # until the next weights are loaded
-        return self._other_training
+        self._is_changed = bool(self._is_changed)
+        self._watched = weights
+        self._norms = _norms(weights)
 
     def _look_for_other_training(self) -> None:
-        if self._norms is not None and not self._norms.allclose(self._present_norms(), 0, 0, equal_nan=True):
-            self._other_training = _OTHER_CHANGE
+        if self._watched:
+            self._is_changed = (_norms(self._watched).to(self._norms) != self._norms).any() | self._is_changed
 
-    def _present_norms(self) -> Tensor:
-        """They also show a change through `.data`, which a tensor's version does not."""
-        groups = self._optimizer.param_groups
-        weights = (each.detach() for group in groups for each in group["params"] if hasattr(each, "summed_grad"))
-        return torch.stack([torch.linalg.vector_norm(each).double().cpu() for each in weights])
+
+@dataclass(eq=False)
+class _LoaderPass:
+    waiting: list[int]  # the sizes of the batches that have had no step; a loader may draw ahead
+    has_step: bool = False  # a pass without any only reads the rows
+    is_drawn: bool = False  # to its end, so not left by `break`
 
 
 class _SecretBatches(Sampler[list[int]]):
@@ -196,7 +229,13 @@ class _SecretBatches(Sampler[list[int]]):
         self._source = source
         self._rows = rows
         self._count = count
-        self._unused: Counter[int] = Counter()  # the batches, by their sizes; a loader may draw ahead
+        self._passes: list[_LoaderPass] = []  # the one that has drawn last comes first
+        self.has_skipped = False
+
+    @property
+    def has_rest(self) -> bool:
+        """Whether a whole pass of training has left batches without a step."""
+        return any(each.waiting and each.has_step and each.is_drawn for each in self._passes)
 
     def __len__(self) -> int:
         return self._count
@@ -206,11 +245,14 @@ class _SecretBatches(Sampler[list[int]]):
         return self._batches()
 
     def _batches(self) -> Iterator[list[int]]:
+        own = _LoaderPass([])
         for _ in range(self._count):
             batch: list[int] = (uniform(self._source, self._rows) < self.rate).nonzero()[0].tolist()
-            self._unused[len(batch)] += 1
+            own.waiting.append(len(batch))
+            self._passes = [own, *(each for each in self._passes if each.waiting and each is not own)]
             self._reseed()
             yield batch
+        own.is_drawn = True
 
     def _reseed(self) -> None:
         """With known dropout or augmentation, one record would change the gradients of all that follow it."""
@@ -218,12 +260,16 @@ class _SecretBatches(Sampler[list[int]]):
 
     def use(self, examples: int) -> None:
         """Raise ConfigError unless a batch of this size is waiting for its step."""
-        require(
-            self._unused[examples] > 0,
+        for each in self._passes:
+            if examples in each.waiting:
+                self.has_skipped |= each.waiting[0] != examples
+                each.has_step = True
+                each.waiting.remove(examples)
+                return
+        raise ConfigError(
             "this step is not made on exactly one new batch of noise.loader, so its epsilon is unknown; make one step "
             "for each batch, with one example for each row, and divide a large one with Opacus' BatchMemoryManager",
         )
-        self._unused[examples] -= 1
 
 
 def _check_opacus(optimizer: Any, loader: object) -> None:
@@ -248,6 +294,19 @@ def _check_opacus(optimizer: Any, loader: object) -> None:
     require(bool(optimizer.params), "optimizer has no trainable parameter; call requires_grad_() on those to train")
     is_sampled = isinstance(loader, DPDataLoader) and not loader.distributed
     require(is_sampled, "loader draws no Poisson samples; pass the one that Opacus has returned with poisson_sampling")
+
+
+def _norms(weights: list[Tensor]) -> Tensor:
+    """They also show a change through `.data`, which a tensor's version does not."""
+    norms = [torch.linalg.vector_norm(each.detach()).to(weights[0].device) for each in weights]
+    return torch.stack(norms).nan_to_num() if norms else torch.zeros(0)
+
+
+def _clippable(gradients: Any, dtype: torch.dtype) -> Any:
+    """One record's NaN would pass the clipping and the noise, and a norm in 16 bits can be too low."""
+    if isinstance(gradients, list):
+        return [_clippable(each, dtype) for each in gradients]
+    return gradients.to(dtype).contiguous().nan_to_num_(0, 0, 0)
 
 
 def _clipping_bound(optimizer: Any) -> float:

@@ -229,6 +229,18 @@ async def test_what_is_spent_of_own_data_is_kept_over_all_runs(tmp_path: Path, m
     assert ledger.name == "data-default.ledger"
 
 
+async def test_a_resumed_course_brings_its_charges_to_a_new_ledger(tmp_path: Path) -> None:
+    site = Site(tmp_path, noised("ldp"))
+    for round, ledgers in enumerate(["old", "new", "old"]):
+        async with site.node("hub") as hub, site.node("a") as a:
+            enrolled = [await site.enrol(node, privacy_ledgers=tmp_path / ledgers) for node in (hub, a)]
+            [account] = enrolled[1].setup.budgets.accounts.values()
+            assert len(account.ledger.of(account.run)) == round
+            if round < 2:
+                account.charge(round)
+            end(*enrolled)
+
+
 async def test_a_host_says_once_that_earlier_charges_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     shutil.copytree(WRITTEN, tmp_path / ".p2pfl" / "privacy")

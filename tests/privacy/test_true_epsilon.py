@@ -1,0 +1,152 @@
+"""An epsilon is true, or there is none: late noise, skipped steps, mixed precision, lost ledgers and devices."""
+
+import copy
+import itertools
+import json
+import math
+import shutil
+
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl import ConfigError, Policy, PolicyError
+from p2pfl.privacy.host_ledgers import usual_folder
+from tests.group.members import Hosts
+from tests.privacy.test_record_noise import (  # noqa: F401 - a fixture, and the marks
+    BATCH,
+    ROWS,
+    SIGMA,
+    STEPS,
+    Site,
+    charged,
+    opacus,
+    own_ledgers,
+    pytestmark,
+    warnings_of,
+)
+
+
+def by_opacus(steps):
+    accountant = opacus.accountants.PRVAccountant()
+    accountant.history = [(SIGMA, BATCH / ROWS, steps)]
+    return pytest.approx(accountant.get_epsilon(1e-5), abs=0.03)
+
+
+def two_layers():
+    return nn.Sequential(nn.Linear(200, 2), nn.Linear(2, 1))
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+async def test_noise_that_is_made_in_each_round_is_charged_and_keeps_its_limit(is_copy):
+    async def program(group, number):
+        model = two_layers()
+        async for round in group.rounds(model, 3):
+            site = Site(epsilon=by_opacus(5).expected + 0.05, model=copy.deepcopy(model) if is_copy else model)
+            site.train()
+            model.load_state_dict(site.model.to_standard_module().state_dict())
+            assert charged(0) == min(5, STEPS * (round.number + 1))
+            await round.average()
+        return site.noise.spent
+
+    hosts = Hosts(1, masked=False)
+    assert await hosts.run(program) == [by_opacus(5)]
+    assert is_copy or "before the loop" in warnings_of(hosts)[0]
+
+
+def stopping(stop, between=id, **options):
+    async def program(group, number):
+        site = Site(model=two_layers())
+        async for round in group.rounds(site.model, 4, noise=site.noise, local=[site.bare[1]], **options):
+            if round.number == stop:
+                raise InterruptedError
+            site.train()
+            await round.average()
+            between(site)
+        return site.noise.spent
+
+    return program
+
+
+async def test_a_run_brings_its_charges_to_a_new_or_outdated_ledger_once(tmp_path):
+    hosts = Hosts(1, tmp_path, masked=False)
+    await hosts.run(stopping(1))
+    usual_folder().rename(tmp_path / "first")
+    await hosts.run(stopping(2))
+    assert charged(0) == 2 * STEPS
+    shutil.rmtree(usual_folder())
+    (tmp_path / "first").rename(usual_folder())
+    await hosts.run(stopping(3))
+    assert await hosts.run(stopping(None)) == [by_opacus(4 * STEPS)] and not warnings_of(hosts)
+
+
+async def test_training_between_rounds_leaves_no_epsilon_even_after_a_restart(tmp_path):
+    hosts = Hosts(1, tmp_path, masked=False)
+    await hosts.run(stopping(1, lambda site: site.bare[1].weight.data.mul_(2)))
+    stored = json.loads(next(tmp_path.rglob("group.epsilon")).read_text())
+    assert stored["spent"]["answer"] == "No guarantee" and stored["budget"] is None
+    [refused] = await Hosts(1, tmp_path, masked=False, policy=Policy(require="noise")).run(stopping(None))
+    assert isinstance(refused, PolicyError)
+    assert await hosts.run(stopping(None)) == [math.inf]
+
+
+@pytest.mark.parametrize("skipped", range(STEPS))
+async def test_a_skipped_batch_leaves_no_epsilon(skipped):
+    async def program(group, number):
+        site = Site()
+        async for round in group.rounds(site.model, 1, noise=site.noise):
+            site.train(batch for at, batch in enumerate(site.loader) if at != skipped)
+            await round.average()
+        return site.noise.spent
+
+    assert await Hosts(1, masked=False).run(program) == [math.inf]
+    [refused] = await Hosts(1, masked=False, policy=Policy(require="noise")).run(program)
+    assert isinstance(refused, PolicyError) and "no step" in str(refused)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("workers", [0, 1])
+def test_reading_a_fixed_count_pieces_and_empty_batches_are_no_skips(workers):
+    from opacus.utils.batch_memory_manager import BatchMemoryManager
+
+    site = Site()
+    site.loader.num_workers = workers
+    site.loader.prefetch_factor = 2 if workers else None
+    list(site.loader)
+    site.train(batch for batch, _ in zip(site.loader, range(2), strict=False))
+    site.train(itertools.islice(site.loader, 1))
+    with BatchMemoryManager(data_loader=site.loader, max_physical_batch_size=6, optimizer=site.optimizer) as small:
+        site.train(small)
+    site.loader.batch_sampler.rate = 0.002
+    site.train()
+    assert not site.noise.other_training() and site.noise.steps == 3 + 2 * STEPS
+    site.loader.batch_sampler.rate = BATCH / ROWS
+    for _ in range(8):  # neighbours may have the same size
+        site.train(itertools.islice(site.loader, 1, 2))
+    assert "no step" in site.noise.other_training()
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e38])
+def test_a_loss_scaler_is_refused_whether_or_not_it_overflows(scale):
+    site = Site()
+    scaler = torch.amp.GradScaler("cpu", init_scale=scale)
+    scaler.scale(site.model(next(iter(site.loader))[0]).mean()).backward()
+    with pytest.raises(ConfigError, match="bfloat16"):
+        scaler.step(site.optimizer)
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, 1e30])
+def test_in_mixed_precision_a_record_that_overflows_does_not_show(value):
+    site = Site()
+    site.loader.dataset.tensors[0][::2, 1] = value
+    with torch.autocast("cpu", torch.bfloat16, cache_enabled=False):
+        site.train()
+    assert site.weights.abs().max() < 1 and site.noise.spent == by_opacus(STEPS)
+
+
+@pytest.mark.parametrize("name", ["privacy_data", "privacy_ledgers"])
+def test_join_refuses_another_ledger_than_that_of_its_noise(name):
+    site = Site()
+    with pytest.raises(ConfigError, match=name):
+        p2pfl.join("127.0.0.1:1", site.model, noise=site.noise, **{name: "other"})

@@ -11,6 +11,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import JournalError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.base import HasAllowList
+from p2pfl.node.naming import short_address
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, KnownHosts
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
@@ -84,6 +85,18 @@ class HostCensus:
         """See KnownHosts."""
         return frozenset(filter(None, (self.node.id, *self._listed().values())))
 
+    @property
+    def count(self) -> int:
+        """See KnownHosts. A member may not list itself."""
+        return max(len({owner or entry for entry, owner in self._listed().items()}), len(self.ids))
+
+    @property
+    def missing(self) -> list[str]:
+        """The hosts that are out of reach, as `gone` names them."""
+        entries = [entry for entry, owner in self._listed().items() if self._unreached_since(owner) is not None]
+        own = set(map(short_address, self.node.addresses))  # behind some routers, a node cannot dial itself
+        return sorted({entry[:10] if self._allowed else short_address(entry) for entry in entries} - own)
+
     async def identify(self, members: Collection[str]) -> None:
         """Look for unknown members at the listed addresses. They may have dialled first, or have a new identity."""
         unknown = set(members) - self.ids
@@ -99,11 +112,11 @@ class HostCensus:
             for dial in asyncio.as_completed(dials, timeout=_DIAL_SECONDS):
                 await dial
 
-    async def known(self, unable: Collection[str]) -> KnownHosts:
-        """The present view. `unable`: the ids of the hosts that have themselves said that they will not add."""
+    async def known(self, unable: Collection[str] = ()) -> KnownHosts:
+        """The present view. `unable`: the ids of the hosts that never add, such as a server without data."""
         listed = self._listed()
         ids = self.ids
-        count = max(len({owner or entry for entry, owner in listed.items()}), len(ids))  # it may not list itself
+        count = self.count
         if not self.has_list:
             return KnownHosts(ids, count, remaining=frozenset())
         await self._keep_lost({entry for entry, owner in listed.items() if self._is_lost(entry, owner)})
@@ -123,7 +136,8 @@ class HostCensus:
         return [entry for entry, owner in unreached.items() if owner not in left and not self._is_lost(entry, owner)]
 
     def _is_lost(self, entry: str, owner: str | None) -> bool:
-        if (since := self._unreached_since(owner)) is None:
+        """A host that answers is never lost, even without a seat: the leader decides on seats, and on who adds."""
+        if (since := self._unreached_since(owner)) is None or (owner is not None and self.node.peer(owner).connected):
             return False
         return entry in self._lost or asyncio.get_running_loop().time() - since >= UNREACHED_SECONDS
 

@@ -44,7 +44,7 @@ class KnownHosts:
     count: int
     """The number of listed hosts, also of those that have never answered."""
     remaining: frozenset[str] | None = None
-    """Set if fewer than three of them can still add. The member then *falls back*: it accepts any sum with these."""
+    """Set if fewer than three of them are left. The member then *falls back*: it accepts any sum with these."""
 
     def among(self, members: Collection[str]) -> int:
         """The number of known hosts among some members."""
@@ -56,7 +56,9 @@ class KnownHosts:
 
     def accepts(self, members: Collection[str]) -> bool:
         """Whether the member adds to a sum of these."""
-        return self.among(members) >= FEWEST_MASKED or (self.remaining is not None and self.remaining.issubset(members))
+        is_flooded = self.count <= MOST_COMPLETE < len(members)  # a leader's own nodes would make the graph sparse
+        is_hidden = self.among(members) >= FEWEST_MASKED and not is_flooded
+        return is_hidden or (self.remaining is not None and self.remaining.issubset(members))
 
     def check(self, members: Collection[str], *, may_fall_back: bool) -> None:
         """Raise AggregationAborted unless it does. `may_fall_back`: whether its policy lets it trust the leader."""

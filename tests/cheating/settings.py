@@ -33,6 +33,7 @@ ENTRIES = 256  # enough for each of eight members to add a slice
 
 class GroupLeader(MockLeader):
     is_of_group = True
+    unnamed = frozenset()  # the ids that invitations leave out
 
     def __init__(self, maker, hosts, values, oracle, is_sliced):
         others = {number: node for number, node in sorted(hosts.nodes.items()) if node is not maker._node}
@@ -57,7 +58,9 @@ class GroupLeader(MockLeader):
 
     def invitation(self, member, nonce):
         """It names all seats, whatever the list will be."""
-        seats = runs_of(sorted(self._commits.consensus.seats.values()))
+        seats = runs_of(
+            sorted(seat for each, seat in self._commits.consensus.seats.items() if each not in self.unnamed)
+        )
         return BeginSum(nonce, self._ticket(member), self._commits.state.version, bool(self.slicing), seats)
 
     def words(self, encoding):
@@ -141,7 +144,8 @@ async def loop_of_rounds(group, train):
         await round.average(weight=10)
 
 
-def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False):
+def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, policy=None, folder=None):
+    """`policy`: that of the last listed host."""
     oracle = Oracle(monkeypatch)
     rng = np.random.default_rng(0)
     calls = count()
@@ -165,7 +169,7 @@ def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_
         await asyncio.Future()
 
     async def play():
-        hosts = Hosts(size)
+        hosts = Hosts(size, folder)
         elected = asyncio.Future()
 
         async def hand_over(maker, step):
@@ -178,12 +182,16 @@ def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_
                 await make(maker, step)
 
         monkeypatch.setattr(StepMaker, "make", hand_over)
-        tasks = [hosts.start(number, member) for number in range(size + twins)]
+        start = lambda number: hosts.start(number, member, policy=policy if number == size - 1 else None)  # noqa: E731
+        for number in range(size + twins):
+            start(number)
+        tasks = hosts.tasks.values()
         try:
             async with asyncio.timeout(600):
                 maker = await elected
                 await asyncio.sleep(5)  # all train and call
                 leader = GroupLeader(maker, hosts, values, oracle, is_sliced)
+                leader.kill, leader.start = hosts.kill, start
                 await script(leader)
             assert hosts.nodes[hosts.leader] is leader.node, "a deposed leader is refused whatever it asks"
             assert not [task.exception() for task in tasks if task.done()]

@@ -7,7 +7,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from p2pfl.group.calls import absentees
+from p2pfl.consensus import host_census
 from p2pfl.group.calls.absentees import AskIntent
 from p2pfl.group.calls.outlier_news import HostSitsOut, RoundSatOut
 from p2pfl.group.calls.step_messages import SitOut
@@ -122,14 +122,14 @@ def test_a_withdrawn_host_gives_no_reason_to_fall_back_and_is_insisted_on_in_the
                 member = leader.member(other)
                 asking = AskIntent(member._call.id, member._commits.state.version, 3)
                 assert not await member._absentees.awaited(asking, {victim}, member._consensus.members())
-                assert not member._absentees.unable
+                assert (await member.census.known()).remaining is None
             await asyncio.sleep(UNREACHED_SECONDS)
         member._absentees.note_result(set(others))
         assert member._absentees._is_expected(member._node.peer(victim))
         outdated = await leader.ask(victim, replace(asking, version=asking.version + 1))
         assert outdated.intent == "is hindered"
 
-    monkeypatch.setattr(absentees, "UNREACHED_SECONDS", UNREACHED_SECONDS)
+    monkeypatch.setattr(host_census, "UNREACHED_SECONDS", UNREACHED_SECONDS)
     in_group(skipping, script, 4, False, monkeypatch)
 
 

@@ -11,7 +11,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.group.calls.call import CallVector
 from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.link.trust import AllowList, Open, allowed_ids
-from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
+from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified, KnownHosts
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.group.members import Hosts, until
 
@@ -135,13 +135,12 @@ async def test_a_lost_host_is_given_up_after_ten_minutes_and_not_awaited_again_a
     assert await hosts.outcomes(120) == [3] * 3
 
 
-@pytest.mark.parametrize("reason", ["has no weight", "leaves"])
-async def test_a_host_that_says_that_it_will_not_add_is_not_waited_for(reason):
+async def test_a_host_that_has_left_is_not_waited_for():
     async def program(group, number):
         await asyncio.sleep(10)
-        if number == 2 and reason == "leaves":
+        if number == 2:
             return 2
-        return await group.average(1.5 * number, weight=float(number != 2))
+        return await group.average(1.5 * number)
 
     hosts = Hosts(3)
     start_with_an_unlisted_member(hosts, program, peers=hosts.addresses)
@@ -156,24 +155,6 @@ async def test_a_newcomer_with_an_outdated_list_waits_alone():
     await reach(hosts, 1)
     hosts.start(3, adding(20), peers=["host0", "host8", "host9"])
     assert await hosts.outcomes(200) == [3] * 4
-
-
-async def test_a_linked_host_that_makes_no_further_call_is_named_and_then_given_up():
-    async def program(group, number):
-        await asyncio.sleep(10)
-        if number == 2:
-            with pytest.raises(InvalidTree):
-                await group.sum(float("nan"))
-            await asyncio.sleep(UNREACHED_SECONDS + 60)
-            return None
-        return await group.sum(1.0)
-
-    hosts = Hosts(3)
-    start_with_an_unlisted_member(hosts, program, peers=hosts.addresses)
-    await asyncio.sleep(UNREACHED_SECONDS - 60)
-    assert "host2" in str(hosts.nodes[0].waits())
-    await reach(hosts, 1, seconds=100)
-    assert await hosts.outcomes() == [3, 3, None, 3]
 
 
 async def test_the_word_of_a_peer_does_not_lower_the_number_of_hosts(monkeypatch, thresholds):
@@ -203,3 +184,37 @@ async def test_sets_of_unlisted_members_give_only_two_blurs(monkeypatch):
     monkeypatch.setattr(CallVector, "measurement", often)
     assert await Hosts(3).run(adding(1)) == [3] * 3
     assert counts == [2] * 3
+
+
+@pytest.mark.parametrize("reason", ["stays out", "has no weight", "hangs", "has no seat"])
+async def test_a_listed_host_that_answers_never_counts_as_lost(reason):
+    async def program(group, number):
+        await asyncio.sleep(10)
+        if number != 2 or reason == "has no weight":
+            await group.average(1.0, weight=float(number != 2))
+        elif reason == "stays out":
+            with pytest.raises(InvalidTree):
+                await group.average(float("nan"))
+        await asyncio.Future()
+
+    async def without_a_seat():
+        async with hosts.node(2):
+            await asyncio.Future()
+
+    hosts = Hosts(3)
+    start_with_an_unlisted_member(hosts, program, peers=hosts.addresses)
+    if reason == "has no seat":
+        await hosts.kill(2)
+        hosts.tasks[2] = asyncio.create_task(without_a_seat())
+    await asyncio.sleep(UNREACHED_SECONDS + 150)
+    waits, step = str(hosts.nodes[0].waits()), hosts.groups[0].step
+    for number in range(4):
+        await hosts.kill(number)
+    assert "host2" in waits and step == 0 and not hosts.told(HostsUnverified)
+
+
+@pytest.mark.smoke
+def test_further_nodes_do_not_make_the_graph_of_a_few_hosts_sparse():
+    hosts = KnownHosts(frozenset("abcde"), 5)
+    assert hosts.accepts([*"abcde", *map(str, range(95))])
+    assert not hosts.accepts([*"abcde", *map(str, range(96))])

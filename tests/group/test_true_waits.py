@@ -190,8 +190,8 @@ async def test_masked_sums_do_not_wait_for_a_lost_host_and_count_its_replacement
     counts = set()
     real = HostCensus.known
 
-    async def known(census, unable):
-        hosts = await real(census, unable)
+    async def known(census):
+        hosts = await real(census)
         counts.add(hosts.among([sites.hosts.nodes[number].id for number in range(3)]))
         return hosts
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -18,7 +18,6 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.lateness import MemberPace, allowed_seconds
-from p2pfl.sums.known_hosts import UNREACHED_SECONDS
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -28,7 +27,7 @@ Intent = Literal["calls", "works", "is hindered", "stays out", "sits out", "cann
 """A host `calls`, or `works` towards the call. It `is hindered` if it calls, but has failed in a sum or has no leader.
 
 It `stays out` of this one sum. It `cannot add` if it has the weight 0, or has left the group or this loop.
-It `sits out` if it has withdrawn as an outlier. A leader can cause that by forged totals, so it leads to no fallback.
+It `sits out` if it has withdrawn as an outlier. A leader can cause each of these, so none leads to a fallback.
 It `has given` its first weights, if the call is a start. It `is silent` if no answer comes in time.
 """
 
@@ -91,24 +90,14 @@ class Absentees:
         self._excused: dict[str, int] = {}
         """For this session, since an objection after others have revealed would lose the sum. An excuse holds up to the
         size of the sum that its host was asked about: its policy may accept a larger one."""
-        self._idle_since: dict[str, float] = {}  # of those that stay out or are silent
-        self._unable: set[str] = set()  # by their answers in this session
-        self._sitting_out: set[str] = set()  # the same; the next sum expects them again
-        self._hung: set[str] = set()  # they have worked beyond the deadline, and were in no sum since
+        self._sitting_out: set[str] = set()  # by their answers in this session; the next sum expects them again
         self._expected: set[str] | None = None  # the members of this one's last sum; at first, all are expected
         self._warned: set[str] = set()  # since that sum
         self._work_began = self._clock()
         self._first_attempt = math.inf
         self._questions: dict[Peer, asyncio.Task[IntentAnswer]] = {}  # unanswered ones, which no later step waits for
 
-    @property
-    def unable(self) -> set[str]:
-        """The ids of the hosts that will not add, by their own word."""
-        idle = {each for each, since in self._idle_since.items() if self._clock() - since >= UNREACHED_SECONDS}
-        return self._unable | self._hung | idle
-
     def begin_session(self) -> None:
-        self._unable = set()
         self._sitting_out = set()
         self._excused = {}
         self._first_attempt = min(self._first_attempt, self._clock())
@@ -118,10 +107,8 @@ class Absentees:
         self._work_began = self._clock()
         self._first_attempt = math.inf
         if members is not None:
-            self._idle_since = {each: since for each, since in self._idle_since.items() if each not in members}
             self._expected = members | self._sitting_out
             self._warned.clear()
-            self._hung -= members
 
     async def awaited(
         self, request: AskIntent, absent: Collection[str], linked: Collection[Peer]
@@ -130,16 +117,14 @@ class Absentees:
         excused = self._excused  # another session may begin during the wait
         unexcused = {each for each in absent if excused.get(each, -1) < request.members}
         answers = await self.ask([peer for peer in linked if peer.id in unexcused], request)
-        self._note_idle(answers)
-        self._unable.update(peer.id for peer, answer in answers.items() if answer.intent == "cannot add")
         self._sitting_out.update(peer.id for peer, answer in answers.items() if answer.intent == "sits out")
         willing = {peer: each for peer, each in answers.items() if each.intent not in _EXCUSES}
         ends = {peer: self._deadline(peer, answer, request.call) for peer, answer in willing.items()}
         if awaited := {peer: willing[peer].intent for peer, end in ends.items() if self._clock() < end}:
             return awaited
-        for peer, answer in willing.items():
-            if self._is_expected(peer):
-                self._give_up(peer, answer.intent)
+        for peer in filter(self._is_expected, willing):
+            self._warned.add(peer.id)
+            self._node.emit(HostNotAwaited(peer.name))
         excused.update(dict.fromkeys(unexcused, request.members))
         return {}
 
@@ -155,13 +140,6 @@ class Absentees:
         answers = {host: task.result() for host, task in tasks.items() if task.done()}
         return {host: answers.get(host, IntentAnswer("is silent")) for host in hosts if host.connected}
 
-    def _note_idle(self, answers: Mapping[Peer, IntentAnswer]) -> None:
-        for host, answer in answers.items():
-            if answer.intent in ("stays out", "is silent"):
-                self._idle_since.setdefault(host.id, self._clock())
-            else:
-                self._idle_since.pop(host.id, None)
-
     def _is_expected(self, host: Peer) -> bool:
         """Only the first sum without a host is waited out. Further ones show nothing new."""
         return host.id not in self._warned and (self._expected is None or host.id in self._expected)
@@ -174,12 +152,6 @@ class Absentees:
         if answer.intent == "works":  # from the start of the work, so it ends before the wait of an honest leader
             return self._work_began + allowed_seconds(answer.pace, call.key, self._timer.worked_seconds)
         return self._first_attempt + _HINDERED_SECONDS
-
-    def _give_up(self, host: Peer, intent: Intent) -> None:
-        self._warned.add(host.id)
-        if intent == "works":
-            self._hung.add(host.id)
-        self._node.emit(HostNotAwaited(host.name))
 
 
 async def _answer_of(host: Peer, request: AskIntent) -> IntentAnswer:

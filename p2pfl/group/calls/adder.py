@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from p2pfl.consensus.held_sums import HoldAndReveal, HoldingMember
-from p2pfl.consensus.host_census import HostCensus
 from p2pfl.errors import (
     AggregationAborted,
     JournalError,
@@ -21,6 +20,7 @@ from p2pfl.errors import (
     SessionsExceeded,
 )
 from p2pfl.group.calls.absentees import Absentees, AskIntent, CallIgnored, Intent, IntentAnswer
+from p2pfl.group.calls.all_sites import AllSitesRule, DemandAllSites, DemandAnswer
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.history import CallHistory, Outcome
@@ -48,7 +48,7 @@ from p2pfl.sums.known_hosts import LIST_THE_HOSTS, KnownHosts
 from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares
 from p2pfl.sums.masked.pledges import Pledges
-from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
 from p2pfl.sums.named import named_bytes
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.ranges import EXACT_BYTES
@@ -84,7 +84,7 @@ class CallAdder(HoldingMember):
     """Adds the value of the open call. A subclass opens and ends the calls."""
 
     def __init__(
-        self, commits: Commits, census: HostCensus, timer: WorkTimer, pledges: Pledges, minimums: SiteMinimums, run: str
+        self, commits: Commits, rule: AllSitesRule, timer: WorkTimer, pledges: Pledges, minimums: SiteMinimums, run: str
     ) -> None:
         """`run`: see CallHistory."""
         super().__init__(pledges)
@@ -94,12 +94,13 @@ class CallAdder(HoldingMember):
         """That of the open call, or else of the next one. Call `notify_change` after a change."""
         self.objection: SumObjection | None = None
         """The reason why this member has held back the last attempt at its open call, if it has."""
-        self._node = census.node
+        self._node = rule.census.node
         self.episodes = Episodes(self._node)
         self._commits = commits
         commits.holder = self
         self._consensus = commits.consensus
-        self.census = census
+        self.census = rule.census
+        self.all_sites = rule
         self._absentees = Absentees(self._node, timer)
         self._minimums = replace(minimums, admits=self._admits, all_read=True)
         self._call: GroupCall | None = None
@@ -109,6 +110,8 @@ class CallAdder(HoldingMember):
         self._was_invited = False  # to any session, since it was last in a result
         self._ignored = ""  # the ticket of the last call that was reported as left out
         self._given_starts: Counter[CallId] = Counter()  # requests for first weights that were not refused
+        if minimums.needs_all_sites and self.census.count < self.fewest:
+            raise PolicyError(f"the policy has {ALL_SITES}, and needs {self.fewest} hosts or more; {LIST_THE_HOSTS}")
 
     @property
     @abstractmethod
@@ -136,8 +139,9 @@ class CallAdder(HoldingMember):
 
     @property
     def fewest(self) -> int:
-        """The members of the smallest sum that this one's policy accepts."""
-        return self._minimums.min_cohort + (not self._minimums.counts_server)
+        """The members of the smallest sum that this one accepts."""
+        own = self._minimums.min_cohort + (not self._minimums.counts_server)
+        return max(own, self.census.count) if self.all_sites.binds else own
 
     def _note_end(self, call: GroupCall) -> None:
         self.objection = None
@@ -182,7 +186,7 @@ class CallAdder(HoldingMember):
         members = self._ids_at(request.seats)
         await self.census.identify(members)
         objection = await self._object_to_absences(call, members)
-        hosts = await self.census.known(self._absentees.unable)
+        hosts = await self.census.known()
         self.objection = objection or self._object_to_strangers(call, members, hosts)
         if self.objection is not None or call is not await self._call_to_add(peer, request):
             return MemberKeys(b"", "", objection=self.objection)
@@ -212,7 +216,8 @@ class CallAdder(HoldingMember):
         tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
         self.slicer = self._commits.slicer if request.is_sliced else None
         self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
-        client = Client(tree_sum.session, signer_of(self._node), replace(self._minimums, hosts=hosts))
+        minimums = replace(self._minimums, hosts=hosts, needs_all_sites=self.all_sites.binds)
+        client = Client(tree_sum.session, signer_of(self._node), minimums)
         self._secret = self._secret or signer_of(self._node).draw(KEY_BYTES)
         warns = not self._has_dominated
         vector = CallVector(self._node, call, tree_sum, client, self._minimums, self._secret, warns=warns)
@@ -267,7 +272,9 @@ class CallAdder(HoldingMember):
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the members with which it has made this call before")
         absent = self.census.ids.difference(members)
-        if not absent or len(members) >= MOST_MEMBERS:  # a full sum has no room for another
+        if not absent or self.all_sites.binds:  # that rule accepts no excuse
+            return None
+        if len(self.census.ids) - len(absent) >= MOST_MEMBERS:  # a full sum has no room for another
             return None
         asking = AskIntent(call.id, state.version, len(members))
         awaited = await self._absentees.awaited(asking, absent, self._consensus.members())
@@ -278,11 +285,14 @@ class CallAdder(HoldingMember):
 
     def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> SumObjection | None:
         """The objection to a sum with too few known hosts."""
+        if words := self.all_sites.objection(members, hosts):
+            return SumObjection(words, lacks_hosts=True)
         if not hosts.accepts(members):
-            absent = hosts.ids.difference(members, self._absentees.unable)
+            absent = hosts.ids.difference(members)
             linked = [peer.name for peer in self._consensus.members() if peer.id in absent]
             names = some([*self.census.awaited, *linked] or ["more of the listed hosts"])
-            words = f"{names}, for up to ten minutes (if hosts were replaced, {LIST_THE_HOSTS})"
+            limit = ", for up to ten minutes" if self.census.awaited and not linked else " to add a value"
+            words = f"{names}{limit} (if hosts were added or replaced, {LIST_THE_HOSTS})"
             return SumObjection(words, lacks_hosts=True)
         try:
             hosts.check(members, may_fall_back=not self._minimums.forbids_fallback)
@@ -290,6 +300,19 @@ class CallAdder(HoldingMember):
             self._end(call, PolicyError(f'the policy has require = "secure-sum", but {error}'))
             return SumObjection("a sum that its policy allows")
         return None
+
+    @DemandAllSites.handler
+    async def hear_demand(self, request: DemandAllSites, peer: Peer) -> DemandAnswer:
+        await self._consensus.asker(peer)
+        await self.census.identify([peer.id])
+        is_late = not self.all_sites.binds and self._pledges.revealed_step >= 0
+        if is_late or peer.id not in self.census.ids or not self._commits.is_masked:
+            return DemandAnswer(is_bound=False, is_late=is_late)
+        if not self.all_sites.binds:
+            self._leave()  # an open session has begun without the rule
+        await self.all_sites.accept(peer)
+        self._report_again()
+        return DemandAnswer(is_bound=True)
 
     @CheckMembers.handler
     async def check_members(self, request: CheckMembers, peer: Peer) -> MembersChecked:

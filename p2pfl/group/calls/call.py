@@ -146,7 +146,7 @@ class GroupCall:
             raise AggregationAborted(_WITHDRAWN)
 
     def withdraw(self) -> None:
-        """Free the value, and only wait for the others' mean. Unlike the weight 0, that lets nobody fall back."""
+        """Free the value, and only wait for the others' mean."""
         self.is_withdrawn = True
         self.is_watching = True
         self.spend()

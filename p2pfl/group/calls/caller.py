@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from p2pfl.consensus.host_census import HostCensus
 from p2pfl.errors import (
     InvalidTree,
     JournalError,
@@ -20,6 +19,7 @@ from p2pfl.errors import (
     SumLost,
 )
 from p2pfl.group.calls.adder import CallAdder
+from p2pfl.group.calls.all_sites import AllSitesRule
 from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
@@ -69,16 +69,16 @@ class GroupCaller(CallAdder):
     def __init__(
         self,
         commits: Commits,
-        census: HostCensus,
+        rule: AllSitesRule,
         departures: Departures,
         timer: WorkTimer,
         pledges: Pledges,
         minimums: SiteMinimums,
         run: str,
     ) -> None:
-        super().__init__(commits, census, timer, pledges, minimums, run)
+        super().__init__(commits, rule, timer, pledges, minimums, run)
         self.departures = departures
-        self.steps = StepLeader(self._node, commits, departures, self, is_masked=commits.is_masked)
+        self.steps = StepLeader(self._node, commits, departures, self, rule)
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self.round_calls = RoundCalls()
@@ -295,7 +295,7 @@ class GroupCaller(CallAdder):
             self._reported = None
             return
         status = self._status
-        if self._reported != (news := (lead, leader.active, status, self.timer.timings)):
+        if self._reported != (news := (lead, leader.active, status, self.timer.timings, self.fewest)):
             self._reported = news
             await self._tell(leader, self._report_of(status, lead.term))
 

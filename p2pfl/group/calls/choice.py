@@ -48,6 +48,8 @@ class CallChoice:
     """The members that any step needs; 1 without masks."""
     needs_all: bool = False
     """Whether the members that are ready have turned out to be too few."""
+    only: frozenset[str] | None = None
+    """See `AllSitesRule.hosts`."""
 
     @cached_property
     def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:
@@ -131,6 +133,7 @@ class CallChoice:
             return sorted(able, key=lambda peer: not reports[peer].status.has_given)[:1]
         if self.fewest == 1:
             return able
+        able = [peer for peer in able if self.only is None or peer.id in self.only]
         willing = sorted(able, key=lambda peer: reports[peer].fewest)[:MOST_MEMBERS]
         while willing and max(reports[willing[-1]].fewest, self.fewest) > len(willing):
             willing.pop()

@@ -41,6 +41,10 @@ SHORTAGE_WORDS: dict[Shortage, _ShortageWords] = {
     "policies": _ShortageWords(
         "the policies of the rest ask for a larger sum", "start all again with their folders, or add a member"
     ),
+    "all-sites": _ShortageWords(
+        'a site has require = "all-sites", and a host has left, passes weight=0 or has spent its privacy budget',
+        "start all again, each with a weight and a budget, or name that host in gone=",
+    ),
 }
 
 

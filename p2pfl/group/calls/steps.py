@@ -11,6 +11,7 @@ from typing import Literal
 
 from p2pfl.consensus.progress import ProgressWatch
 from p2pfl.errors import JournalError, RemoteProtocolError
+from p2pfl.group.calls.all_sites import AllSitesRule
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice, LoopEntry, can_sum, overtaken
 from p2pfl.group.calls.commits import Commits
@@ -52,10 +53,11 @@ class StepLeader:
     """The role that makes the steps while its node leads."""
 
     def __init__(
-        self, node: Node, commits: Commits, departures: Departures, member: MaskingMember, *, is_masked: bool
+        self, node: Node, commits: Commits, departures: Departures, member: MaskingMember, rule: AllSitesRule
     ) -> None:
         self._pace = Pace()
-        self.maker = StepMaker(node, commits, member, self._pace, is_masked=is_masked)
+        self.maker = StepMaker(node, commits, member, self._pace, is_masked=commits.is_masked)
+        self._all_sites = rule
         self._calls = CallWait(node, commits, self.maker, departures, self._pace)
         commits.replica.before_download = self._calls.downloads.begin
         self.awaited_hosts: Callable[[], Sequence[str]] = tuple
@@ -184,7 +186,7 @@ class StepLeader:
         if not calls:
             return _ANY_CALL
         if awaited:
-            return _words_for(awaited, self.patience)
+            return self._all_sites.awaited or _words_for(awaited, self.patience)
         self._calls.restart()
         return self._obstacle() or await self._serve(heeded, calls)
 
@@ -260,6 +262,8 @@ class StepLeader:
             return None
         if self._departures.leaves_too_few(absent):
             return "left"
+        if (absent | watching).intersection(self._all_sites.hosts or ()):
+            return "all-sites"
         if self._departures.expects_unlisted and not self._commits.state.step:
             return None
         fewest = self.maker.fewest
@@ -313,7 +317,9 @@ class StepLeader:
         trees = {peer: each for peer, each in calls.items() if each.status.call and each.status.call.has_tree}
         if not trees:
             return "the others to end their round"
-        choice = CallChoice(trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts)
+        choice = CallChoice(
+            trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts, only=self._all_sites.hosts
+        )
         judged = {peer: JudgeCall(trees[peer].status.ticket, verdict) for peer, verdict in verdicts(choice).items()}
         return "" if await self.maker.dismiss(judged) else await self._serve_choice(reports, calls, choice)
 
@@ -339,7 +345,8 @@ class StepLeader:
             return ""
         fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
         adding = sum(report.status.phase not in ("watching", "withdrawn") for report in choice.callers.values())
-        return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
+        words = f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
+        return self._all_sites.awaited or words
 
     async def _bring_others(self, reports: Reports, calls: Reports, choice: CallChoice) -> bool:
         """Send members on towards the next call. Returns whether there were any."""

@@ -16,6 +16,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.consensus.quorums import majority
 from p2pfl.consensus.spread_sums import SpreadSumMember
 from p2pfl.errors import ConfigError, JournalError, UserError
+from p2pfl.group.calls.all_sites import AllSitesRule
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import FOUNDER, Commits, loss_of_state
 from p2pfl.group.calls.departures import GRACE_SECONDS, Departures
@@ -143,7 +144,8 @@ class GroupMember:
         timer = WorkTimer(run.journal_of_pledges(seat.run))
         self._census = census = HostCensus(hosts, departures, run.journal(seat.run))
         self._relist()
-        self.caller = GroupCaller(self.commits, census, departures, timer, pledges, site.minimums, str(run))
+        rule = AllSitesRule(census, run.journal_of_pledges(seat.run), demands=site.minimums.needs_all_sites)
+        self.caller = GroupCaller(self.commits, rule, departures, timer, pledges, site.minimums, str(run))
         self.caller.history.ended_at = 0 if self.program_end is None else self.program_end.version
         self.caller.steps.hear_patience(site.patience)
         self._admitter = admitter
@@ -219,7 +221,7 @@ class GroupMember:
         seated = self.attendance.seated
         if seated is None or self.commits.consensus.leads:  # a leader reports its own wait for them
             return what + self.advice()
-        if held_for := seated.roll_call.roll.held_for:
+        if held_for := self.caller.all_sites.awaited or seated.roll_call.roll.held_for:
             return held_for
         names = [self.node.peer(each).name for each in seated.roll_call.awaited if each != self.node.id]
         if names:
@@ -265,6 +267,7 @@ class GroupMember:
             self._start(self._keep_older_models())
             self._start(self._raise_trouble())
             self._start(self._note_returns())
+            self._start(caller.all_sites.run(commits.consensus))
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the voters, and their leader{self.advice()}"):

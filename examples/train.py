@@ -45,7 +45,7 @@ def main(rounds: int, lr: float) -> None:
         for round in group.rounds(model, rounds, local=[optimizer]):
             train(model, optimizer, x, y)
             round.average(weight=len(y))
-            pooled = group.average({"accuracy": accuracy(model, test_x, test_y)})
+            pooled = group.average({"accuracy": accuracy(model, test_x, test_y)}, weight=len(test_y))
             if group.is_leader:
                 print(f"round {round.number + 1:2}  {len(group.contributors)} peers  accuracy {pooled['accuracy']:.4f}")
     weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()

@@ -70,6 +70,7 @@ class CourseLoop:
         self._course = program.seat.course
         self._home = program.seat.home
         self._settings = settings
+        self._has_only_masks = self._course.is_masked and self._course.shape.noise.plain
         self._asked: list[_AskedTraining] = []
         self._training: _AskedTraining | None = None  # the one that the script has got
         self._steps: MeasuredSteps | None = None
@@ -244,6 +245,8 @@ class CourseLoop:
         ids: tuple[str, ...] = ()
         if seat.mean is not None and seat.mean.round == round:
             seats, ids = seat.mean.seats, seat.mean.ids
+            if self._has_only_masks:
+                self._program.disclosures.note_sites(self.node, MODEL, ids)
         elif is_sent and (self.common.rounds > round or self._course.is_asynchronous):
             seats, ids = (seat.meeting.seat,), (self.node.id,)  # nobody tells it more
         if seats:
@@ -262,6 +265,8 @@ class CourseLoop:
         self._unhook()
         if weight:
             await offload(numel, self._vector.check_update, addend.content)
+            if self._has_only_masks:
+                await self._program.disclosures.check_rows(self.node, form.layout, addend.content, start.content)
         mean = await self._program.mean_weight(weight) if self._course.scales_changes else weight
         if asked is None or self._is_cut(start):
             return False

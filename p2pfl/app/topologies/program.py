@@ -32,6 +32,7 @@ from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
 from p2pfl.node.peer import Peer
+from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.exact.contributor import Contributor, SumRules
 from p2pfl.sums.exact.messages import bytes_of
 from p2pfl.sums.protocols.exact import Summand
@@ -57,6 +58,7 @@ class CourseProgram:
     def __init__(self, seat: ScriptSeat, noise: GroupNoise) -> None:
         self.seat = seat
         self.noise = noise
+        self.disclosures = DisclosureWatch()
         self.last: LastResult | None = None
         self.results = seat.results.history
         self.names = NumberNames(seat.node)
@@ -130,6 +132,8 @@ class CourseProgram:
             addend = addend._replace(weight=await self.noise.before_call(operation, asked.tree, asked.weight))
             identity = CallId(operation, name=asked.name, position=Position(self.place.stage, self.place.round))
             curves = tuple(self.names.names_in(identity, form.layout).items())
+            if self.seat.course.is_masked:
+                self.disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, addend.weight)
             try:
                 call = PooledCall("sum" if operation == "sum" else "average", asked.name, _text(form), curves)
             except ImpossibleValue as error:
@@ -181,6 +185,8 @@ class CourseProgram:
             return self._substitute(call, addend, plain(outcome.failure)), False
         await results.keep(outcome)
         self.leader = outcome.ids[0]
+        if self.seat.course.is_masked:
+            self.disclosures.note_sites(self._node, digest_of(call.widened), outcome.ids)
         return outcome, self._node.id in outcome.ids
 
     def _substitute(self, call: PooledCall, addend: TreeAddend, failure: str) -> CallOutcome:

@@ -37,6 +37,7 @@ from p2pfl.group.status.notices import (
     WeightsDiscarded,
 )
 from p2pfl.offload import offload
+from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.encoding import TreeEncoding
@@ -71,6 +72,7 @@ class LoopCalls:
         self._accidents: AccidentCheck
         self._own_sample: OwnSample | None = None  # of the last call for a mean
         self._is_training_dropped = False
+        self._disclosures = DisclosureWatch()
 
     # -- what the group has committed --------------------------------------------------------------------------------
 
@@ -271,6 +273,7 @@ class LoopCalls:
     async def _check_update(self, call: GroupCall) -> None:
         self._checks.check_update(call.addend.content, self.common.content, call.id.position.round)
         if self._member.commits.is_masked:  # without masks, the leader looks for outliers
+            await self._disclosures.check_rows(self.node, call.layout, call.addend.content, self.common.content)
             sampling = partial(self._accidents.own_sample, call.addend, self.common, _fragment_of(call))
             self._own_sample = await offload(call.layout.numel, sampling)
 

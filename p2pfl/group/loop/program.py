@@ -43,6 +43,7 @@ from p2pfl.group.status.pooled import PooledHistory
 from p2pfl.group.status.script import LoopEnding
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
+from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, named_statistics, values_of
@@ -114,6 +115,7 @@ class Program:
         self.history = member.caller.history
         self.recorder = HistoryRecorder(member)
         self.noise = GroupNoise(_noise_site(member))
+        self._disclosures = DisclosureWatch()
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
@@ -204,6 +206,8 @@ class Program:
             call = GroupCall(identity, form.layout, addend, is_watching=not weight)
             names = self._names.names_in(identity, form.layout)
             variances = await self._watch_variances(call)
+            if identity.is_pooling and self.member.commits.is_masked:
+                self._disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, weight)
             del addend  # the call frees it as soon as it can
             self._choose_types(call)
             if is_in_round:
@@ -447,6 +451,10 @@ class Program:
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
+        if result.call.is_step and contributors and self.member.commits.is_masked:
+            if state.tally and 0 < state.tally.count_of(self._node.id) < state.tally.total:  # also before a restart
+                self._disclosures.tell(self._node, "absence", "this site")
+            self._disclosures.note_sites(self._node, result.call.key, contributors)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
             self._has_told_of_forgetting = True
             self._node.emit(ResultsForgotten())

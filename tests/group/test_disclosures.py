@@ -1,0 +1,104 @@
+"""The warnings about what masked sums reveal among honest sites."""
+
+import asyncio
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.sums.disclosures import DisclosureWatch, SumDiscloses
+from p2pfl.sums.trees.flat import FlatTree
+from tests.group.members import Hosts, until
+
+
+class Listener:
+    def __init__(self):
+        self.events = []
+        self.emit = self.events.append
+
+
+def warnings_of(values, weight=1, name="x"):
+    node, watch = Listener(), DisclosureWatch()
+    for value in values:
+        flat = FlatTree.of({name: value})
+        watch.check_numbers(node, "average", flat.layout, flat.content, weight)
+    return len(node.events)
+
+
+@pytest.mark.parametrize("kind", [float, np.float32, lambda x: float(np.float32(x)), lambda x: 100 * x])
+def test_a_ratio_needs_its_own_weight(kind):
+    ratios = [kind(k / 733) for k in range(600, 606)]
+    assert [warnings_of(ratios, weight) for weight in (1, 5000, 733, 0)] == [1, 1, 0, 0]
+    assert warnings_of(ratios[:1], name="accuracy") == 1
+
+
+def test_losses_and_constants_are_no_ratios():
+    losses = np.random.default_rng(0).exponential(size=1000)
+    for values in (losses, losses.astype("f4"), losses.astype("f2").astype("f4"), losses.round(3), [0.5, 1 / 3, 0, 7]):
+        assert not warnings_of(values)
+
+
+@pytest.mark.parametrize("decay", [1, 0.9999])
+def test_only_a_table_with_few_trained_rows_is_named(decay):
+    rng = np.random.default_rng(0)
+    few = np.s_[:10]
+    trained = {"posts": few, "dense": np.s_[:], "unused": np.s_[:0], "pos_emb": few, "fc.weight": few, "fc.bias": 0}
+    trained |= {"before_relu": few, "after_relu": np.s_[:, :10]}
+    shapes = {"before_relu": (50, 8), "after_relu": (8, 50), "fc.bias": 40}
+    model = {name: rng.normal(size=shapes.get(name, (40, 8))).astype("f4") for name in trained}
+    start, node = FlatTree.of(model), Listener()
+    for name, part in [*trained.items()] * 100:
+        model[name] *= decay
+        model[name][part] += 1e-3 * rng.normal(size=model[name][part].shape)
+    p2pfl.run_virtual(DisclosureWatch().check_rows(node, start.layout, FlatTree.of(model).content, start.content))
+    assert node.events == [SumDiscloses("rows", "posts")]
+
+
+def test_each_site_hears_once_of_an_absence_also_after_its_restart(tmp_path):
+    reached = set()
+
+    async def program(group, number):
+        async for round in group.rounds(np.zeros(1), 12):
+            reached.add(round.number)
+            await asyncio.sleep(10)
+            round.state += 1
+            await round.average()
+
+    async def main():
+        hosts = Hosts(4, tmp_path)
+        for number in range(4):
+            hosts.start(number, program)
+        await until(lambda: 2 in reached)
+        assert not hosts.troubles
+        await hosts.kill(3)
+        await until(lambda: 5 in reached)
+        hosts.start(3, program)
+        await hosts.outcomes()
+        return hosts.told(SumDiscloses)
+
+    assert p2pfl.run_virtual(main()) == [SumDiscloses("absence", who) for who in ["a site"] * 3 + ["this site"]]
+
+
+def careless():
+    model = {"users": np.ones((40, 4), np.float32)}
+    with p2pfl.Group() as group:
+        for round in group.rounds(model, 3):
+            model["users"][group.index] += 1 + round.number
+            round.average()
+            group.average((31 + round.number) / 412, weight=group.index > 0 or round.number == 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", [{}, {"topology.family": "star"}], ids=["peers", "star"])
+@pytest.mark.parametrize("unmasked", [False, True])
+def test_only_masked_runs_warn(topology, unmasked, caplog):
+    p2pfl.simulate(careless, nodes=4, train_seconds=10, settings={**topology, "unmasked": unmasked})
+    assert [cure in caplog.text for cure in ("all-sites", "local=", "weight=n")] == [not unmasked] * 3
+
+
+@pytest.mark.slow
+def test_the_first_example_gets_no_warning(caplog):
+    script = Path(__file__).parents[2] / "examples" / "train.py"
+    p2pfl.simulate(script, nodes=3, train_seconds=10, arguments=["--rounds", "3"])
+    assert "reveal" not in caplog.text

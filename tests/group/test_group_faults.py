@@ -67,7 +67,7 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
     assert (hosts.nodes[dead].id == before) == keeps_folder
     others = [type(event) for event in hosts.troubles if not isinstance(event, SumDiscloses)]
     assert others == ([MeanMissed] if keeps_folder else [RunJoined])
-    assert [each.kind for each in hosts.told(SumDiscloses)] == ["absence"] * 5
+    assert [each.kind for each in hosts.told(SumDiscloses)] == ["absence"] * (4 + keeps_folder)
 
 
 async def test_a_member_that_skips_the_start_does_not_add_its_random_model():

@@ -16,6 +16,7 @@ from p2pfl.group.calls.outlier_news import HostSitsOut, OtherIsOutlier, OwnIsOut
 from p2pfl.group.calls.step_maker import StepMaker, StepRetried
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.spread.spreader import Spreader
+from p2pfl.sums.disclosures import SumDiscloses
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, until
@@ -188,9 +189,11 @@ async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, a
     hosts = Hosts(4, **group_options)
     is_overlapped = "overlap" in options
     endings = await hosts.run(script({(2, 4): accident}, 7, outliers="skip", **options))
-    assert [kinds(each) for each in endings] == [[HostSitsOut], [HostSitsOut], [RoundSatOut], [HostSitsOut]]
+    absence = [SumDiscloses] * group_options.get("masked", True)
+    firsts = (HostSitsOut, HostSitsOut, RoundSatOut, HostSitsOut)
+    assert [kinds(each) for each in endings] == [[first, *absence] for first in firsts]
     assert endings[2].troubles[0].excess.part == PARTS[accident]
-    assert endings[0].troubles == [HostSitsOut(4, "host2")] and not hosts.told(StepRetried)
+    assert endings[0].troubles[0] == HostSitsOut(4, "host2") and not hosts.told(StepRetried)
     if is_overlapped:  # the next training is lost too, and `counted` tells of the round before
         assert endings[2].counted[1:] == [True] * 4 + [False, True]
         assert all(np.abs(each.model["w"]).max() < 0.3 and each.model["running_var"].max() < 2 for each in endings)
@@ -224,7 +227,8 @@ async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road,
     hosts = Hosts(4, latency=0.01)
     ends = await hosts.run(program)
     (sat_out,) = hosts.told(RoundSatOut)
-    assert sat_out.round == 1 and {type(each) for each in hosts.troubles} <= {RoundSatOut, HostSitsOut, MeansCounted}
+    assert sat_out.round == 1
+    assert {type(each) for each in hosts.troubles} <= {RoundSatOut, HostSitsOut, MeansCounted, SumDiscloses}
     assert len(hosts.told(HostSitsOut)) == 3 and max(ratio for _, ratio in ends) < 2.5
     np.testing.assert_allclose(ends[1][0]["w"], fedavg(3, {(0, 1), (0, 2)})["w"], atol=1e-5)
 

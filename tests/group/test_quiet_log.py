@@ -12,11 +12,13 @@ from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.status.notices import ModelShared
 from p2pfl.node.events import UpdateMissing
+from p2pfl.sums.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
+ABSENCES = [str(SumDiscloses("absence", who)) for who in ("a site", "this site")]
 
 
 def log_of(*, is_member):
@@ -94,7 +96,7 @@ async def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
 
 
 @pytest.mark.slow
-async def test_deaths_and_returns_during_a_sum_print_nothing(tmp_path, caplog):
+async def test_deaths_and_returns_during_a_sum_print_only_what_they_reveal(tmp_path, caplog):
     async def program(group, number):
         group.node.observe(QuietLog(group.node, hosts.addresses, lambda: True))
         while True:
@@ -115,7 +117,7 @@ async def test_deaths_and_returns_during_a_sum_print_nothing(tmp_path, caplog):
         hosts.start(dead, program)
     for number in range(4):
         await hosts.kill(number)
-    assert caplog.messages == []
+    assert set(caplog.messages) <= set(ABSENCES)
 
 
 @pytest.mark.slow
@@ -159,7 +161,8 @@ async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog)
     network.take_offline(nodes["d"].id)
     tasks.pop().cancel()
     await asyncio.sleep(50)
-    assert caplog.messages == []
+    assert caplog.messages == ABSENCES[:1] * 3
+    caplog.clear()
     await asyncio.sleep(100)
     assert [line.partition(":")[0] for line in caplog.messages] == ["d is gone"] * 3
     for task in tasks:

@@ -23,6 +23,7 @@ from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
+from p2pfl.sums.disclosures import SumDiscloses
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, once, until
@@ -342,7 +343,9 @@ async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restar
     await revealed.wait()
     for number in range(4):
         await hosts.kill(number)
-    assert await hosts.run(program) == [2] * 4 and hosts.troubles == [MeanMissed("the mean of round 2", "spent")]
+    assert await hosts.run(program) == [2] * 4
+    assert hosts.troubles == [MeanMissed("the mean of round 2", "spent"), *hosts.told(SumDiscloses)]
+    assert [each.kind for each in hosts.told(SumDiscloses)] == ["absence"] * 4
     assert sum(is_counted for _, round, at, _, is_counted in program.log if (round, at) == (1, "averaged")) == 3
 
 

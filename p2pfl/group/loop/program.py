@@ -452,7 +452,8 @@ class Program:
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
         if result.call.is_step and contributors and self.member.commits.is_masked:
-            if state.tally and 0 < state.tally.count_of(self._node.id) < state.tally.total:  # also before a restart
+            tally = state.tally if state.has_loops or not self.member.is_new else None  # has the means that it skipped
+            if tally is not None and 0 < tally.count_of(self._node.id) < tally.total:
                 self._disclosures.tell(self._node, "absence", "this site")
             self._disclosures.note_sites(self._node, result.call.key, contributors)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:

@@ -54,7 +54,8 @@ def test_a_function_equals_the_hand_written_loop_without_a_needless_warning(topo
     monkeypatch.chdir(tmp_path)
     run(script.main, {"topology.family": topology}, SITES[topology], arguments=["pytree"])
     check_results(topology)
-    assert ["model of its own" in each for each in caplog.messages] == [True] * (topology == "torus")
+    expected = ["weight=n", "model of its own"] * (topology == "torus")  # its means of whole numbers are true ratios
+    assert all(words in each for words, each in zip(expected, caplog.messages, strict=True))
 
 
 def fitting(count=12):

@@ -111,6 +111,9 @@ async def last_words(hosts, *, has_latecomer=False):
         unusual = [line for line in errors.decode().splitlines() if not line.startswith(USUAL)]
         if has_latecomer:
             assert unusual.pop().startswith("WARNING: not every member was counted"), errors
+            absences = [line for line in unusual if "all-sites" in line]
+            assert len(absences) <= 1, errors
+            unusual = [line for line in unusual if line not in absences]
         if has_latecomer and host is hosts[-1]:
             unusual = [line for line in unusual if not line.startswith("WARNING: this member is not in")]
         assert not unusual, errors

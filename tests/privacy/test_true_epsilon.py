@@ -14,6 +14,7 @@ import p2pfl
 from p2pfl import ConfigError, Policy, PolicyError
 from p2pfl.privacy.host_ledgers import usual_folder
 from tests.group.members import Hosts
+from tests.learn.pretend_device import BACKEND, DEVICE
 from tests.privacy.test_record_noise import (  # noqa: F401 - a fixture, and the marks
     BATCH,
     ROWS,
@@ -91,6 +92,19 @@ async def test_training_between_rounds_leaves_no_epsilon_even_after_a_restart(tm
     assert await hosts.run(stopping(None)) == [math.inf]
 
 
+@pytest.mark.parametrize("factor", [1, 2])
+async def test_with_overlap_shared_layers_are_watched_between_rounds(factor):
+    async def program(group, number):
+        site = Site(number, model=two_layers())
+        async for round in group.rounds(site.model, 4, noise=site.noise, overlap=True):
+            site.train()
+            await round.average()
+            site.bare[0].weight.data.mul_(factor)
+        return site.noise.spent
+
+    assert await Hosts(3).run(program) == [by_opacus(4 * STEPS) if factor == 1 else math.inf] * 3
+
+
 @pytest.mark.parametrize("skipped", range(STEPS))
 async def test_a_skipped_batch_leaves_no_epsilon(skipped):
     async def program(group, number):
@@ -150,3 +164,23 @@ def test_join_refuses_another_ledger_than_that_of_its_noise(name):
     site = Site()
     with pytest.raises(ConfigError, match=name):
         p2pfl.join("127.0.0.1:1", site.model, noise=site.noise, **{name: "other"})
+
+
+@pytest.mark.parametrize("settings", [{}, {"topology.family": "star"}, {"topology.family": "ring", "unmasked": True}])
+def test_a_simulated_loop_on_a_device_waits_twice_in_a_step_and_sees_other_training(settings):
+    def script():
+        site = Site(model=two_layers().to(DEVICE))
+        waits, spent = set(), []
+        with p2pfl.Group() as group:
+            for round in group.rounds(site.model, 2, noise=site.noise, local=[site.bare[1]]):
+                site.bare[0].weight.data.add_(round.number)
+                for (x,) in site.loader:
+                    on_device = x.to(DEVICE)
+                    before = BACKEND.waits
+                    site.step(on_device)
+                    waits.add(BACKEND.waits - before)
+                round.average()
+                spent.append(site.noise.spent)
+        return waits, spent
+
+    assert p2pfl.simulate(script, nodes=3, settings=settings).results[-1] == ({2}, [by_opacus(STEPS), math.inf])

@@ -79,7 +79,8 @@ def memory_of(leaf: Any) -> Hashable:
         from p2pfl.modules.shards import local_part  # noqa: PLC0415 - needs torch
 
         part = local_part(leaf)
-        return (part.device, part.data_ptr()) if part.numel() and not part.is_sparse else id(leaf)
+        if part.numel() and not part.is_sparse:
+            return part.device, part.data_ptr() or id(leaf.untyped_storage())  # some devices give no addresses
     return leaf.ctypes.data if isinstance(leaf, np.ndarray) and leaf.size else id(leaf)
 
 

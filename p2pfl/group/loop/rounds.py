@@ -137,7 +137,8 @@ class GroupRounds(Generic[ModelT]):
 
     def _charge_local_state(self) -> None:
         """It is saved only after a mean, so only steps since that mean can be uncharged."""
-        if self._noise is not None and self._settings.local and not isinstance(self._phase, RoundTraining):
+        is_kept = self._settings.local or self._settings.overlap
+        if self._noise is not None and is_kept and not isinstance(self._phase, RoundTraining):
             self._noise.before_save()
 
     async def _restore(self, round: GroupRound[ModelT] | None) -> None:
@@ -247,6 +248,8 @@ class GroupRounds(Generic[ModelT]):
             self._script.begin_average(round.number)
         is_counted = await self._average(round, weight)
         self._script.end_average(round.number)
+        if self._noise is not None and self._settings.overlap:  # no load will replace what is trained from here on
+            self._noise.begin_round(round.number, self._model)
         return is_counted
 
     async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:

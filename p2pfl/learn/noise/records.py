@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Sampler
 
 from p2pfl.errors import ConfigError, needs_package, require
+from p2pfl.group.loop.models import memory_of
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.learn.noise.clipping import add_noise
 from p2pfl.learn.seeded import SecretSeed, seed_generators
@@ -179,7 +180,7 @@ class RecordNoise:
 
     def trains(self, leaf: Any) -> bool:
         """Whether this is a parameter of the optimizer, or its entry in a state dict."""
-        return isinstance(leaf, Tensor) and any(leaf.data_ptr() == each.data_ptr() for each in self._optimizer.params)
+        return isinstance(leaf, Tensor) and memory_of(leaf) in map(memory_of, self._optimizer.params)
 
     def begin_loop(self, shared: Iterable[Any]) -> None:
         """Watch nothing until the loop has loaded its first weights, and restored the local state."""

@@ -137,6 +137,7 @@ class Node:
         self._is_killable = self._in_process and members is None  # a world gives a table, and ends tasks itself
         if self._is_killable:
             members = simulated_membership(self.transport, name, seat)
+        self.disclosed: set[str] = set()  # the kinds of SumDiscloses that any of its roles has emitted
         self.members = Membership(Member(self.id, name, (), seat)) if members is None else members
         self._roles: list[object] = []
         self._listen = address_tuple("listen", listen)

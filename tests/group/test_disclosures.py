@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.sums.disclosures import DisclosureWatch, SumDiscloses
+from p2pfl.sums.trees.disclosures import DisclosureWatch, SumDiscloses
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts, until
 
@@ -15,6 +15,7 @@ from tests.group.members import Hosts, until
 class Listener:
     def __init__(self):
         self.events = []
+        self.disclosed = set()
         self.emit = self.events.append
 
 

@@ -19,12 +19,12 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.group.status.notices import RunJoined
-from p2pfl.sums.disclosures import SumDiscloses
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import FetchSlice
 from p2pfl.sums.sliced.recipe import Slice
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, once, until
 from tests.sweeps import sweep
 

@@ -16,9 +16,9 @@ from p2pfl.group.calls.outlier_news import HostSitsOut, OtherIsOutlier, OwnIsOut
 from p2pfl.group.calls.step_maker import StepMaker, StepRetried
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.spread.spreader import Spreader
-from p2pfl.sums.disclosures import SumDiscloses
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, until
 from tests.node.kit import Log
 from tests.sweeps import full

@@ -15,7 +15,7 @@ from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.waits.pace import PeerPaceChanged
-from p2pfl.sums.disclosures import SumDiscloses
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts
 from tests.group.sites import Sites
 from tests.sweeps import full

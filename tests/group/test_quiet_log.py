@@ -12,7 +12,7 @@ from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.status.notices import ModelShared
 from p2pfl.node.events import UpdateMissing
-from p2pfl.sums.disclosures import SumDiscloses
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")

@@ -23,9 +23,9 @@ from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
-from p2pfl.sums.disclosures import SumDiscloses
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, once, until
 from tests.sweeps import full
 

@@ -11,7 +11,7 @@ from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserErro
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
 from p2pfl.group.status.notices import OlderRelease, ResultsForgotten, RunJoined, StartReplaced
-from p2pfl.sums.disclosures import SumDiscloses
+from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]

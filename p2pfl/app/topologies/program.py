@@ -32,10 +32,10 @@ from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
 from p2pfl.node.peer import Peer
-from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.exact.contributor import Contributor, SumRules
 from p2pfl.sums.exact.messages import bytes_of
 from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import values_of
 from p2pfl.sums.trees.numbers import converted

@@ -37,9 +37,9 @@ from p2pfl.group.status.notices import (
     WeightsDiscarded,
 )
 from p2pfl.offload import offload
-from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.trees.changes import ChangeMeter
+from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments

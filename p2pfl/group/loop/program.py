@@ -43,8 +43,8 @@ from p2pfl.group.status.pooled import PooledHistory
 from p2pfl.group.status.script import LoopEnding
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
-from p2pfl.sums.disclosures import DisclosureWatch
 from p2pfl.sums.narrow import WIDE_BITS
+from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, named_statistics, values_of
 from p2pfl.sums.trees.numbers import converted, for_true_mean, widened

@@ -8,7 +8,6 @@ from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -30,7 +29,6 @@ _WORDS = {
     "ratio": "{} looks like a ratio of counts k / n, and the digits of the pooled result can reveal each site's k and "
     "n; pass weight=n to group.average, or pool both counts with group.sum",
 }
-_TOLD: WeakKeyDictionary[Node, set[str]] = WeakKeyDictionary()  # a script and its course watch the same node
 _KEPT = 256  # kinds of sums and of numbers; a script may name its calls anew in each round
 _FEWEST = 20  # rows of a table, and records in a ratio; 1 / 3 is more likely a constant
 _CHANCE = 1e-7  # that arbitrary floats pass for ratios
@@ -59,8 +57,8 @@ class DisclosureWatch:
         self._has_seen_update = False
 
     def tell(self, node: Node, kind: _Kind, subject: str) -> None:
-        if kind not in _TOLD.setdefault(node, set()):
-            _TOLD[node].add(kind)
+        if kind not in node.disclosed:
+            node.disclosed.add(kind)
             node.emit(SumDiscloses(kind, subject))
 
     def note_sites(self, node: Node, key: Hashable, ids: Collection[str]) -> None:

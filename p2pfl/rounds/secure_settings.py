@@ -96,7 +96,7 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
     if course.privacy not in PRIVACY[1:] or mode == "ddp":
         return []
     counted = " and exactly the number of its examples" if course.weights == "examples" else ""
-    cause = "topology.open is true" if is_open else "a course among peers goes on after a death"
+    cause = "topology.open is true" if is_open else "a course among peers goes on after a death by default"
     changing = (
         f"{cause}, so the difference between the sums before and after a site {'joins, ' * is_open}leaves or dies "
         f"can reveal nearly its update{counted}"

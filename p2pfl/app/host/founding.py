@@ -216,7 +216,8 @@ class Founder:
         draft, seat = collected.drafts.course, kept.mark.seat
         pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
         if raw is not None and seat in collected.drafts.holders:
-            await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(terms_of(raw.config), draft.run))
+            floors = self.policy.floors(terms_of(raw.config), draft.run, draft.hub)
+            await pooling.contribute(raw.dataset, kept.journal, floors)
             collected.offers[seat] = Offer(self.node.id, draft.kind)
         return await pooling.agree(config, collected, None if raw is None else raw.dataset)
 

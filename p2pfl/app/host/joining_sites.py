@@ -77,7 +77,7 @@ class _Host(JoiningSite[Enrolled]):
         """Whether the policy will refuse every sum. The site must know that before it helps to prepare the data."""
         options, code = self.options, self.opener.code
         adds_among_peers = self.terms.settings.is_elected and self.terms.sums in PRIVACY and not options.without_data
-        if not adds_among_peers or not options.floors.forbids_fallback or (code is not None and code.is_launched):
+        if not adds_among_peers or options.require != "secure-sum" or (code is not None and code.is_launched):
             return False
         return not (options.allow or options.allow_file) and len(users_host_list(self.node, options).addresses) <= 1
 
@@ -135,7 +135,7 @@ class _DataHost(_Host):
             if not can_answer or draft.kind.image_scale != image_scale(raw.config, raw.dataset):
                 raise CourseError("the hub asks to prepare the data together, but its course does not pool such data")
             pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
-            await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run))
+            await pooling.contribute(raw.dataset, kept.journal, self.policy.floors(self.terms, draft.run, draft.hub))
             kind = self.site.description(raw, seat)
             if draft.only_classes:  # the rest of its description stays here
                 kind = replace(draft.kind, classes=kind.classes, item_list=kind.item_list, sizes=kind.sizes)

@@ -50,8 +50,10 @@ class SeatRun:
     def floors(self) -> SiteMinimums:
         """The least that this site demands of a sum."""
         adds = self.setup.data_of(self.seat) is not None
-        floors = self.policy.floors(terms_of(self.setup.config), self.kept.mark.run) if adds else self.options.floors
-        return replace(floors, terms=self.kept.mark.course)
+        mark = self.kept.mark
+        hub = "" if mark.grant is None else mark.grant.registrar
+        floors = self.policy.floors(terms_of(self.setup.config), mark.run, hub) if adds else self.options.floors
+        return replace(floors, terms=mark.course)
 
     async def prepare(self) -> None:
         """Print the notes about the course, and create the roles."""

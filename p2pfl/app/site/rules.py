@@ -15,8 +15,8 @@ from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.rounds.secure_settings import HOOD
-from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.thresholds import plan
+from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
+from p2pfl.sums.thresholds import FEWEST_MASKED, plan
 from p2pfl.text import name_key
 
 __all__ = [
@@ -74,6 +74,9 @@ class SiteFacts:
     """Whether its description would have names of columns that may be the cells of a row."""
     reads_later: bool = False
     """Whether it has data, but reads them only once the course is accepted."""
+    allowed: frozenset[str] | None = None
+    """Its own id and those on its allow list; None if these are not known yet, or a trial needs none."""
+    in_study: bool = False
 
     def behind_update(self, terms: Terms) -> float:
         """The fewest distinct rows or persons behind one of its updates. Only DP-SGD draws persons, and not rows."""
@@ -98,7 +101,7 @@ def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = terms.kind.own(sum_breaches)
     checks = (_abilities, _first_weights, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
-    return [breach for check in (*checks, _expressions) for breach in check(policy, terms, site)]
+    return [breach for check in (*checks, _expressions, _all_sites) for breach in check(policy, terms, site)]
 
 
 def refuse(found: Sequence[Breach]) -> None:
@@ -209,6 +212,30 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
             f"{terms.inequality} makes the members of a masked sum train differently, so a sum can be nearly this "
             "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
         )
+
+
+def _all_sites(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """The first reason why a sum could lack a site. A course without masks breaks the rule in `sum_breaches`."""
+    if policy.require != "all-sites" or not terms.sums:
+        return
+    course = terms.settings
+    is_one_sum = terms.flow == "server" and terms.entry.receivers == "usual"
+    has_list = site.allowed is None or FEWEST_MASKED < len(site.allowed) <= terms.seats  # some may be gone
+    causes = {
+        "a study chooses the sites of each job; use p2pfl join": site.in_study,
+        f"{terms.algorithm} cannot keep it; choose a course.name such as fedavg, on a star": not is_one_sum,
+        "sites may come and go; remove topology.open": terms.is_open,
+        "a round asks only some sites; set course.fraction to 1": course.fraction < 1,
+        "a round can end without some sites; set course.quorum to 1": course.quorum < 1,
+        "some sites never train; remove course.unseen": course.unseen,
+        "a sum has only one group of sites; remove course.robust.groups": course.robust_groups > 1,
+        "the hub is not the server; give it seat 0": site.is_hub and site.seat and not course.server_trains,
+        "this site must know all nodes, at least four; give exactly their ids in --allow or --allow-file": not has_list,
+    }
+    if cause := next(filter(causes.get, causes), ""):
+        yield Breach(ALL_SITES, f'the policy has {ALL_SITES}, but {cause}, or require only "secure-sum"')
+    elif not site.trains:
+        yield Breach(ALL_SITES, f"{ALL_SITES} has no effect on a node without data; set it at each site", binding=False)
 
 
 def _cohort(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, deque
+from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -17,13 +19,16 @@ from p2pfl.errors import CourseError
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
+from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.sums.exact.adder import SumAdder
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.protocols.exact import Total
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.sums.trees.layout import FLOATS, stored
 from p2pfl.sums.trees.numbers import for_true_mean
+from p2pfl.text import some
 
 __all__ = ["TOPIC", "WEIGHT", "ScriptAdder", "sum_name"]
 
@@ -125,7 +130,15 @@ class ScriptAdder:
             for place in sorted({each.told.place for each in waiting.values()}):
                 callers = {seat: each for seat, each in waiting.items() if each.told.place == place}
                 wake = min(wake, await self._serve_call(place, callers))
-            await change_by(self._node, looked, wake)
+            with self._node.waiting(self._absent) if waiting and self._lacks_sites(places) else nullcontext():
+                await change_by(self._node, looked, wake)
+
+    def _lacks_sites(self, places: dict[int, _HeardPlace]) -> bool:
+        return len(places) < min(_demanded(places.values()), len(self._course.sites))
+
+    def _absent(self) -> str:
+        away = sorted(set(self._course.sites) - self._places().keys())
+        return f"{missing_seats(self._node, away, len(away))}, as a site's policy asks for all sites"
 
     def _begin_loop(self, places: dict[int, _HeardPlace]) -> None:
         counts = Counter(each.told.rounds for each in places.values() if each.told.rounds is not None)
@@ -177,6 +190,10 @@ class ScriptAdder:
         """The time until which some site may still come to this place."""
         now = self._clock()
         places = self._places()
+        if _demanded(places.values()) and place.stage is not ScriptStage.LEFT:
+            is_one_coming = not all(each.has_reached(place) or each.told.awaits_model for each in places.values())
+            if is_one_coming or self._lacks_sites(places):
+                return math.inf
         if self._meeting.home.facts.rounds is None:
             self._opened[place] = now
             return math.inf if sum(each.has_reached(place) for each in places.values()) < self._needed else 0.0
@@ -202,7 +219,10 @@ class ScriptAdder:
     async def _added(self, blank: CallOutcome, adding: dict[int, _HeardPlace]) -> CallOutcome:
         node = self._node
         is_masked = self._course.is_masked
-        if len(adding) < (fewest := FEWEST_MASKED if is_masked else 1):
+        demanded = _demanded(adding.values())
+        if demanded and (unbound := [f"seat {seat}" for seat, each in adding.items() if not each.told.all_sites]):
+            return replace(blank, failure=f"{NOT_ALL_BOUND} {some(unbound)}")
+        if len(adding) < (fewest := max(demanded, FEWEST_MASKED) if is_masked else 1):
             return replace(blank, failure=f"it needs {fewest} sites with a weight, and has {len(adding)}")
 
         async def loss() -> CourseError:
@@ -217,6 +237,10 @@ class ScriptAdder:
             return replace(blank, seats=tuple(adding), ids=ids, content=_content(blank.call, total))
         except CourseError as error:
             return replace(blank, failure=str(error))
+
+
+def _demanded(places: Iterable[_HeardPlace]) -> int:
+    return max((each.told.all_sites for each in places), default=0)
 
 
 def _planned(

@@ -53,8 +53,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         super().__init__(options)
         require(options.node is None, "a course cannot use a node of your own; let the Group make its node")
         self._course = ScriptCourse(self._tables(), masked=options.masked)
-        self._refuse(patience=options.patience, gone=options.gone)
         self._policy = given_policy(options.policy)
+        self._refuse(patience=options.patience, gone=options.gone and self._policy.require != "all-sites")
         if self._course.shape.noise.plain:
             checked_policy(self._policy, is_masked=self._course.is_masked, has_folder=True)
         self._folder = Path(options.folder or "").expanduser()
@@ -169,6 +169,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             "dial_only": given.dial_only,
             "monitor": given.monitor,
             "seat": given.seat,
+            "gone": tuple(given.gone),
         }
 
     def _start_coordinators(self) -> None:

@@ -134,6 +134,8 @@ class PlaceTold(Message, reveals=Reveals.CALL):
     awaits_model: bool = False
     unnamed_before: int | None = None
     """The number of its unnamed calls in the round before, if it has run that; see group/calls/comparison.py."""
+    all_sites: int = 0
+    """The number of sites that each sum must have, if its policy is all-sites."""
 
 
 class CallAnswered(Message, reveals=Reveals.POOLED):

@@ -84,7 +84,7 @@ class ScriptSeat:
 
     @cached_property
     def floors(self) -> SiteMinimums:
-        floors = self.policy.floors(terms_of(self.course.config()), self.home.facts.run)
+        floors = self.policy.floors(terms_of(self.course.config()), self.home.facts.run, self.home.facts.hub)
         return replace(floors, all_read=not self.course.has_server)
 
     @asynccontextmanager

@@ -19,6 +19,7 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
+from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
@@ -32,7 +33,7 @@ from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.enlisting import ListedClient, needs_all_sites
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
@@ -172,7 +173,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             pledge = self._pledged(request.session)
         fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
         advert = pledge.client.advert
-        hosts = None if pledge.client.hosts is None else HostSeats.of(pledge.client.hosts, node)
+        if floors.needs_all_sites and floors.hosts is not None:
+            fewest = max(fewest, floors.hosts.count)
+        hosts = None if self.elected is None or pledge.client.hosts is None else HostSeats.of(pledge.client.hosts, node)
         return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given, hosts=hosts)
 
     def _has_given_in_other_round(self, session: AggregationSession) -> bool:
@@ -257,7 +260,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             met = partial(elected.has_met, server.node)
             floors = replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)))
             fewest = elected.fewest_in_a_sum - (not floors.counts_server)
-            hosts = await elected.known_hosts(server.node, round)
+            hosts = floors.hosts or await elected.known_hosts(server.node, round)
             return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True, hosts=hosts)
         return replace(
             self._floors,
@@ -268,6 +271,12 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     @property
     def _finds_ranges(self) -> bool:
         return self._secrecy.terms.encoding.range_count > 0
+
+    def _enter_list(self, node: Node, pledge: SessionPledge[ClientT]) -> None:
+        adverts = pledge.client.roster.adverts
+        if self._floors.needs_all_sites and not all(needs_all_sites(each.keys) for each in adverts):
+            raise AggregationAborted(f"{NOT_ALL_BOUND} the others")
+        super()._enter_list(node, pledge)
 
     def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
         if self.elected is None:

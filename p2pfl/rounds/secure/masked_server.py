@@ -27,6 +27,7 @@ from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
+from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
@@ -39,7 +40,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.protocols.enlisting import ListKeeper, session_nonce
+from p2pfl.sums.protocols.enlisting import ListKeeper, needs_all_sites, session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
@@ -112,7 +113,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         node.agree(self._secrecy.schema)
         down = self._secrecy.strategy.down
         self._received = await offload(down.numel, down.vector, request.params)
-        self._shortage = ""
         try:
             found = await self._attempt(node, cohort, request)
             if self._refused and found.mean is None:  # for example the first model of a course that is run again
@@ -130,6 +130,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         if self._spent_models:
             node.emit(ModelShifted(request.round + 1))
             sent = await offload(len(self._received), self._shifted, request.round)
+        self._shortage = ""
         self._refused = False
         self._is_model_spent = False
         self._clients.missing.clear()
@@ -316,6 +317,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         for peer in refusals:
             reason = _IGNORES_MODEL if seat_of(peer) in self._repeaters else _HAS_REVEALED
             self._clients.missed(state.node, state.round, peer, AggregationAborted(reason), 0.0)
+        self._check_all_sites(state, joined)
         self._check_list(state.node, [keys.fewest for keys in joined.values()])
         if len(joined) <= MOST_COMPLETE:
             seats, resilience = {each: state.seats[each] for each in joined}, self._secrecy.terms.resilience
@@ -323,6 +325,19 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             state.aggregator.threshold = max(needed, default=0)
         fewest = {each: keys.fewest for each, keys in joined.items()}
         state.check_size = partial(self._check_size, weakref.proxy(state), fewest)  # no reference cycle
+
+    def _check_all_sites(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys]) -> None:
+        """Raise AggregationAborted if a client needs all sites, and one is missing or does not keep that rule."""
+        unbound = sorted(state.name_of(each) for each, keys in joined.items() if not needs_all_sites(keys.keys))
+        if len(unbound) == len(joined):
+            return
+        if unbound:
+            raise AggregationAborted(f"{NOT_ALL_BOUND} {some(unbound)}")
+        self.demanded = max(keys.fewest for keys in joined.values())
+        if self._clients.available(state.node) < min(self.demanded, self._clients.total):
+            self._shortage = "a site's policy asks for all sites"
+        if len(joined) < self.demanded:
+            raise AggregationAborted(f"a site's policy asks for all {self.demanded} sites, and {len(joined)} can add")
 
     def _check_list(self, node: Node, needs: list[int]) -> None:
         """Raise AggregationAborted if these clients are too few, before any of them sends its update."""

@@ -201,7 +201,8 @@ class Clients:
         """Wait until one more client is available."""
         before = self.available(node)
         with node.waiting(f"one more peer, as {why}", kind="too_few") as reword:
-            while self.available(node) <= before:
+            while (now := self.available(node)) <= before:
+                before = now  # a client that restarts may ask for fewer
                 node.want(self.seats)
                 if away := [seat for seat in self.seats if node.at(seat) is None]:
                     reword(f"{missing_seats(node, away, 1)}, as {why}")

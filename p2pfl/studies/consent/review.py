@@ -153,6 +153,7 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         ledgers=data.options.ledgers, ended=record.ended,
     )  # fmt: skip
     (facts, key), terms = runner.review(local), terms_of(course)
+    facts = replace(facts, in_study=True)
     objections: list[Objection] = []
     excused: list[Breach] = []
     is_within_budget = noise_suffices(policy, terms, facts)

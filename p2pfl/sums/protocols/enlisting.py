@@ -25,14 +25,20 @@ from p2pfl.sums.secagg import (
     digest_of,
 )
 
-__all__ = ["ListKeeper", "ListedClient", "session_nonce"]
+__all__ = ["ListKeeper", "ListedClient", "needs_all_sites", "session_nonce"]
 
 _NONCE_BYTES = 16
+_NEEDS_ALL_SITES = 4  # a further bit in the last byte of AdvertisedKeys
 
 
 def session_nonce(signer: Signer) -> str:
     """The nonce for a new session that this node leads. Every member signs it."""
     return signer.draw(_NONCE_BYTES).hex() + ("" if aes_available() else WITHOUT_AES)
+
+
+def needs_all_sites(keys: bytes) -> bool:
+    """Whether the member that has signed these keys refuses every sum that lacks a site."""
+    return bool(keys[-1] & _NEEDS_ALL_SITES)
 
 
 class ListedClient(ABC):
@@ -109,7 +115,8 @@ class ListedClient(ABC):
 
     def _advertise(self, keys: bytes) -> None:
         needs_cover = self._floors.forbids_unequal_sums and self._floors.all_read
-        keys += bytes([HAS_AES * aes_available() | ASKS_FOR_COVER * needs_cover])
+        demands = ASKS_FOR_COVER * needs_cover | _NEEDS_ALL_SITES * self._floors.needs_all_sites
+        keys += bytes([HAS_AES * aes_available() | demands])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
     def _accept(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> SessionRoster:

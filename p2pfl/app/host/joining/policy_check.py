@@ -24,8 +24,10 @@ from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
+from p2pfl.host.launched import Launched
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
+from p2pfl.rounds.secure.all_sites import AllSites, allowed_nodes
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.wire.reveals import Reveals
 
@@ -64,7 +66,8 @@ class PolicyCheck:
             if changes := self.changes(terms, offered):
                 return changes
             self.trial = offered.trial
-        found = breaches(self.options, terms.with_train(self.own_train), replace(site, own_noise=self.has_own_noise))
+        site = replace(site, own_noise=self.has_own_noise, allowed=self._allowed)
+        found = breaches(self.options, terms.with_train(self.own_train), site)
         if not any(breach.binding for breach in found):
             kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains) - self.own_kinds
             requires_protection = None in kinds
@@ -101,11 +104,22 @@ class PolicyCheck:
             self.display.line(f"WARNING: {sentence}")
             self.display.row("warning", text=sentence)
 
-    def floors(self, terms: Terms, run: str) -> SiteMinimums:
-        """The gate for all sums of a run. Raises JournalError if the record of masked sums cannot be used."""
+    def floors(self, terms: Terms, run: str, server: str) -> SiteMinimums:
+        """The gate for all sums of a run. `server`: its id. Raises JournalError if the record of sums is unusable."""
         if not terms.sums:
             return self.options.floors
-        return replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))
+        floors = replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))
+        if not floors.needs_all_sites:
+            return floors
+        if (allowed := self._allowed) is None:
+            return replace(floors, hosts=AllSites(frozenset(), terms.cohort))
+        sites = allowed if terms.settings.server_trains else allowed - {server}
+        return replace(floors, hosts=AllSites(sites, len(sites)))
+
+    @property
+    def _allowed(self) -> frozenset[str] | None:
+        is_trial = Launched.here() is not None or getattr(self.node.transport, "in_process", False)
+        return None if is_trial else allowed_nodes(self.node, getattr(self.options, "gone", ()))
 
     def marked(self, mark: RunMark) -> RunMark:
         """The mark of a new run, with its place in the search, if any."""
@@ -153,7 +167,7 @@ class PolicyCheck:
         `more`: breaches that were found elsewhere; `notes`: risks that remain.
         """
         terms = terms.with_train(self.own_train)
-        found = [*more, *breaches(self.options, terms, site)]
+        found = [*more, *breaches(self.options, terms, replace(site, allowed=self._allowed))]
         lines = terms_page(terms, site, self.options, self.options.policy, found, notes)
         self.display.lines(lines)
         self.display.row("terms", text="\n".join(lines), breaches=[asdict(breach) for breach in found])

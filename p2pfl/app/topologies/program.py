@@ -68,7 +68,8 @@ class CourseProgram:
         """The rounds after which the script has left its loop early, by `break` or by an error."""
         self._node = seat.node
         self._adder = seat.adder
-        self._told = PlaceTold(seat.home.facts.run, ScriptPlace())
+        hosts = seat.floors.hosts
+        self._told = PlaceTold(seat.home.facts.run, ScriptPlace(), all_sites=hosts.count if hosts else 0)
         self._is_calling = False
         self._unnamed: Counter[int] = Counter()  # the numbers of such calls, by round
         self._has_told_of_difference = False
@@ -246,7 +247,7 @@ class CourseProgram:
                 reals[str(number)] = [weight * Fraction(each) for each in values.tolist()]
             return Summand(reals=reals)
 
-        floors = replace(self.seat.floors, terms=digest_of(call.widened))
+        floors = replace(self.seat.floors, terms=digest_of(call.widened) + "/all-sites" * bool(self._told.all_sites))
         rules = SumRules(lambda peer_id: peer_id == self._adder.chosen(), promise, floors)
         Contributor(name, TOPIC, self._node.transport.signer, rules, answer).serve(self._node)
 

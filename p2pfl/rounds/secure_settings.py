@@ -103,7 +103,8 @@ def absence_notes(settings: Any, mode: str, *, is_open: bool = False) -> list[st
     )
     return [changing] * (is_open or course.is_elected) + [
         f"course.{name} is {share:g}, so some clients miss rounds, and the difference between two "
-        f"sums can reveal nearly the update of such a client{counted}; set it to 1, or privacy.mode to 'ddp'"
+        f"sums can reveal nearly the update of such a client{counted} (So et al., arXiv 2106.03328); set it to 1 and "
+        "write require = \"all-sites\" in the policy, or set privacy.mode to 'ddp'"
         for name, share in {"fraction": course.fraction, "quorum": course.quorum}.items()
         if share < 1
     ]

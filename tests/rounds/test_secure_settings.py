@@ -35,7 +35,7 @@ def test_other_modes_are_not_known() -> None:
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
 def test_what_differences_tell_is_said(privacy: str) -> None:
     (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7), "plain")
-    assert "exactly the number of its examples" in note
+    assert "exactly the number of its examples" in note and "all-sites" in note
     (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7, weights="equal"), "plain")
     assert "number of its examples" not in note
 

@@ -31,11 +31,13 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
+from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient, needs_all_sites
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
+from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
 from p2pfl.sums.vectors import chunks_hash
 
@@ -80,6 +82,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._floors = floors or SiteMinimums()
         SumMember.__init__(self, Pledges(journal, self._floors, is_endless=self._duties.endless))
         self._cuts = CutWatch()
+        self._disclosures = DisclosureWatch()
         self._lasting = b""  # see `PledgedUpdate.lasting`
         self._runs = False  # as a role of its node, and not as a part of a server
         self._scores = HiddenScores(learner, self.outbox, self._floors, self._pledges.record)
@@ -283,6 +286,11 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             require_seat(peer, self.server)
         return super()._asked(peer, session)
 
+    def _note_sum(self, node: Node, pledge: SessionPledge[ClientT], members: Sequence[int]) -> None:
+        """A course among peers warns of absences before it begins, and shared noise covers them."""
+        if self.elected is None and isinstance(self._secrecy.way, UpdateEncoding):
+            self._disclosures.note_sites(node, "updates", pledge.client.roster.chosen(members))
+
     async def _meet(self, node: Node, members: Sequence[str]) -> None:
         if (elected := self.elected) is not None:
             has_met = partial(elected.has_met, node)
@@ -293,3 +301,10 @@ class SecretTrainer(PledgedTrainer[Client], MaskingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
+
+    @Reveal.handler
+    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
+        pledge = self._asked(peer, request.session)
+        seeds = await super().reveal(request, peer)
+        self._note_sum(peer.node, pledge, request.survivors)
+        return seeds

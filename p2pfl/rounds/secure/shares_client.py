@@ -69,6 +69,7 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             found = await digest(words)
             await self._pledges.reveal(pledge.basis, request.session)
             self._still(pledge)
+        self._note_sum(peer.node, pledge, request.dealers)
         return Masked(tensors_of(words), pledge.client.sign(found))
 
 

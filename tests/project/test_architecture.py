@@ -91,7 +91,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
     "slice", "type", "TypedDict", "options_of",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
-    "Objection", "Resilience",
+    "Objection", "PrivacyAnswer", "Resilience",
     "_ELSEWHERE.get", "form.partition", "Decision", "Declared", "HelpPage", "Metric", "Preset", "Versions",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
     "formerly", "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations

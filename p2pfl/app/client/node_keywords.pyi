@@ -6,7 +6,7 @@ from typing import Literal, TypedDict
 class NodeKeywords(TypedDict, total=False):
     course: str | Path | None
     roles: Callable[[int], Sequence[object]] | None
-    require: Literal["secure-sum", "noise"] | None
+    require: Literal["secure-sum", "all-sites", "noise"] | None
     min_rows: int | None
     person: str
     single_rows: bool

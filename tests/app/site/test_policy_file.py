@@ -64,7 +64,7 @@ def test_files_as_people_save_them(encoding: str) -> None:
     ("text", "words"),
     [
         ('requires = "noise"', "did you mean 'require'"),
-        ('require = "secagg"', '"secure-sum" or "noise"'),
+        ('require = "secagg"', '"secure-sum" or "all-sites" or "noise"'),
         ("require = noise", "not TOML"),
         ('min_rows = "ten"', "min_rows = 10"),
         ("min_rows = 0", "min_rows is 0"),

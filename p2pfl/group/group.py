@@ -148,6 +148,7 @@ class Group:
         )
         self._waits = wait
         self._entry: GroupStay | None = None
+        self._noise = noise
         self._is_open = False
 
     # -- calls -------------------------------------------------------------------------------------------------------
@@ -192,7 +193,8 @@ class Group:
         entry = self._open_entry()
         bits = entry.checked_bits(bits)
         settings = LoopSettings.checked(count, momentum, bits, overlap=overlap, local=local, outliers=outliers)
-        return entry.rounds(model, replace(settings, noise=checked_noise(noise)))
+        self._noise = checked_noise(noise) or self._noise
+        return entry.rounds(model, replace(settings, noise=noise))
 
     async def finish(self) -> None:
         """End the loop of rounds for all members, after this member's present round."""
@@ -331,6 +333,8 @@ class Group:
             abandon(self)
             return
         self._is_open = False
+        if self._noise is not None:
+            self._noise.budget.leave_run()
         await self._entered().close(kind)
 
     def __enter__(self) -> BlockingGroup:

@@ -18,10 +18,10 @@ from p2pfl.privacy.ledger import Limit, PrivacyLedger
 from p2pfl.privacy.pld import Steps
 from p2pfl.privacy.spent import Spent
 
-__all__ = ["NO_GUARANTEE", "RecordBudget"]
+__all__ = ["NO_GUARANTEE", "UNCOVERED", "RecordBudget"]
 
 NO_GUARANTEE = "in a simulation, batches and noise follow from the seed, so this model has no privacy guarantee"
-_UNCOVERED = "uncovered.txt"  # in a run's folder, since a restart does not undo what the model has learnt
+UNCOVERED = "uncovered.txt"  # in a run's folder, since a restart does not undo what the model has learnt
 
 
 class RecordBudget:
@@ -58,13 +58,17 @@ class RecordBudget:
             self._home = home
             if home is not None:
                 self._ledger.keep_copy(home)
-                self.void(bytes(Folder(home).read(_UNCOVERED) or b"").decode(errors="replace") or self.uncovered)
+                self.void(bytes(Folder(home).read(UNCOVERED) or b"").decode(errors="replace") or self.uncovered)
+
+    def leave_run(self) -> None:
+        """Charge each further step at once, since no guard will."""
+        self._is_guarded = False
 
     def void(self, what: str) -> None:
         """Record a training for which no epsilon holds, unless `what` is empty. Raises JournalError."""
         self.uncovered = self.uncovered or what
-        if what and self._home is not None and not (self._home / _UNCOVERED).exists():
-            Folder(self._home).store(_UNCOVERED, what.encode())
+        if what and self._home is not None and not (self._home / UNCOVERED).exists():
+            Folder(self._home).store(UNCOVERED, what.encode())
 
     def _open(self, run: str, seat: int | None, cap: Limit | None) -> None:
         self._run = run

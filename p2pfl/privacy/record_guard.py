@@ -17,9 +17,10 @@ from p2pfl.privacy.record_budget import NO_GUARANTEE, RecordBudget
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.text import joined
 
-__all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
+__all__ = ["ONE_PROCESS", "PLAIN_UPDATES", "NoisyTraining", "RecordGuard", "checked_noise"]
 
 ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
+PLAIN_UPDATES = "the updates of an earlier loop without noise"
 _NO_METRICS = "keep such numbers at this site; it has the global model, and can measure that by itself"
 _PLAIN_OPACUS = (
     "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
@@ -86,6 +87,8 @@ class RecordGuard:
         if policy.noise_rule and not policy.example_epsilon_max and budget.limit.epsilon > WEAK_EPSILON:
             raise PolicyError(f"the policy has {policy.noise_rule}, but epsilon is above {WEAK_EPSILON:g}; lower it")
         self.charge_or_refuse()  # the steps of a former training may be in this model
+        if self.noise is not None:
+            self.noise.budget.leave_run()
         cap = Limit(policy.example_epsilon_max, policy.epsilon_delta, "example_epsilon_max of the policy")
         budget.enter_run(run, seat, cap if cap.epsilon else None, home)
         self.noise = noise
@@ -133,7 +136,7 @@ class RecordGuard:
             if self._module is not None and _is_trained_by_opacus(("", each) for each in self._module.parameters()):
                 self._say("opacus", _PLAIN_OPACUS)
             if weight:
-                self._earlier_values = self._earlier_values or "the updates of an earlier loop without noise"
+                self._earlier_values = PLAIN_UPDATES
             return weight
         if what := noise.other_training():
             self._uncovered("training", what, _ONLY_STEPS)
@@ -161,7 +164,8 @@ class RecordGuard:
         if self.noise is not None and self.noise.budget.is_simulated:
             self._say("simulation", f"{NO_GUARANTEE}; this host's ledger is not charged")
         if self._earlier_values:
-            self._uncovered("values", self._earlier_values, "send nothing from private rows before the noise begins")
+            kind = "training" if self._earlier_values is PLAIN_UPDATES else "values"
+            self._uncovered(kind, self._earlier_values, "send nothing from private rows before the noise begins")
 
     def charge(self, round: int, *, is_forced: bool = False) -> bool:
         """See `RecordBudget.charge`."""

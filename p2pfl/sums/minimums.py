@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from p2pfl.errors import AggregationAborted, require
+from p2pfl.errors import AggregationAborted, PolicyError, require
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
@@ -104,6 +104,14 @@ class SiteMinimums:
             raise AggregationAborted(f"the sum lacks a listed host or has another node, which {ALL_SITES} forbids")
         if self.hosts is not None:
             self.hosts.check(peers, may_fall_back=not self.forbids_fallback)
+
+    def admit_weight(self, weight: float) -> None:
+        """Raise PolicyError if this site would be on the list of a sum of all sites, but not in its total."""
+        if self.needs_all_sites and not weight:
+            raise PolicyError(
+                f"the policy has {ALL_SITES}, but this update has the weight 0 or no privacy budget, which shows as "
+                "much as an absence; train in every round, or declare this site gone"
+            )
 
     def admit_rows(self, rows: int) -> None:
         """The part of `admit` that a site can check before it knows the other members."""

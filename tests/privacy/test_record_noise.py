@@ -493,6 +493,8 @@ def test_a_course_takes_it_under_a_policy_and_a_spent_site_adds_nothing(tmp_path
     assert "must be finite" not in said and "can infer training data" not in said
     budget = json.loads((folders[1] / "status.json").read_text())["privacy"]["budget"]
     assert (budget["spent"], budget["limit"]) == (pytest.approx(outside_epsilon(STEPS), rel=0.02), limit)
+    sites[0].train()
+    assert charged(0) == 4 * STEPS
 
 
 def test_a_course_under_a_policy_refuses_evaluation_before_it_starts():

@@ -184,3 +184,50 @@ def test_a_simulated_loop_on_a_device_waits_twice_in_a_step_and_sees_other_train
         return waits, spent
 
     assert p2pfl.simulate(script, nodes=3, settings=settings).results[-1] == ({2}, [by_opacus(STEPS), math.inf])
+
+
+def looping(site, *with_noise, rounds=1):
+    async def program(group, number):
+        for has_noise in with_noise:
+            async for round in group.rounds(site.model, rounds, noise=site.noise if has_noise else None):
+                site.train()
+                await round.average()
+
+    return program
+
+
+async def test_steps_after_a_loop_are_charged_also_in_a_group_without_the_noise():
+    site = Site()
+    for has_noise in (True, False):
+        assert await Hosts(1, masked=False).run(looping(site, has_noise)) == [None]
+    assert charged(0) == 2 * STEPS
+
+
+@pytest.mark.parametrize("lives", [[(False, True)], [(True,), (False,)]])
+async def test_a_run_with_updates_outside_of_its_noise_has_no_epsilon(lives, tmp_path):
+    for rounds, loops in enumerate(lives, 1):
+        assert await Hosts(1, tmp_path, masked=False).run(looping(Site(), *loops, rounds=rounds)) == [None]
+    assert json.loads(next(tmp_path.rglob("group.epsilon")).read_text())["spent"]["answer"] == "No guarantee"
+    await Hosts(1, tmp_path, masked=False).run(looping(site := Site(), True, rounds=3))
+    assert site.noise.spent == math.inf
+
+
+def test_a_star_does_not_say_that_simulated_noise_protects(monkeypatch):
+    from p2pfl.app.topologies.entry import CourseEntry
+
+    boards, close = [], CourseEntry.close
+
+    async def closing(self, kind):
+        boards.append(self._seat.process.board._privacy())
+        await close(self, kind)
+
+    def script():
+        site = Site()
+        with p2pfl.Group() as group:
+            for round in group.rounds(site.model, 1, noise=site.noise):
+                site.train()
+                round.average()
+
+    monkeypatch.setattr(CourseEntry, "close", closing)
+    p2pfl.simulate(script, nodes=3, settings={"topology.family": "star"})
+    assert {(each.spent.answer, "noise limits" in each.readers.detail) for each in boards} == {("No guarantee", False)}

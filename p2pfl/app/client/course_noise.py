@@ -56,6 +56,10 @@ class CourseNoise:
             self._guard.adopt(self._noise, run, seat if is_trial else None, home)
             self._check_model()
 
+    def leave(self) -> None:
+        if self._noise is not None:
+            self._noise.budget.leave_run()
+
     def _check_model(self) -> None:
         if (module := self._model.module) is not None:
             self._guard.check_model(module.tensors(), module.module.parameters())
@@ -66,6 +70,7 @@ class CourseNoise:
 
     def may_send(self, round: int, examples: int, metrics: Mapping[str, float]) -> bool:
         """Charge the training. Returns False if the budget does not allow its update."""
+        self._options.floors.admit_weight(examples)
         if not self._guard.weight_of_update(round, examples or 1):  # even without a weight, the model would leave
             return False
         if metrics and self._noise is not None:

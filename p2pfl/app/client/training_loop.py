@@ -354,6 +354,7 @@ class Rounds:
             )
 
     def _leave(self, kind: type[BaseException] | None) -> None:
+        self._noise.leave()
         self._is_open = False
         self._model.unhook()
         if self._model.module is not None:

@@ -251,7 +251,8 @@ class StatusBoard:
         readers = who_can_read(facts.tables, facts.view)
         if self.record_budget is not None and budget is None:
             spent, budget = self.record_budget.status()
-            readers = PrivacyAnswer(readers.answer, "The script's noise limits what they learn about each record.")
+            if not (self.record_budget.uncovered or self.record_budget.is_simulated):
+                readers = PrivacyAnswer(readers.answer, "The script's noise limits what they learn about each record.")
         return PrivacyStatus(
             left=left,
             readers=readers,

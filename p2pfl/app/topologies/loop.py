@@ -258,6 +258,7 @@ class CourseLoop:
     async def _send(self, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
         """Returns whether the course has still waited for this update."""
         require(weight % 1 == 0, f"weight is {weight}, but a course counts examples; pass a whole number")
+        self._seat.floors.admit_weight(weight)
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
         numel, start, asked = form.layout.numel, self.common, self._training

@@ -59,3 +59,15 @@ def test_a_call_has_no_total_unless_all_sites_are_bound(is_honest, monkeypatch):
 def test_a_course_that_cannot_keep_the_rule_is_refused(settings):
     with pytest.raises(PolicyError, match="all-sites"):
         run(script, settings, 6)
+
+
+def test_no_site_sits_a_round_out_by_the_weight_zero():
+    def function():
+        with p2pfl.Group(policy=p2pfl.Policy(require="all-sites")) as group:
+            for round in group.rounds(w := np.zeros(1, np.float32), 2):
+                w += group.index * (round.number + 1)
+                round.average(weight=int((group.index, round.number) != (1, 1)))
+                assert round.number == 0
+
+    with pytest.raises(PolicyError, match="weight 0"):
+        run(function, STAR)

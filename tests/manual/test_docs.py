@@ -267,7 +267,7 @@ def test_the_rule_and_the_sampler_in_extending_work(tmp_path: Path) -> None:
 
 
 def test_the_course_on_the_page_of_policies_keeps_the_policy_there(tmp_path: Path) -> None:
-    policy, course = blocks("docs/how-to/policy.md", "toml")
+    policy, course, _ = blocks("docs/how-to/policy.md", "toml")
     (tmp_path / "policy.toml").write_text(policy)
     options = SiteOptions(**read_policy(tmp_path / "policy.toml"))
     assert options.require and not breaches(options, terms_of(from_mapping(tomllib.loads(course))), SiteFacts())

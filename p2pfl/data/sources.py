@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pfl.data.arrays.arrays import with_usual_names
 from p2pfl.data.arrays.from_arrays import graph_or_arrays, labelled, passages, undivided
 from p2pfl.data.arrays.images import image_dataset
-from p2pfl.data.arrays.saved import is_saved, load_saved
+from p2pfl.data.arrays.saved import is_saved, load_from_hub, load_saved
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.arrays.unused_arrays import unused_notes
 from p2pfl.data.changes import DataChange
@@ -41,7 +41,7 @@ from p2pfl.data.published.leaf import is_leaf, read_leaf
 from p2pfl.data.published.planetoid import is_planetoid, planetoid_files, read_planetoid, require_one_graph
 from p2pfl.data.published.tu import is_tu, read_tu, tu_notes
 from p2pfl.data.scaling import Scaling
-from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_table
+from p2pfl.data.specs import TABLES, DataSpec, SiteSpec, is_of_hub, is_table
 from p2pfl.data.splitting.equal_rows import equal_rows
 from p2pfl.data.text.plain_text import read_plain_text
 from p2pfl.data.text.speeches import read_plays, windows_of
@@ -70,6 +70,8 @@ def load_dataset(spec: DataSpec, seed: int = 0, given: Given | None = None) -> D
 
     Raises ConfigError for data that cannot be read, and MissingPackage with the command that installs the package.
     """
+    if given is None and is_of_hub(spec.source):
+        given = Given(load_from_hub(spec), spec.source)
     with within_memory(spec.source if given is None else given.name):
         return _load(spec, seed, given)
 

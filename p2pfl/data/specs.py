@@ -25,7 +25,8 @@ from p2pfl.text import name_key
 
 __all__ = [
     "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",
-    "calendar_columns", "is_import_path", "is_json", "is_leaf_file", "is_table", "names_function",
+    "calendar_columns", "is_import_path", "is_json", "is_leaf_file", "is_named", "is_of_hub", "is_table",
+    "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
@@ -65,7 +66,17 @@ def is_import_path(text: str) -> bool:
     >>> [is_import_path(text) for text in ("./load.py:patients", "clinic.load:patients", "C:data", "C:/data/load.py")]
     [True, True, False, False]
     """
-    return _IMPORT_PATH.fullmatch(text) is not None
+    return _IMPORT_PATH.fullmatch(text) is not None and not is_of_hub(text)
+
+
+def is_of_hub(source: str) -> bool:
+    """Whether `data.source` is for `datasets.load_dataset`. Without a slash, it names a function of the module hf."""
+    return source.startswith("hf:") and "/" in source
+
+
+def is_named(source: str) -> bool:
+    """Whether `data.source` means the same data on every host, and so travels with the course."""
+    return source in BUILT_IN_DATA or is_of_hub(source)
 
 
 def is_table(path: Path) -> bool:
@@ -97,7 +108,7 @@ class DataSpec:
 
     source: str = "digits"
     """`digits`, `breast-cancer`, `fashion-mnist`, `shakespeare`, `polblogs` (a graph), `bookings` (instructions),
-    the path of your own data, or a
+    a data set of the Hugging Face hub, as `hf:flwrlabs/femnist`, the path of your own data, or a
     function that returns them, as `./load.py:patients` or `package.module:patients` (see docs/how-to/data.md).
     A file can be a .csv file or an .npz file (with an array `edges` it is a graph).
     A folder can hold the files of MNIST, EMNIST, CIFAR

@@ -53,7 +53,7 @@ class Policy:
     with noise."""
     code: tuple[str, ...] = field(default=(), metadata={"example": ("my_model:Net",)})
     """Names in a peer's course that this host may run, open or download: import paths such as my_model:Net, and names
-    or folders of pretrained models. The code itself always comes from this host."""
+    or folders of pretrained models and of `hf:` data sets. The code itself always comes from this host."""
     seeds: Literal["auto", "secret", "course"] = field(default="auto", metadata={"example": "secret"})
     """The seeds of training code. `secret`: only this site knows them, which noise of the code's own needs. `course`:
     they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.commands.init_proposals import ALL_TRAIN, ELECTED, Settings
-from p2pfl.data.specs import names_function
+from p2pfl.data.specs import is_of_hub, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.text import one_line
 from p2pfl.topology.file import toml_value
@@ -66,4 +66,5 @@ def _seen_from(folder: Path, source: Any) -> Any:
     """The path of a file, or of a function in a file, for a user in `folder`. A module has the same name everywhere."""
     if isinstance(source, list):
         return [_seen_from(folder, each) for each in source]
-    return source if names_function(source) and ".py:" not in source else os.path.relpath(source, folder)
+    is_name = is_of_hub(source) or (names_function(source) and ".py:" not in source)
+    return source if is_name else os.path.relpath(source, folder)

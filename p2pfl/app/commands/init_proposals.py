@@ -16,7 +16,7 @@ from p2pfl.app.course.config import from_mapping, with_settings
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.data.specs import DataSpec, is_table, names_function
+from p2pfl.data.specs import DataSpec, is_of_hub, is_table, names_function
 from p2pfl.data.tables.decision import Decision
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
@@ -148,7 +148,7 @@ def _of_data_and_algorithm(options: InitOptions) -> Settings:
     """The user's settings of [data], and those that suit the data and the algorithm."""
     files, given = list(options.data), options.data_settings
     for name in files:
-        there = Path(name).exists() or names_function(name)
+        there = Path(name).exists() or names_function(name) or is_of_hub(name)
         require(there, f"--data is {name}, which does not exist; give the path of your table or folder")
     require(bool(files) or "label" not in given, "--label is for a table of yours; name it with --data")
     vertical = f"--algorithm is {options.algorithm}, whose parties have different columns, which one table cannot show"

@@ -16,6 +16,7 @@ import orjson
 
 from p2pfl.app.course.catalogue import CATALOGUE, entry_of
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.data.specs import is_of_hub
 from p2pfl.errors import CourseError
 from p2pfl.learn.compression.settings import USUAL_FRACTION
 from p2pfl.rounds.endless import ENDLESS
@@ -344,7 +345,7 @@ def _agreed_node(table: Mapping[str, Any]) -> dict[str, Any]:
 
 def is_local_source(source: str) -> bool:
     """Whether `data.source` is a path or a function, which each host names for itself."""
-    return any(mark in source for mark in "/.{:")
+    return any(mark in source for mark in "/.{:") and not is_of_hub(source)
 
 
 def short_name(algorithm: str) -> str:

@@ -14,7 +14,7 @@ from p2pfl.app.course.config import Config, config_of, course_hash, seat_tables,
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
 from p2pfl.consensus.settings import disagreement
-from p2pfl.data.specs import BUILT_IN_DATA, DataSpec
+from p2pfl.data.specs import DataSpec, is_named
 from p2pfl.errors import ConfigError, require
 
 __all__ = [
@@ -45,7 +45,7 @@ def host_part(
     if seat_tables(course).with_data:  # the seat is not known yet, and decides which table counts
         course = with_sources(course, lambda spec: source or NO_FILE)
         source = course.data.source
-    require(bool(source) or course.data.source in BUILT_IN_DATA, NEEDS_DATA)
+    require(bool(source) or is_named(course.data.source), NEEDS_DATA)
     data = replace(course.data, source=source or course.data.source, files=())
     model = replace(course.model, start=start)
     return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
@@ -55,10 +55,10 @@ def with_sources(course: Config[Any], source: Callable[[DataSpec], str]) -> Conf
     """Replace each `data.source` that is no built-in data set, also in [nodes]. `source` gets the table."""
     nodes = dict(course.nodes)
     for name, seats in seat_tables(course).varied.items():
-        if nodes[name].data.get("source", "digits") not in BUILT_IN_DATA:
+        if not is_named(nodes[name].data.get("source", "digits")):
             own = source(config_of(course, seats[0][0]).data)
             nodes[name] = replace(nodes[name], data={**nodes[name].data, "source": own})
-    data = course.data if course.data.source in BUILT_IN_DATA else replace(course.data, source=source(course.data))
+    data = course.data if is_named(course.data.source) else replace(course.data, source=source(course.data))
     return replace(course, data=data, nodes=nodes)
 
 

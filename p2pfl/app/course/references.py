@@ -22,7 +22,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from p2pfl.app.course.run_files import MODEL, is_of_hosts
 from p2pfl.app.course.seal import is_sealed, seal
-from p2pfl.data.specs import is_import_path
+from p2pfl.data.specs import is_import_path, is_of_hub
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.models.usual_weights import USUAL_WEIGHTS
 from p2pfl.learn.training.per_seat import model_table
@@ -75,7 +75,9 @@ def _code(value: str) -> str:
 
 
 def _loader(value: str) -> str:
-    """A function that loads data; a path of Windows has a colon, too."""
+    """A data set of the hub, or a function that loads data; a path of Windows has a colon, too."""
+    if is_of_hub(value):
+        return "a data set to open or download"
     return _CODE if is_import_path(value.replace("{seat}", "0")) else ""
 
 

@@ -19,7 +19,7 @@ from p2pfl.app.site.rules import Breach, SiteFacts, breaches
 from p2pfl.app.site.terms import Terms
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.data.specs import BUILT_IN_DATA
+from p2pfl.data.specs import is_named
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
 
@@ -57,7 +57,7 @@ async def review_course(enrolment: Enrolment) -> Review:
         return Review(terms, SiteFacts(describes=course.draft), [Breach("code", str(error))], [])
     terms = terms_of(config)
     facts = replace(site.before_reading(config, options.seat, course.columns), describes=course.draft)
-    is_built_in = config_of(config, options.seat).data.source in BUILT_IN_DATA
+    is_built_in = is_named(config_of(config, options.seat).data.source)
     has_data = is_built_in or bool(enrolment.data.source or enrolment.config)
     binding = any(each.binding and each.rule == "columns" for each in breaches(options, terms, facts))
     more = enrolment.policy.changes(terms, course)

@@ -38,7 +38,7 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.site.rules import breaches, refuse
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import BUILT_IN_DATA, is_import_path
+from p2pfl.data.specs import is_import_path, is_named
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.topology.file import Member, loads
@@ -271,7 +271,7 @@ class Founder:
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]
             if self.display.is_terminal:  # other output may be stored, and the invitation has the network's key
-                own = () if config.data.source in BUILT_IN_DATA else ("--data", Path(config.data.source).name)
+                own = () if is_named(config.data.source) else ("--data", Path(config.data.source).name)
                 named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
                 lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
         self.display.lines(lines)

@@ -17,7 +17,7 @@ from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.specs import BUILT_IN_DATA, names_function
+from p2pfl.data.specs import is_named, names_function
 from p2pfl.errors import JournalError, UserError, require
 from p2pfl.host.status.words import counted
 
@@ -56,7 +56,7 @@ class NewData:
     async def watched(self) -> AsyncIterator[None]:
         """Give new data to the roles of the seat during the block, if the course is endless and p2pfl reads them."""
         setup = self.setup
-        reads = not setup.has_external_model and self._source not in BUILT_IN_DATA
+        reads = not setup.has_external_model and not is_named(self._source)
         if not (setup.is_endless and reads and len(setup.dataset.train_indices)):
             yield
             return

@@ -33,7 +33,7 @@ from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport
+from p2pfl.data.specs import DataSpec, OwnExport, is_named
 from p2pfl.errors import PolicyError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
@@ -88,7 +88,7 @@ class RunOpener(Joiner):
         if self.has_external_model(agreed):
             config = bare_part(agreed, self.config, self.options.code)
             return with_words_of(replace(config, data=agreed.data), to_mapping(agreed))
-        if (self.options.without_data or self.options.dry_run) and agreed.data.source not in BUILT_IN_DATA:
+        if (self.options.without_data or self.options.dry_run) and not is_named(agreed.data.source):
             source = source or NO_FILE
         config = host_part(agreed, self.config, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)

@@ -43,7 +43,7 @@ from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.names import matches
 from p2pfl.data.rating_ids import awaits_items, nameable_items, with_items
 from p2pfl.data.schema import DataSchema, is_withheld
-from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_table
+from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, OwnExport, SiteSpec, calendar_columns, is_named, is_table
 from p2pfl.data.withheld import Values, unlisted_values, withhold
 from p2pfl.errors import require
 from p2pfl.host.status.words import counted
@@ -113,9 +113,7 @@ class SiteData:
         if tables.with_data and not (blank or self.own_course):
             require(source != NO_FILE, NEEDS_DATA)
             unused = f"--data is given, but seat {seat} has the built-in data {source!r}"
-            require(
-                source not in BUILT_IN_DATA or not self.data.source, f"{unused}; leave it out, or choose another --seat"
-            )
+            require(not is_named(source) or not self.data.source, f"{unused}; leave it out, or choose another --seat")
         setup = await asyncio.to_thread(prepared)
         if not setup.kind.trains:  # nothing is scaled or prepared together
             return replace(setup, config=settled(config, None, blank=blank))

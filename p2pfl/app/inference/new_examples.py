@@ -38,7 +38,7 @@ from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
 from p2pfl.data.rating_ids import PAIR
 from p2pfl.data.schema import FieldKind, level_of
-from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, is_table, names_function
+from p2pfl.data.specs import DataSpec, SiteSpec, is_named, is_table, names_function
 from p2pfl.data.stores.fields import Fields, Uneven, field_kind
 from p2pfl.data.tables.cells import read_grid
 from p2pfl.data.tables.column import Column
@@ -62,7 +62,7 @@ def new_examples(source: str, trained: TrainedModel) -> NewRows:
     measure = "p2pfl evaluate measures it, and p2pfl.load_run loads it in Python"
     by_row = trained.config.data.text or kind.sizes or kind.task == "tagging"
     require(not kind.vocabulary and not (kind.codes and not by_row), f"{texts}; {measure}")
-    if not path.exists() and (source in BUILT_IN_DATA or names_function(source)):
+    if not path.exists() and (is_named(source) or names_function(source)):
         try:
             found = _numbered(_loaded(source, trained).x)
         except NoLabelError:

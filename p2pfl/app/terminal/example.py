@@ -10,7 +10,7 @@ from torch import Tensor
 from p2pfl.data.dataset import Batch, Dataset, Shard
 from p2pfl.data.published.leaf import ALPHABET
 from p2pfl.data.sources import is_image_folder
-from p2pfl.data.specs import DataSpec, names_function
+from p2pfl.data.specs import DataSpec, is_of_hub, names_function
 from p2pfl.data.tokens import PADDING, open_tokenizer
 from p2pfl.host.status.words import counted
 from p2pfl.learn.tasks.task import Task
@@ -44,7 +44,9 @@ def example_lines(shard: Shard, task: Task, spec: DataSpec) -> list[str]:
 def _is_chat_file(spec: DataSpec) -> bool:
     """Whether the source has chats that can be read again. Those of a function are shown as a row of tokens."""
     is_running_text = bool(spec.text) or spec.is_plain_text or spec.source == "shakespeare"
-    return spec.task == "language" and not is_running_text and not names_function(spec.source)
+    return (
+        spec.task == "language" and not is_running_text and not (names_function(spec.source) or is_of_hub(spec.source))
+    )
 
 
 def _image_lines(spec: DataSpec, row: int) -> list[str]:

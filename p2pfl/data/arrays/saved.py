@@ -1,4 +1,4 @@
-"""Reads data sets of Hugging Face's library `datasets`: folders written by `save_to_disk`, or objects in memory."""
+"""Reads data sets of Hugging Face's library `datasets`: from the hub, from `save_to_disk`, or in memory."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.names import listed
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.unused import IMAGE_SETTINGS, file_notes, not_used
-from p2pfl.errors import ConfigError, needs_package
+from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
-__all__ = ["Arrays", "arrays_of", "is_saved", "load_saved", "saved_notes", "saved_settings"]
+__all__ = ["Arrays", "arrays_of", "is_saved", "load_from_hub", "load_saved", "saved_notes", "saved_settings"]
 
 _TESTS = ("test", "validation", "val")  # splits for testing; the first that exists is used
 
@@ -43,6 +43,26 @@ def load_saved(folder: Path) -> Any:
         return load_from_disk(str(folder))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{folder} cannot be read by datasets.load_from_disk ({error}); save it again") from error
+
+
+def load_from_hub(spec: DataSpec) -> Any:
+    """The `DatasetDict` that `hf:OWNER/NAME` or `hf:OWNER/NAME:SUBSET` names. Raises MissingPackage, ConfigError."""
+    need = f"data.source {spec.source}"
+    with needs_package(need, "datasets[vision]>=4"):
+        import datasets  # noqa: PLC0415 - optional
+    if int(datasets.__version__.partition(".")[0]) < 4:  # those can run a script that comes with the data
+        raise MissingPackage(need, pip_install("datasets[vision]>=4"))
+    name, _, subset = spec.source.removeprefix("hf:").partition(":")
+    try:
+        found = datasets.load_dataset(name, subset or None)
+    except Exception as error:  # the hub's client, Arrow and each format have errors of their own
+        cause = " ".join(str(error).split())[:300]
+        cure = "check the network and the name, which is hf:OWNER/NAME or hf:OWNER/NAME:SUBSET"
+        raise ConfigError(f"{need} cannot be loaded ({cause}); {cure}") from error
+    test = found.get("test")
+    if test is not None and hasattr(test.features.get(spec.label), "names") and test.unique(spec.label) == [-1]:
+        found["test without labels"] = found.pop("test")  # as in GLUE; a note names each unused split
+    return found
 
 
 def arrays_of(found: Any, spec: DataSpec) -> Arrays:
@@ -140,6 +160,9 @@ def _examples(
     if len(left) == 1 and type(split.features.get(left[0])).__name__ == "Image":
         images.append(_pixels(split[left[0]], len(y), spec, "the test split" if images else "the split train"))
         return images[-1].x, y
+    others = [name for name in left if type(split.features.get(name)).__name__ != "Image"]
+    if 0 < len(others) < len(left):  # before all images are decoded
+        raise ConfigError(f"data.source has images, besides {listed(others)}; list the others in data.drop")
     columns = [_numbers(split, name) for name in left]
     if len(left) == 1 and columns[0].ndim > 1:
         return columns[0], y

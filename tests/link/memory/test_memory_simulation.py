@@ -174,10 +174,11 @@ async def test_a_killed_node_stops_without_a_goodbye_and_can_return() -> None:
         serving = asyncio.create_task(hub.run())
         await asyncio.sleep(1)
         network.kill("memory:hub")
+        link = a.peer(hub.id).active
         async with Node(Storing(), transport=hub.transport, listen="hub"):
             await asyncio.sleep(0.02)
             assert serving.done()
-            assert not a.peers
+            assert a.peer(hub.id).active is not link  # its random pause before a new dial may be over already
             assert not a.peer(hub.id).has_left
             await seconds_to_store((await a.linked())[0], 1)
 

@@ -42,7 +42,7 @@ from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.row_history import UsedRows
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import BUILT_IN_DATA, DataSpec, SiteSpec, names_function
+from p2pfl.data.specs import DataSpec, SiteSpec, is_named, names_function
 from p2pfl.data.splitting.former_rows import with_former_parts, with_keys
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
@@ -236,7 +236,7 @@ def _read(
 
 def _as_before(dataset: Dataset, spec: DataSpec) -> Dataset:
     """The data of a host, in which the rows that its run has used keep their parts. Raises ConfigError."""
-    if not isinstance(spec, SiteSpec) or spec.run_folder is None or spec.source in BUILT_IN_DATA:
+    if not isinstance(spec, SiteSpec) or spec.run_folder is None or is_named(spec.source):
         return dataset
     used = stored_rows(spec.run_folder) if spec.run_folder else UsedRows.empty()
     if dataset.drawn_rows:  # they are drawn anew, and a user's last item must stay in the test
@@ -289,7 +289,7 @@ def _fit_all(
 def is_divided(config: Config[Any], data: Any) -> bool:
     """Whether a simulation has a single file for sites that will each have their own."""
     spec = config.data
-    single = "{seat}" not in spec.source and spec.source not in BUILT_IN_DATA and not names_function(spec.source)
+    single = "{seat}" not in spec.source and not is_named(spec.source) and not names_function(spec.source)
     return single and data is None and not spec.files and spec.prepare == "together"
 
 

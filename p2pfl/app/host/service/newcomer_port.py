@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from p2pfl.app.host.service.network_access import address_for_others, by_ip_address
 from p2pfl.app.host.service.process_options import ProcessOptions
-from p2pfl.data.specs import BUILT_IN_DATA
+from p2pfl.data.specs import is_named
 from p2pfl.errors import ConfigError, LinkError
 from p2pfl.journal.journal import Journal
 from p2pfl.link.address import is_loopback, parse_address
@@ -63,7 +63,7 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str
 
     `script`: whether they bring their own model. `source`: the course's `data.source`.
     """
-    data = "" if source in BUILT_IN_DATA else " --data THEIR_DATA"
+    data = "" if is_named(source) else " --data THEIR_DATA"
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
     if script:
         return [f"p2pfl.join({address!r}, model)" for address in addresses]

@@ -21,7 +21,15 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.text import name_key
 
 __all__ = [
-    "FUNCTIONS", "Expression", "blaming", "expression_of", "in_sequence", "parse", "quoted", "spline_width",
+    "FUNCTIONS",
+    "GROUPED_BINOMIAL",
+    "Expression",
+    "blaming",
+    "expression_of",
+    "in_sequence",
+    "parse",
+    "quoted",
+    "spline_width",
 ]  # fmt: skip
 
 FUNCTIONS = {
@@ -50,6 +58,7 @@ _TAKING_FACTORS = {"Eq", "NotEq", "In", "NotIn", "is_missing", "is.na", "I", "re
     "bands"
 }
 _CONSTANTS = {"true": 1.0, "false": 0.0, "null": None}
+GROUPED_BINOMIAL = "give successes and failures a row each, with the outcome 1 or 0 and their number in course.weight"
 _OF_ALL_ROWS = "it needs the rows of all sites, so get the number from the method statistics, and write"
 _INSTEAD = {
     "poly": "write x + I(x^2), which gives the same fit",
@@ -63,7 +72,7 @@ _INSTEAD = {
     "xor": "write (a) != (b)",
     "complete.cases": "write !is.na(a) & !is.na(b)",
     "difftime": "write end - start, which gives days",
-    "cbind": "give each trial a row, or name the share of successes and set course.weight",
+    "cbind": GROUPED_BINOMIAL,
     "c": "a list belongs after %in%, as in x %in% c(1, 2)",
 }
 _MAX_KNOTS, _MAX_ITEMS, _MAX_LISTED, _MAX_DERIVED = 20, 1000, 10_000, 200

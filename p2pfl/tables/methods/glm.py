@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
+from p2pfl.data.expression_syntax import GROUPED_BINOMIAL
 from p2pfl.data.names import listed
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import CourseError, require
@@ -95,6 +96,8 @@ class GlmLearner(RegressionLearner):
         label = table.columns[name]
         if family == "binomial" or label.values is not None:
             fix = ", or set course.family to 'gaussian'" * (label.as_codes().values is None)
+            if fix and self.settings.weight:
+                fix += f"; if it is a share, {GROUPED_BINOMIAL}"
             check_two_values(table, name, "logistic regression", fix or ", or use boost for more classes")
         require(
             family != "poisson" or not ((label.cells < 0) | (label.cells % 1 > 0)).any(),

@@ -50,6 +50,7 @@ from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, name
 from p2pfl.tables.methods.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
 from p2pfl.tables.methods.records import OF_DROPPED, counted, other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
+from p2pfl.tables.methods.shifted_codes import code_ranges, shift_notes
 from p2pfl.tables.methods.subset_levels import ask_levels, level_summand, take_levels
 from p2pfl.tables.methods.totals import (
     KnownTotals,
@@ -278,6 +279,7 @@ class PreparedMethod:
             return own
         amounts = [name for role, name in self._roles.items() if role not in ("label", "by")]
         counts = codings_of([each for each in enquiry.columns if each.name not in amounts], view)
+        counts |= code_ranges(enquiry, table, self.data)
         if not wanted.products:  # a regression counts them later, with its incomplete rows
             counts[OF_DROPPED] = [len(table) - len(view), persons_in(table.persons, ~kept)]
         return Summand({**own.counts, **counts}, own.reals)
@@ -382,6 +384,7 @@ class PreparedMethod:
         elif asked.stage == "counts":
             if not self.is_dealt:
                 check_coding(asked.columns, total.counts, self.data.label)
+                known.notes += shift_notes(total.counts)
             take_counts(known, total, max_pairs=0)
             rows, persons = total.counts.get(OF_DROPPED, (0, 0))
             why = ("a cell is missing", "data.missing") if self.data.missing == "drop" else ("the label is missing", "")

@@ -167,18 +167,26 @@ def compare_groups(column: ColumnStatistics, rows: Sequence[int], *, weighted: b
         shares = [count / size if isinstance(count, int) else None for count, size in counts]
         shares = part.shares[1 : 1 + len(rows)] if weighted else shares
         part.difference = _difference([None if share is None else (share, share * (1 - share)) for share in shares])
-    if len(rows) != 2 or weighted:
+    if len(rows) != 2 or weighted or not all(rows):
         return
     weighed, rest = [], list(rows)
     for part in column.parts:
         first, second = part.counts[1:3]
-        if isinstance(first, int) and isinstance(second, int) and first and second:
-            part.evidence = math.log(second * rows[0] / (first * rows[1]))
+        if isinstance(first, int) and isinstance(second, int) and (first or second):
+            part.evidence = _evidence(first, second, rows)[0]
             weighed.append((first, second))
             rest = [rest[0] - first, rest[1] - second]
-    weighed += [(rest[0], rest[1])] if all(rest) else []  # all other parts count as one
-    terms = ((b / rows[1] - a / rows[0]) * math.log(b * rows[0] / (a * rows[1])) for a, b in weighed)
-    column.information_value = math.fsum(terms) if weighed else None
+    weighed += [(rest[0], rest[1])] if any(rest) else []  # all other parts count as one
+    is_known = any(part.evidence is not None for part in column.parts)
+    column.information_value = math.fsum(_evidence(*each, rows)[1] for each in weighed) if is_known else None
+
+
+def _evidence(first: float, second: float, rows: Sequence[int]) -> tuple[float, float]:
+    """The weight of evidence of a part, and its term of the information value."""
+    if not (first and second):  # half a row more of each keeps the weight finite
+        first, second = first + 0.5, second + 0.5
+    weight = math.log(second * rows[0] / (first * rows[1]))
+    return weight, (second / rows[1] - first / rows[0]) * weight
 
 
 def _difference(groups: Sequence[tuple[float, float] | None]) -> float | None:

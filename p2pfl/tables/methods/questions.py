@@ -94,6 +94,8 @@ class Enquiry(Struct, kw_only=True):
     """Whether the stage `products` also counts the values between the powers of two."""
     weight_units: tuple[_Unit, _Unit] | None = None
     """With course.weight: the units in which weights and their loads are counted; see weighing.py."""
+    code_ranges: bool = False
+    """Whether the stage `counts` has those of shifted_codes.py."""
 
     @property
     def size(self) -> int:
@@ -137,6 +139,8 @@ class SiteNames(Struct, kw_only=True):
     """The columns that the expressions of the course read."""
     whole: list[NamedColumn] | None = None
     """With a subset: the columns of categories as it would name them without one; see subset_levels.py."""
+    code_ranges: bool = False
+    """Whether it knows the counts of shifted_codes.py. Earlier releases do not."""
 
 
 def names_of(
@@ -163,7 +167,9 @@ def names_of(
     inputs = () if table.inputs is None or named == [] else table.inputs.described(least)
     categories = [each.name for each in columns if each.kind == "categories" and each.name in agreed]
     whole = None if table.whole is None else _in_whole(table.whole, categories, least)
-    return SiteNames(min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs, whole=whole)
+    return SiteNames(
+        min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs, whole=whole, code_ranges=True
+    )
 
 
 def _in_whole(whole: SiteTable, names: list[str], least: int) -> list[NamedColumn]:

@@ -49,6 +49,7 @@ from p2pfl.tables.methods.questions import (
 )
 from p2pfl.tables.methods.records import other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
+from p2pfl.tables.methods.shifted_codes import code_ranges, shift_notes
 from p2pfl.tables.methods.subset_levels import ask_levels, level_summand, take_levels
 from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
 from p2pfl.tables.methods.weighing import (
@@ -145,6 +146,7 @@ class Describing:
         if asked.stage == "levels":
             return level_summand(asked, positive_rows(table, weight))
         own = (screening_summand if asked.stage in SCREENING else summand_of)(asked, positive_rows(table, weight), by)
+        own = Summand({**own.counts, **code_ranges(asked, table, self.data)}, own.reals)
         if not weight:
             return own
         more = weighted_summand(asked, table, by, weight)
@@ -195,6 +197,7 @@ class Describing:
             take_screening(known, total)
         elif asked.stage == "counts":
             take_counts(known, total, self.settings.by, max_pairs=0 if self.settings.weight else _MAX_PAIRS)
+            known.notes += () if self.is_dealt else shift_notes(total.counts)
         elif asked.stage == "products":
             take_products(known, total)
             if self.settings.weight:

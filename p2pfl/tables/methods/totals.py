@@ -106,6 +106,7 @@ def take_names(
     sites, asked = [decoded(each, SiteNames) for each in told], state.asked
     state.site_count, asked.stage = len(sites), "counts"
     asked.graded = asked.octaves = all(site.graded for site in sites)
+    asked.code_ranges = all(site.code_ranges for site in sites)
     if (least := max(site.min_rows for site in sites)) > max(1, asked.min_rows):
         asked.min_rows = least
         state.notes.append(f"the policy of a site raises min_rows to {least}")

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import JournalError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.link.base import HasAllowList
 from p2pfl.node.naming import short_address
@@ -21,7 +22,6 @@ NEEDS_A_LIST = (
     'the policy has require = "secure-sum", but this host cannot tell peers from nodes of the leader; give every host '
     "the addresses of all in --peers, or their ids in --allow"
 )
-_KEPT = "lost-hosts"  # in the journal
 _DIAL_SECONDS = 3.0  # a sum waits so long for an address that may never answer; the dial goes on
 
 
@@ -55,7 +55,7 @@ class HostCensus:
         self._gone = gone
         self._allowing = self.node.transport if isinstance(self.node.transport, HasAllowList) else None
         self._sought: set[str] = set()  # the unknown ids for which the addresses were dialled again
-        kept = None if journal is None else journal.kept(_KEPT)
+        kept = None if journal is None else journal.kept(JournalEntry.LOST_HOSTS)
         # Stored, so that a restart does not wait for them again.
         self._lost = set() if kept is None else set(str(kept["hosts"]).split())
 
@@ -147,4 +147,4 @@ class HostCensus:
         self._lost = lost
         if self._journal is not None:
             with suppress(JournalError):  # the pledge of this sum reports the disk
-                await self._journal.keep(_KEPT, {"hosts": " ".join(sorted(lost))})
+                await self._journal.keep(JournalEntry.LOST_HOSTS, {"hosts": " ".join(sorted(lost))})

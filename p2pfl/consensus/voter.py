@@ -10,10 +10,11 @@ import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
+from p2pfl.journal.entries import JournalEntry
 
 __all__ = ["VOTE", "Refusal", "Voter"]
 
-VOTE = "vote"
+VOTE = JournalEntry.VOTE
 """The name of a voter's state in its journal."""
 _NOBODY = -1
 _MAX_TERMS_AHEAD = 1_000_000

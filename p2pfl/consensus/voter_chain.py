@@ -15,12 +15,12 @@ import msgspec
 
 from p2pfl.consensus.quorums import Verify, is_certified, majority
 from p2pfl.journal.certificate import Certificate
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.link.base import Transport, random_name
 
 __all__ = ["VoterChain", "VoterChange", "chained_name"]
 
-_KEPT = "voter-chain"  # in the journal
 _NAME_BYTES = 9  # releases without a chain drew 8
 _CHAINED = re.compile(r"[0-9a-f]{18}\b")
 
@@ -92,10 +92,10 @@ class VoterChain:
 
     async def save(self, journal: Journal) -> None:
         """Raises JournalError."""
-        await journal.keep(_KEPT, {"chain": msgspec.json.encode(self).decode()})
+        await journal.keep(JournalEntry.VOTER_CHAIN, {"chain": msgspec.json.encode(self).decode()})
 
     @classmethod
     def saved(cls, journal: Journal | None, rounds: int) -> VoterChain:
         """The chain of a member with so many rounds. Without an intact file, it begins after them."""
-        kept = None if journal is None else journal.kept(_KEPT)
+        kept = None if journal is None else journal.kept(JournalEntry.VOTER_CHAIN)
         return cls(since=rounds) if kept is None else msgspec.json.decode(str(kept["chain"]), type=cls)

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from p2pfl.errors import JournalError
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.disk import Disk, Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.held import HELD_FILE, HeldFiles, array_key
 from p2pfl.journal.ledger import Ledger
 from p2pfl.journal.state import State, dumped, parse
@@ -32,8 +33,8 @@ __all__ = ["Commit", "Journal"]
 _ROUND = re.compile(r"round-(\d{6,})\.safetensors")
 _KEPT = re.compile(r"kept-(.+?)(\.twin)?\.safetensors")
 _GENERATIONS = 2  # number of states to keep, in case the last one is damaged
-_PROMISES = ("vote", "secagg", "secagg-earlier")  # of a voter and of a member of sums
-_WITH_TWINS = (*_PROMISES, "update")
+_PROMISES = (JournalEntry.VOTE, JournalEntry.SECAGG, JournalEntry.SECAGG_EARLIER)  # of a voter and of a member of sums
+_WITH_TWINS = (*_PROMISES, JournalEntry.UPDATE)
 _MODEL = "params"
 
 
@@ -58,7 +59,7 @@ class Journal:
         self._disk = disk
         self._ledger = ledger
         self._turn = asyncio.Lock()  # writes happen one after the other, so that the last one stays
-        self._twins = {name: self._twins_of(name) for name in _WITH_TWINS}
+        self._twins: dict[str, TwinFiles] = {name: self._twins_of(name) for name in _WITH_TWINS}
         self._models: deque[str] = deque(maxlen=_GENERATIONS)  # the held arrays that the files of rounds name
         self.held = HeldFiles(disk, self._skipped)
         self.held.pinned = self._models

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from p2pfl.data.graphs.neighbour_sums import FEWEST_TERMS, ForeignSums, NeighbourTerms
 from p2pfl.errors import CourseError, LinkError, RemoteProtocolError, RemoteUnready
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -38,7 +39,7 @@ __all__ = ["ADDER", "ListNodes", "NeighbourSite", "NodePage", "NodeSumsTaken", "
 
 ADDER = 0
 """The seat that adds."""
-_TOPIC, _RECEIVED, _SERVED = "neighbours", "neighbour-sums", "neighbours-served"
+_TOPIC = "neighbours"
 _PAGE, _NUMBERS = 1 << 11, 1 << 14  # ids in a page, and numbers in a sum: each fits into the head of a message
 _RETRY_SECONDS = 0.2
 
@@ -101,7 +102,7 @@ class NeighbourSite:
         rules = SumRules(lambda peer_id: node.members.seat_of(peer_id) == ADDER, self._check, floors)
         contributor = Contributor(journal.run, _TOPIC, node.transport.signer, rules, self._answer)
         contributor.remember_in(journal, terms.digest())
-        if (kept := journal.intact(_RECEIVED)) is not None:
+        if (kept := journal.intact(JournalEntry.NEIGHBOUR_SUMS)) is not None:
             self._found = ForeignSums(*(torch.as_tensor(kept[name]) for name in ForeignSums._fields))
             self._complete.set()
         contributor.serve(node)
@@ -159,7 +160,7 @@ class NeighbourSite:
             self._next += _PAGE
         ids = () if self._complete.is_set() else tuple(self._terms.wanted[self._next : self._next + _PAGE].tolist())
         if not ids and not self._complete.is_set():
-            await self._journal.keep(_RECEIVED, self._found._asdict())
+            await self._journal.keep(JournalEntry.NEIGHBOUR_SUMS, self._found._asdict())
             self._complete.set()
         return NodePage(self._page, ids)
 
@@ -189,7 +190,7 @@ async def serve_sites(
 
     `own`: the role of this node, if it has nodes too.
     """
-    if journal.intact(_SERVED) is not None:
+    if journal.intact(JournalEntry.NEIGHBOURS_SERVED) is not None:
         return
     ids = [peer.id for peer in await node.meet(seat for seat in holders if seat != ADDER)]
     adder = SumAdder(node, journal.run, _TOPIC, [*ids, *[node.id] * (own is not None)], masked=True)
@@ -219,4 +220,4 @@ async def serve_sites(
             given = tuple(each for each, count in zip(page.ids, counts, strict=True) if count >= FEWEST_TERMS)
             for at, start in product(range(0, len(given), step), range(0, width, _NUMBERS)):
                 await added(_NodeQuestion(seat, page.page, given[at : at + step], start, min(width, start + _NUMBERS)))
-    await journal.keep(_SERVED, {"sites": len(holders)})
+    await journal.keep(JournalEntry.NEIGHBOURS_SERVED, {"sites": len(holders)})

@@ -30,6 +30,7 @@ from typing import Literal
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import CourseError, ImpossibleValue, LinkError, RemoteError, RemoteProtocolError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
@@ -51,7 +52,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["PUSHSUM", "Give", "MassLost", "OfferResult", "PushSumNode", "PushsumSettings", "Receipt"]
 
-_PURSE = "purse"
 _LEAST_WEIGHT = 1e-3  # with less weight, x / w is meaningless, and a step would move it by a multiple of itself
 _ROUNDING = 1e-6
 _ROUNDS_KEPT = 8  # shares that are at most so many rounds ahead wait for their round; others count at once
@@ -116,7 +116,7 @@ class PushSumNode(OwnPace):
     """A node of push-sum. It has finished when it neither sends nor accepts shares."""
 
     _settings: PushsumSettings
-    _kept_as = _PURSE
+    _kept_as = JournalEntry.PURSE
 
     def __init__(
         self,
@@ -140,7 +140,7 @@ class PushSumNode(OwnPace):
         self._outdated: set[int] = set()  # receivers with an older release, which refuse shares of repeated rounds
         self._leaving = False
         self._through = asyncio.Event()
-        if journal is not None and journal.last() is None and (kept := journal.kept(_PURSE)) is not None:
+        if journal is not None and journal.last() is None and (kept := journal.kept(JournalEntry.PURSE)) is not None:
             self.resume(kept)
 
     # -- the life of a node ----------------------------------------------------------------------------------------
@@ -392,7 +392,7 @@ class PushSumNode(OwnPace):
         if self.purse.weight:
             node.emit(MassLost(self._round, self.purse.weight, "this node leaves, and no neighbour accepted its mass"))
             self.purse.forfeit(self.purse.weight, self.purse.value)
-        await self._durable.keep(node, _PURSE, self.state())  # a restart must not bring the mass back
+        await self._durable.keep(node, JournalEntry.PURSE, self.state())  # a restart must not bring the mass back
 
     # -- handlers --------------------------------------------------------------------------------------------------
 
@@ -416,7 +416,7 @@ class PushSumNode(OwnPace):
             self.purse.merge()
             self._heard[sender] = share
         if self._durable.journal is not None:  # otherwise we might forget a share that its sender has already given up
-            await self._durable.keep(peer.node, _PURSE, self.state())
+            await self._durable.keep(peer.node, JournalEntry.PURSE, self.state())
         peer.node.notify_change()
         return Receipt(OfferResult.TAKEN if taken else OfferResult.AGAIN)
 

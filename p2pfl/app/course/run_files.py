@@ -8,6 +8,7 @@ import msgspec
 
 from p2pfl.atomic import whole_file
 from p2pfl.errors import ConfigError, JournalError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.sent_files import SENT
 from p2pfl.learn.training.per_seat import HostTrain
 
@@ -35,7 +36,7 @@ SEATS, SEAL = "seats.safetensors", "course.seal"
 STATUS = "status.json"
 EXPORT, HOSTS = "export", "hosts.json"
 MARKS = ("run.json", "run-copy.json")
-FIRST_LAYOUT = "first-layout"
+FIRST_LAYOUT = JournalEntry.FIRST_LAYOUT
 """The entry of the journal with the names and shapes of a model that the sites' own code has."""
 COMMON_MODEL = "common_model"
 """The entry of report.json that is false if the nodes end with personal models, with parts of one, or with none."""

@@ -11,11 +11,10 @@ import numpy as np
 
 from p2pfl.data.row_history import UsedRows
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 
 __all__ = ["store_rows", "stored_rows"]
-
-_ROWS = "rows"  # the entry of the journal
 
 
 def stored_rows(folder: str | Path) -> UsedRows:
@@ -23,7 +22,7 @@ def stored_rows(folder: str | Path) -> UsedRows:
 
     A node reports such damage when it opens the run.
     """
-    kept = Journal(Folder(Path(folder)), "").kept(_ROWS)
+    kept = Journal(Folder(Path(folder)), "").kept(JournalEntry.ROWS)
     if kept is None:
         return UsedRows.empty()
     return UsedRows(np.asarray(kept["keys"]), np.asarray(kept["uses"]), np.asarray(kept["gone"]))
@@ -31,4 +30,4 @@ def stored_rows(folder: str | Path) -> UsedRows:
 
 async def store_rows(journal: Journal, rows: UsedRows) -> None:
     """See `stored_rows`. Raises JournalError."""
-    await journal.keep(_ROWS, {"keys": rows.keys, "uses": rows.uses, "gone": rows.gone})
+    await journal.keep(JournalEntry.ROWS, {"keys": rows.keys, "uses": rows.uses, "gone": rows.gone})

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from p2pfl.app.course.building.setup import Setup
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
 from p2pfl.rounds.algorithm import as_tensor
 
 __all__ = ["follow_growth"]
 
-_SHAPES = "shapes"
 _PRIVATE_PART = "kept"  # ends its name in the state of a client; see `Partial`
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -27,11 +27,11 @@ async def follow_growth(journal: Journal, setup: Setup, seat: int) -> None:
     """Record the shapes of a site's model, and let its journal fit older states to them. Raises JournalError."""
     if setup.variants is None or setup.dataset.items is None or seat not in setup.shards:
         return
-    variant, kept = setup.variants[seat], journal.kept(_SHAPES)
+    variant, kept = setup.variants[seat], journal.kept(JournalEntry.SHAPES)
     now = {entry.name: tuple(entry.shape) for entry in variant.model.layout.entries}
-    earlier = [] if kept is None else msgspec.json.decode(str(kept[_SHAPES]), type=list[dict[str, tuple[int, ...]]])
+    earlier = [] if kept is None else msgspec.json.decode(str(kept["shapes"]), type=list[dict[str, tuple[int, ...]]])
     if now not in earlier:
-        await journal.keep(_SHAPES, {_SHAPES: msgspec.json.encode([*earlier, now]).decode()})
+        await journal.keep(JournalEntry.SHAPES, {"shapes": msgspec.json.encode([*earlier, now]).decode()})
     general = None if setup.config.shape.flow == "peers" else variant.variety.general.layout.numel
     journal.adapt = _Growth([each for each in earlier if each != now], now, variant.variety.shared.names, general)
 

@@ -11,11 +11,10 @@ from typing import Literal, Self
 import msgspec
 
 from p2pfl.data.schema import DataSchema
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 
 __all__ = ["Agreement"]
-
-_KEPT = "agreement"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,9 +28,9 @@ class Agreement:
     @classmethod
     def of(cls, journal: Journal) -> Self | None:
         """Read the agreement; None for a run that an older p2pfl began, and where every host has columns of its own."""
-        kept = journal.kept(_KEPT)
-        return None if kept is None else msgspec.json.decode(str(kept[_KEPT]), type=cls)
+        kept = journal.kept(JournalEntry.AGREEMENT)
+        return None if kept is None else msgspec.json.decode(str(kept["agreement"]), type=cls)
 
     async def keep(self, journal: Journal) -> None:
         """Store the agreement in the journal of the run."""
-        await journal.keep(_KEPT, {_KEPT: msgspec.json.encode(self).decode()})
+        await journal.keep(JournalEntry.AGREEMENT, {"agreement": msgspec.json.encode(self).decode()})

@@ -21,6 +21,7 @@ from p2pfl.group.status.watching import GROUP_EPSILON, GROUP_STATUS
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
 from p2pfl.host.status.status_file import aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 
 __all__ = ["FolderStatus", "group_result", "group_status"]
@@ -110,7 +111,7 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     status = _unjoined()
     state = run.state()
     journal = Journal(Folder(places_in(run.home)[-1]), run="")
-    seat = journal.kept("seat")
+    seat = journal.kept(JournalEntry.SEAT)
     if seat is None and (journal.damage or state.version):
         file = Path(journal.place, "kept-seat.safetensors")
         raise JournalError(f"{file} is missing or damaged; ask another member for the status")

@@ -12,6 +12,7 @@ from contextlib import suppress
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.host_census import HostCensus
 from p2pfl.errors import LinkError, PolicyError, RemoteError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.peer import Peer
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS, KnownHosts
@@ -22,7 +23,6 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["AllSitesRule", "DemandAllSites", "DemandAnswer"]
 
-_KEPT = "all-sites"  # in the journal
 _ANSWER_SECONDS = 10.0  # for a dial and a write; a frozen host must not keep the others from being asked
 _RETRY_SECONDS = 1.0
 
@@ -43,7 +43,7 @@ class AllSitesRule:
 
     def __init__(self, census: HostCensus, journal: Journal | None, *, demands: bool) -> None:
         """`demands`: whether this site's own policy has the rule. Raises JournalError."""
-        self.binds = demands or (journal is not None and journal.intact(_KEPT) is not None)
+        self.binds = demands or (journal is not None and journal.intact(JournalEntry.ALL_SITES) is not None)
         self.census = census
         self._journal = journal
         self._demands = demands
@@ -73,7 +73,7 @@ class AllSitesRule:
         """Follow the rule from now on, also after a restart. Raises JournalError."""
         self.binds = True
         if self._journal is not None:
-            await self._journal.keep(_KEPT, {"host": demander.id})
+            await self._journal.keep(JournalEntry.ALL_SITES, {"host": demander.id})
 
     async def run(self, consensus: ConsensusDriver) -> None:
         """Bind each host that appears, until this is cancelled. Raises PolicyError."""

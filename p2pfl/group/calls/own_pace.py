@@ -9,14 +9,13 @@ import msgspec
 
 from p2pfl.errors import JournalError
 from p2pfl.group.calls.identity import CallId
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.waits.lateness import FIRST_SECONDS, MemberPace, allowed_seconds
 
 __all__ = ["WorkTimer"]
 
 log = logging.getLogger(__name__)
-
-_KEPT = "own-pace"  # in the journal
 
 
 class WorkTimer:
@@ -33,7 +32,7 @@ class WorkTimer:
         self._call_began = self._clock()
         self._before_join = 0.0  # seconds of work that belong to the next call with a tree
         self._was_overdue = False  # when the last call began
-        kept = None if journal is None else journal.kept(_KEPT)
+        kept = None if journal is None else journal.kept(JournalEntry.OWN_PACE)
         self._pace = MemberPace() if kept is None else msgspec.json.decode(str(kept["pace"]), type=MemberPace)
         self._saved = self._pace
         self._is_unsaved = asyncio.Event()
@@ -79,7 +78,7 @@ class WorkTimer:
             self._is_unsaved.clear()
             pace = self._pace
             try:
-                await self._journal.keep(_KEPT, {"pace": msgspec.json.encode(pace).decode()})
+                await self._journal.keep(JournalEntry.OWN_PACE, {"pace": msgspec.json.encode(pace).decode()})
                 self._saved = pace
             except JournalError as error:  # the next call tries again, and a sum reports the disk
                 log.info("this member's pace is not saved: %s", error)

@@ -7,14 +7,13 @@ import logging
 import msgspec
 
 from p2pfl.errors import JournalError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.sums.outliers import Peaks
 
 __all__ = ["OutlierScale"]
 
 log = logging.getLogger(__name__)
-
-_KEPT = "outlier-scale"  # in the journal
 
 
 class OutlierScale:
@@ -23,7 +22,7 @@ class OutlierScale:
     def __init__(self, journal: Journal | None, loop: str) -> None:
         self._journal = journal
         self._loop = loop
-        kept = None if journal is None else journal.kept(_KEPT)
+        kept = None if journal is None else journal.kept(JournalEntry.OUTLIER_SCALE)
         self._saved = str(kept["peaks"]) if kept is not None and kept["loop"] == loop else "[{},{},{}]"
         self._peaks = msgspec.json.decode(self._saved, type=tuple[Peaks, Peaks, Peaks])
         self.for_skipping, self.of_others, self.of_means = self._peaks  # the last two are for the warning
@@ -34,7 +33,7 @@ class OutlierScale:
         if self._journal is None or peaks == self._saved:
             return
         try:
-            await self._journal.keep(_KEPT, {"loop": self._loop, "peaks": peaks})
+            await self._journal.keep(JournalEntry.OUTLIER_SCALE, {"loop": self._loop, "peaks": peaks})
             self._saved = peaks
         except JournalError as error:  # the next round tries again, and a sum reports the disk
             log.info("the scale of outliers is not saved: %s", error)

@@ -12,6 +12,7 @@ from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import ConfigError, JournalError, LinkError, RemoteError, require
 from p2pfl.group.member.index_table import MOST_INDEXES, IndexClaim, IndexTable, marks_of
 from p2pfl.group.member.site import GroupSite
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.node.events import Trouble
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by, wait_while
@@ -20,7 +21,6 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["ClaimIndex", "IndexKeeper", "IndexesTold", "ListDiffers", "OwnIndex", "RunGrown"]
 
-_KEPT = "indexes"  # in the journal
 _RETRY_SECONDS = 5.0
 _TOO_EARLY = "group.index and group.size are known once this host is a member; call `group.ready()` first"
 
@@ -74,7 +74,7 @@ class OwnIndex:
     def __init__(self, site: GroupSite) -> None:
         self._site = site
         self._journal = site.run.journal_of_pledges("")
-        kept = None if self._journal is None else self._journal.kept(_KEPT)
+        kept = None if self._journal is None else self._journal.kept(JournalEntry.INDEXES)
         self.table = IndexTable.parse("" if kept is None else str(kept["table"]))
         """The last committed one."""
         self.hosts: HostList | None = None
@@ -155,7 +155,7 @@ class OwnIndex:
         if self._journal is not None and is_own and table != self._saved:
             self._saved = table
             with suppress(JournalError):  # the vote has the table too, and reports the disk
-                await self._journal.keep(_KEPT, {"table": str(table)})
+                await self._journal.keep(JournalEntry.INDEXES, {"table": str(table)})
 
     def compare_list(self) -> None:
         """A list of one address only names a place to meet."""

@@ -27,6 +27,7 @@ from p2pfl.group.member.dialling import stored_addresses
 from p2pfl.group.member.gone_hosts import GoneHosts
 from p2pfl.group.member.older_models import OlderModels, drop_older_models, member_disk, older_models_in
 from p2pfl.journal.disk import Disk, Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
 from p2pfl.journal.writable import check_writable, remedy_for
@@ -37,11 +38,7 @@ __all__ = ["RESTORE", "GroupSeat", "KeptRun", "ProgramEnd", "home_in", "last_sta
 log = logging.getLogger(__name__)
 
 RESTORE = "restore this folder from a backup, or begin a new run with another name in run="
-_SEAT = "seat"  # in the journal
-_LEFT = "left"
-_RETURNED = "returned-hosts"
-_DISCARDED = "discarded"
-_PLEDGES = ("secagg", "secagg-earlier")
+_PLEDGES = (JournalEntry.SECAGG, JournalEntry.SECAGG_EARLIER)
 _SHOWN = 40  # characters of a run's name in that of its folder
 
 
@@ -114,7 +111,9 @@ class KeptRun:
         if returned != self.gone_hosts.returned:
             self.gone_hosts.returned = returned
             if self.home is not None:
-                await Journal(member_disk(self.home), "").keep(_RETURNED, {"hosts": _encoded(returned)})
+                await Journal(member_disk(self.home), "").keep(
+                    JournalEntry.RETURNED_HOSTS, {"hosts": _encoded(returned)}
+                )
 
     @contextmanager
     def _advising(self) -> Iterator[None]:
@@ -135,7 +134,7 @@ class KeptRun:
     def _present_place(self, home: Path) -> Path:
         places = places_in(home)
         if (kept := _kept_seat(places[-1])) is not None:
-            returned = _hosts_in(self._opened(Folder(home), "").kept(_RETURNED) or {}, "hosts")
+            returned = _hosts_in(self._opened(Folder(home), "").kept(JournalEntry.RETURNED_HOSTS) or {}, "hosts")
             self.gone_hosts = gone = GoneHosts(self.gone_hosts.given, kept.gone, kept.heard_gone, returned)
             if gone.given - gone.known:
                 gone.check([*self._listed, *stored_addresses(Folder(places[-1]))])
@@ -202,7 +201,7 @@ class KeptRun:
                 await Folder(self.home).delete(model.path.name)
         if (journal := self.journal(seat.run)) is not None:
             hosts = {"gone": _encoded(gone.declared), "heard_gone": _encoded(gone.heard)}
-            await journal.keep(_SEAT, {**seat._asdict(), "id": node_id, "masked": int(is_masked), **hosts})
+            await journal.keep(JournalEntry.SEAT, {**seat._asdict(), "id": node_id, "masked": int(is_masked), **hosts})
 
     # -- the runs that this one replaces -----------------------------------------------------------------------------
 
@@ -238,10 +237,10 @@ class KeptRun:
         journal = self.journal("")
         if journal is None:
             return True
-        stages = str((journal.kept(_DISCARDED) or {}).get("stages", "")).split()
+        stages = str((journal.kept(JournalEntry.DISCARDED) or {}).get("stages", "")).split()
         if str(stage) in stages:
             return False
-        await journal.keep(_DISCARDED, {"stages": " ".join([*stages, str(stage)])})
+        await journal.keep(JournalEntry.DISCARDED, {"stages": " ".join([*stages, str(stage)])})
         return True
 
     # -- the end -----------------------------------------------------------------------------------------------------
@@ -256,7 +255,7 @@ class KeptRun:
         if (journal := self.journal("")) is not None:
             loops = msgspec.json.encode(program_end.loops).decode()
             stayers = " ".join(program_end.stayers)
-            await journal.keep(_LEFT, {"version": program_end.version, "loops": loops, "stayers": stayers})
+            await journal.keep(JournalEntry.LEFT, {"version": program_end.version, "loops": loops, "stayers": stayers})
 
 
 def home_in(folder: Path, name: str) -> Path:
@@ -280,7 +279,7 @@ def last_state(places: Sequence[Path]) -> GroupState:
 
 def program_end_in(journal: Journal) -> ProgramEnd | None:
     """The last one that was stored."""
-    if (left := journal.kept(_LEFT)) is None:
+    if (left := journal.kept(JournalEntry.LEFT)) is None:
         return None
     loops = msgspec.json.decode(str(left.get("loops", "{}")), type=dict[int, LoopEnd])
     return ProgramEnd(int(left["version"]), loops, tuple(str(left.get("stayers", "")).split()))
@@ -289,7 +288,7 @@ def program_end_in(journal: Journal) -> ProgramEnd | None:
 def places_in(home: Path) -> list[Path]:
     """The folders with the votes of a run and of those that have replaced it, the oldest first."""
     later = (home / f"after-loss-{number}" for number in count(1))
-    return [home, *takewhile(lambda place: _has_any(place, _SEAT, VOTE), later)]
+    return [home, *takewhile(lambda place: _has_any(place, JournalEntry.SEAT, VOTE), later)]
 
 
 def _has_any(place: Path, *names: str) -> bool:
@@ -322,7 +321,7 @@ def _intact(place: Path, name: str, *later: str) -> State | None:
 
 
 def _vote_in(place: Path) -> State | None:
-    return _intact(place, VOTE, _LEFT, _DISCARDED, *_PLEDGES)
+    return _intact(place, VOTE, JournalEntry.LEFT, JournalEntry.DISCARDED, *_PLEDGES)
 
 
 class _KeptSeat(NamedTuple):
@@ -334,7 +333,7 @@ class _KeptSeat(NamedTuple):
 
 
 def _kept_seat(place: Path) -> _KeptSeat | None:
-    kept = _intact(place, _SEAT, VOTE)
+    kept = _intact(place, JournalEntry.SEAT, VOTE)
     if kept is None:
         return None
     seat = GroupSeat(str(kept["run"]), int(kept["seat"]), str(kept["founder"]))

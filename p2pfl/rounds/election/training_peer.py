@@ -42,6 +42,7 @@ from p2pfl.errors import (
     RequestOutdated,
 )
 from p2pfl.journal.certificate import Certificate
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.node.events import AggregationFailed, RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -84,7 +85,6 @@ from p2pfl.wire.tensor import Tensors, schema_bytes
 
 __all__ = ["ROLES", "TrainingPeer"]
 
-_VOTE = "vote"
 _MODELS_IN_A_TENSOR = 64  # the most that a peer's manifest can make this node accept
 _FLOAT_BYTES = 4
 _OPEN_MEMBERS = 8  # assumed for an open course, since its peers choose their way to add before they know each other
@@ -166,7 +166,7 @@ class TrainingPeer:
     def _vote(self) -> RoleState | None:
         """The saved vote. Raises JournalError if it is damaged: a voter that may have forgotten it must not vote."""
         try:
-            return None if self._durable.journal is None else self._durable.journal.intact(_VOTE)
+            return None if self._durable.journal is None else self._durable.journal.intact(JournalEntry.VOTE)
         except JournalError as error:
             raise JournalError(
                 f"the saved vote of this node in run {self._run} is damaged ({error}), so it must not vote in this "
@@ -175,7 +175,7 @@ class TrainingPeer:
 
     async def _keep_vote(self, vote: Mapping[str, int | str]) -> None:
         if self._durable.journal is not None:
-            await self._durable.journal.keep(_VOTE, vote)
+            await self._durable.journal.keep(JournalEntry.VOTE, vote)
 
     @property
     def _has_large_means(self) -> bool:

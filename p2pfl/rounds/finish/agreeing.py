@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.learn.params import is_finite
 from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
@@ -40,8 +41,6 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Agreeing", "FetchAgreed", "FetchLastModel", "GatherMean", "MeanOfModels", "StanceTold"]
-
-_KEPT = "agreed"  # the name under which the journal keeps the result
 
 
 class StanceTold(Message, reveals=Reveals.NOTHING):
@@ -127,7 +126,7 @@ class Agreeing:
         self._judge = None if self._own is None else Plausibility(own, self._robust.byzantine, loss)
         self._tree = WaveTree(node.id)
         journal = self._durable.journal
-        if journal is not None and (kept := journal.kept(_KEPT)) is not None:
+        if journal is not None and (kept := journal.kept(JournalEntry.AGREED)) is not None:
             mean = _Mean(as_tensor(kept["params"]), int(kept["members"]))
             self._result = await self._rank(mean), mean
         node.spawn(self._tell(node))
@@ -309,7 +308,7 @@ class Agreeing:
     async def _take(self, node: Node, mean: _Mean) -> None:
         """Take a result, as the others get it. It is saved before any of them hears of it."""
         mean = _Mean(await offload(self._parts.numel, self._parts.rounded, mean.vector), mean.members)
-        await self._durable.keep(node, _KEPT, {"params": mean.vector, "members": mean.members})
+        await self._durable.keep(node, JournalEntry.AGREED, {"params": mean.vector, "members": mean.members})
         self._result = await self._rank(mean), mean
 
     async def _rank(self, mean: _Mean) -> Rank:

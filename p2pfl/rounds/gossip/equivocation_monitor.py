@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, ImpossibleValue, JournalError, LinkError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
@@ -23,7 +24,6 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["Convict", "Equivocated", "EquivocationMonitor", "Stated", "Withheld"]
 
-_NAME = "pledge"  # in the journal
 _MAX_STATEMENTS = 128  # per message; verifying them takes 10 ms
 _MAX_DUE = 4096  # for one slow neighbour; older ones are dropped
 _LARGE = 1 << 20  # hashing so many bytes takes a millisecond
@@ -155,7 +155,7 @@ class EquivocationMonitor:
             reason = "a different model for this round, or a model for a later round, was signed before the restart"
         elif pledge != self._pledge and self._journal is not None:
             try:
-                await self._journal.keep(_NAME, pledge.state())
+                await self._journal.keep(JournalEntry.PLEDGE, pledge.state())
             except JournalError as error:
                 reason = str(error)
         if reason:
@@ -219,7 +219,7 @@ class EquivocationMonitor:
 def _pledged(journal: Journal | None) -> Pledge | None:
     """The pledge from before a restart. None if it is damaged, because anything may have been stated then."""
     try:
-        kept = None if journal is None else journal.intact(_NAME)
+        kept = None if journal is None else journal.intact(JournalEntry.PLEDGE)
         return Pledge() if kept is None else Pledge.restored(kept)
     except JournalError:
         return None

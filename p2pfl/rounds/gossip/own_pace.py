@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue, LinkClosed
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import RoundEnded, RoundStarted, Trouble
@@ -221,7 +222,7 @@ class _TimedRounds(NeighbourRounds):
 class OwnPace(Gossiping):
     """A node that never waits for others within a round, and repeats its last round until all nodes have finished."""
 
-    _kept_as = "repeated"
+    _kept_as = JournalEntry.REPEATED
     """The name under which the journal keeps the state after a repetition."""
 
     _at_own_pace = True

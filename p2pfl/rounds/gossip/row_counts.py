@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from p2pfl.errors import ImpossibleValue, LinkClosed
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -33,8 +34,6 @@ __all__ = ["MOST_ROWS", "RowCount", "RowCounts"]
 
 MOST_ROWS = 1 << 53
 """A float holds every count up to this."""
-_KEPT = "row-count"  # the name under which the journal keeps the own count; only a training tells it
-_FORMER = "rows"  # its name up to 0.7.0, which a host with a table of its own uses for the hashes of its rows
 
 
 class RowCount(Message, reveals=Reveals.ROW_COUNTS):
@@ -54,7 +53,8 @@ class RowCounts:
     def __init__(self, context: SeatContext, neighbors: Callable[[], Collection[int]], *, in_step: bool) -> None:
         """`neighbors` gives the seats of the present neighbours. `in_step`: the node mixes all of them in a round."""
         journal = context.journal
-        kept = {} if journal is None else journal.kept(_KEPT) or journal.kept(_FORMER) or {}
+        # Up to 0.7.0 the count was kept under ROWS, where a host with its own table has the hashes of its rows.
+        kept = {} if journal is None else journal.kept(JournalEntry.ROW_COUNT) or journal.kept(JournalEntry.ROWS) or {}
         self.rows = int(kept["rows"]) if "rows" in kept else max(1, len(context.learner.shard or ()))
         """Of this node, as its last training has counted them."""
         self._durable = RoundStore(context.journal)
@@ -87,7 +87,7 @@ class RowCounts:
         rows = min(max(1, rows), MOST_ROWS)
         if rows != self.rows or not self._is_counted:
             self.rows, self._is_counted = rows, True
-            await self._durable.keep(node, _KEPT, {"rows": rows})
+            await self._durable.keep(node, JournalEntry.ROW_COUNT, {"rows": rows})
         await self._tell(node)
 
     async def settle(self, node: Node, is_awaited: Callable[[int], bool]) -> None:

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 from p2pfl.node.node import Node
@@ -63,7 +64,6 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
-_NAME = "sums"  # the name under which the journal keeps which neighbour got our model in a sum, and in which round
 _LEFT_OUT = "left_out"
 _NONCE_BYTES = 16
 _FLOAT_ERROR = 2.0**-21  # relative; from scaling in float32, and from rounding the mean to it
@@ -140,7 +140,7 @@ class SummingMixer(Stepping):
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
-        kept = None if context.journal is None else context.journal.intact(_NAME)
+        kept = None if context.journal is None else context.journal.intact(JournalEntry.SUMS)
         self._gave = {int(seat): int(str(round)) for seat, round in (kept or {}).items()}
         """The last round in which each neighbour got our model in its sum, by seat. A restart does not change it."""
         self._spec, graph = spec, context.topology.at(0)
@@ -148,7 +148,7 @@ class SummingMixer(Stepping):
         self._regroups = self._whole and is_full  # whether sums go on without a missing neighbour
         self._left_out = LeftOutSeats(last=max(self._gave.values(), default=-1))
         self._refused_since: tuple[int, float] | None = None  # the round and the time from which no sum was safe
-        if context.journal is not None and (kept := context.journal.intact(_LEFT_OUT)) is not None:
+        if context.journal is not None and (kept := context.journal.intact(JournalEntry.LEFT_OUT)) is not None:
             self._recall(kept)
 
     def state(self) -> RoleState:
@@ -397,8 +397,10 @@ class SummingMixer(Stepping):
             return
         try:
             if self._left_out.first:
-                await self._durable.journal.keep(_LEFT_OUT, {_LEFT_OUT: self.state()[_LEFT_OUT]})
-            await self._durable.journal.keep(_NAME, {str(seat): round for seat, round in self._gave.items()})
+                await self._durable.journal.keep(JournalEntry.LEFT_OUT, {_LEFT_OUT: self.state()[_LEFT_OUT]})
+            await self._durable.journal.keep(
+                JournalEntry.SUMS, {str(seat): round for seat, round in self._gave.items()}
+            )
         except JournalError as error:
             raise AggregationAborted(UNSAVED) from error
 

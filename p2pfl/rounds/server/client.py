@@ -15,6 +15,7 @@ import numpy.typing as npt
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError, TrainingDiverged
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -36,7 +37,7 @@ __all__ = ["ElectedServer", "Outbox", "Trainer", "duties_of"]
 
 _LOCAL = "local."  # prefix for the state of the client's half
 _SERVED = "served"  # in the state of a client that has received the result
-_BEST = "personal-best"  # the name of a client's own model of the best round, in its state and its journal
+_BEST = "personal-best"  # the name of a client's own model of the best round, in its state
 _QUICK_SECONDS = 1.0  # beside a training that is quicker, getting new memory each round would be a large cost
 
 
@@ -269,11 +270,13 @@ class Trainer:
         self._duties.check_evaluation(round)
         personal = await self.outbox.local.personal(self._learner.at(round), await self.outbox.read(served))
         self._best = personal.clone()  # a user's own half may go on to train it in place
-        await self._durable.keep(node, _BEST, {"params": self._best})
+        await self._durable.keep(node, JournalEntry.PERSONAL_BEST, {"params": self._best})
 
     def read_best(self) -> None:
         """Take the model of `keep_best` from the journal, after a restart."""
-        if (journal := self._durable.journal) is not None and (kept := journal.kept(_BEST)) is not None:
+        if (journal := self._durable.journal) is not None and (
+            kept := journal.kept(JournalEntry.PERSONAL_BEST)
+        ) is not None:
             self._best = as_tensor(kept["params"])
 
     async def newest(self, *, personal: bool) -> tuple[int, Tensor] | None:

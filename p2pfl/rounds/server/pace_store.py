@@ -7,12 +7,11 @@ from contextlib import suppress
 import msgspec
 
 from p2pfl.errors import JournalError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.waits.pace import Pace, PaceSummary
 
 __all__ = ["PaceStore"]
-
-_PACES = "paces"
 
 
 class PaceStore:
@@ -22,14 +21,14 @@ class PaceStore:
         """Gives `pace` what the journal has."""
         self._pace = pace
         self._journal = journal
-        if journal is not None and (kept := journal.kept(_PACES)) is not None:
+        if journal is not None and (kept := journal.kept(JournalEntry.PACES)) is not None:
             with suppress(msgspec.DecodeError):
-                pace.adopt(msgspec.json.decode(str(kept.get(_PACES)), type=dict[str, PaceSummary]))
+                pace.adopt(msgspec.json.decode(str(kept.get("paces")), type=dict[str, PaceSummary]))
         self._saved = pace.summaries()
 
     async def save(self) -> None:
         """Write the paces, if one has changed much."""
         if self._journal is not None and (summaries := self._pace.summaries()) != self._saved:
             with suppress(JournalError):
-                await self._journal.keep(_PACES, {_PACES: msgspec.json.encode(summaries).decode()})
+                await self._journal.keep(JournalEntry.PACES, {"paces": msgspec.json.encode(summaries).decode()})
                 self._saved = summaries

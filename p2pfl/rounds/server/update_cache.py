@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.state import State
 from p2pfl.node.connection import LINK_LOST
 from p2pfl.node.node import Node
@@ -20,7 +21,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["UPDATE", "UpdateCache"]
 
-UPDATE = "update"
+UPDATE = JournalEntry.UPDATE
 """The name of the saved update in the journal."""
 
 

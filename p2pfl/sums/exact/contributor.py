@@ -33,6 +33,7 @@ import msgspec
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -139,7 +140,7 @@ class Contributor:
         self._masks = None if signer is None else PairMasks(scope_of(run, topic), signer, rules.floors.terms)
         self._node: Node | None = None
         self._journal: Journal | None = None
-        self._kept_name = f"sums-{topic}"
+        self._kept_name = JournalEntry.SUMS.of_topic(topic)
         self._table = ""
         self._promise: _Promise | None = None
         self._checked = False

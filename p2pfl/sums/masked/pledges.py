@@ -32,6 +32,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
@@ -39,8 +40,6 @@ from p2pfl.sums.sum_record import SumRecord
 __all__ = ["UNSAVED", "MaskedFor", "Pledges"]
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
-_NAME = "secagg"  # in the journal
-_EARLIER = "secagg-earlier"
 _MAX_REMEMBERED = 1000
 _BATCH = 64  # bases that move to the second file together; more would lengthen each pledge, fewer the extra writes
 _MAX_SAVED = 16  # beside a record, since the journal's file is written anew in each round
@@ -93,9 +92,9 @@ class Pledges:
             self._read(journal)
 
     def _read(self, journal: Journal) -> None:
-        if self._is_endless and (earlier := journal.intact(_EARLIER)) is not None:
+        if self._is_endless and (earlier := journal.intact(JournalEntry.SECAGG_EARLIER)) is not None:
             self._used = dict.fromkeys(str(earlier["models"]).split())
-        if (kept := journal.intact(_NAME)) is not None:
+        if (kept := journal.intact(JournalEntry.SECAGG)) is not None:
             if self._reads_given:
                 self.given.extend(str(kept["given"]).split())
             self.revealed = str(kept["revealed"])
@@ -195,7 +194,7 @@ class Pledges:
             return
         added = self._added
         if self._has_second_file and added - self._moved >= _BATCH:  # synced before the first file drops them
-            await self._journal.keep(_EARLIER, {"models": " ".join(self._used)})
+            await self._journal.keep(JournalEntry.SECAGG_EARLIER, {"models": " ".join(self._used)})
             self._moved = added
         kept: dict[str, str | int] = {
             "given": " ".join([*self.given][self._saved]),
@@ -205,7 +204,7 @@ class Pledges:
             "masked": msgspec.json.encode(self._masked).decode(),
             "models": " ".join(self._newest_bases()),
         }
-        await self._journal.keep(_NAME, kept, durable=durable)
+        await self._journal.keep(JournalEntry.SECAGG, kept, durable=durable)
 
     def _newest_bases(self) -> list[str]:
         bases = [*self._used]

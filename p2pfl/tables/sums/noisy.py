@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.site_table import Numbers, SiteTable
 from p2pfl.errors import AggregationAborted, CourseError, MethodFailed
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
 from p2pfl.privacy.account import Account
@@ -32,7 +33,6 @@ __all__ = ["MAX_SUMS", "BoundedMethod", "NoisyAnswers", "NoisyMethod", "NoisyQue
 
 MAX_SUMS = 2000
 """The most questions that a site answers in a run."""
-_KEPT = "noisy-sums"
 _ROUNDING = 1 + 1e-12  # for shares that should add up to exactly 1
 _WORK = 64  # an answer takes as long as so many passes over the table
 
@@ -147,7 +147,7 @@ class NoisyAnswers:
     """For the nonce from which, with the node's key, all noise follows."""
 
     def __post_init__(self) -> None:
-        kept = None if self.journal is None else self.journal.intact(_KEPT)
+        kept = None if self.journal is None else self.journal.intact(JournalEntry.NOISY_SUMS)
         self._spending = None if kept is None else msgspec.json.decode(str(kept["spending"]), type=_Spending)
         self._held = self.method.method.held_out(self.table)
         self._weights = _person_weights(self.table)
@@ -193,7 +193,7 @@ class NoisyAnswers:
 
     async def _keep(self) -> None:
         if self.journal is not None:
-            await self.journal.keep(_KEPT, {"spending": msgspec.json.encode(self._spending).decode()})
+            await self.journal.keep(JournalEntry.NOISY_SUMS, {"spending": msgspec.json.encode(self._spending).decode()})
 
 
 def _person_weights(table: SiteTable) -> Numbers:

@@ -12,11 +12,12 @@ import torch
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.ids import UNKNOWN, Ids, rows_gone
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 
 __all__ = ["GROWING", "ids_in", "ids_state", "row_names", "rows_by_id", "saved_ids"]
 
-GROWING = "growing"
+GROWING = JournalEntry.GROWING
 """The name under which a passive party saves the splits of an incomplete tree."""
 _IDS = "row_ids"
 

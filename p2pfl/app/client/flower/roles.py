@@ -17,6 +17,7 @@ import numpy as np
 
 from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import LinkError, RemoteProtocolError, RemoteUnready
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.state import State
 from p2pfl.node.events import CourseEnded
@@ -31,7 +32,6 @@ __all__ = [
 ]  # fmt: skip
 
 _CONTENT = "content"
-_KEPT = "flower"  # the journal entry of a client
 _RETRY_SECONDS = 0.2
 _LINGER_SECONDS = 5.0  # for clients to confirm the end
 
@@ -104,7 +104,7 @@ class AppClient:
         self._turn, self._over = asyncio.Lock(), asyncio.Event()
         self._state = b""
         self._last: tuple[str, Delivered] | None = None
-        if journal is not None and (kept := journal.intact(_KEPT)) is not None:
+        if journal is not None and (kept := journal.intact(JournalEntry.FLOWER)) is not None:
             self._restore(kept)
 
     async def run(self, node: Node) -> None:
@@ -145,7 +145,7 @@ class AppClient:
         loop = asyncio.get_running_loop()
         reply, state = await loop.run_in_executor(self._thread, self._answer, request, self._state)
         if self._journal is not None:
-            await self._journal.keep(_KEPT, _stored(request.id, reply, state))
+            await self._journal.keep(JournalEntry.FLOWER, _stored(request.id, reply, state))
             self._last = request.id, reply
         self._state = state
         self._succeeded |= reply.code is None

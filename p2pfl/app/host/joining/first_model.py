@@ -21,6 +21,7 @@ from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
 from p2pfl.learn.first_model import FirstModel, check_layout
@@ -41,7 +42,6 @@ __all__ = [
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 _ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
-_WEIGHTS = "first-weights"  # an entry of the journal
 
 
 class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
@@ -241,7 +241,7 @@ async def fetch_weights(
 async def store_first(journal: Journal, first: FirstModel) -> None:
     """Store the first model of a run. Raises JournalError."""
     told = ModelLayout(first.layout, first.trainable, first.frozen, first.state, meanings=first.meanings)
-    await journal.keep(_WEIGHTS, {"params": first.params})
+    await journal.keep(JournalEntry.FIRST_WEIGHTS, {"params": first.params})
     await journal.keep(FIRST_LAYOUT, {"layout": msgspec.json.encode(told).decode()})
 
 
@@ -253,7 +253,7 @@ def has_first(before: StoredRun | OpenRun | None) -> bool:
 def stored_first(before: StoredRun | None) -> FirstModel | None:
     """The first model that a run has stored, if any."""
     told = None if before is None else before.journal.kept(FIRST_LAYOUT)
-    if before is None or told is None or (weights := before.journal.kept(_WEIGHTS)) is None:
+    if before is None or told is None or (weights := before.journal.kept(JournalEntry.FIRST_WEIGHTS)) is None:
         return None
     return msgspec.json.decode(str(told["layout"]), type=ModelLayout).with_weights(np.asarray(weights["params"]))
 

@@ -32,6 +32,7 @@ from p2pfl.errors import (
     RunReplaced,
     require,
 )  # fmt: skip
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
 from p2pfl.learn.state_entries import StateEntry
@@ -52,7 +53,6 @@ FoundT = TypeVar("FoundT")
 
 _HEAD_START_SECONDS = 3.0  # for the peers that the user has named, before others may offer the run that was begun
 _ANY = ("any member",)  # in place of addresses, for a node that finds its peers itself
-_JOINED = "joined"  # the journal entry with the course that this node has accepted
 
 
 class CourseText(Message, reveals=Reveals.COURSE):
@@ -403,13 +403,13 @@ def contacts(node: Node, run: str) -> list[Peer]:
 
 def stored_text(journal: Journal) -> CourseText | None:
     """The course that this node has accepted for a run; None if an older p2pfl has not stored it."""
-    joined = journal.kept(_JOINED)
+    joined = journal.kept(JournalEntry.JOINED)
     return None if joined is None else msgspec.json.decode(str(joined["course"]), type=CourseText)
 
 
 async def store_course(journal: Journal, course: CourseText) -> None:
     """Store the course that this node has accepted. Raises JournalError."""
-    await journal.keep(_JOINED, {"course": msgspec.json.encode(course).decode()})
+    await journal.keep(JournalEntry.JOINED, {"course": msgspec.json.encode(course).decode()})
 
 
 @contextmanager

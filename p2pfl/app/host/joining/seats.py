@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, require
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.per_seat import HostTrain, check_host_train
 from p2pfl.node.events import Trouble
@@ -28,7 +29,6 @@ _MAX_NAMED = 3
 _MAX_SEAT = 2**31 - 1
 _OPEN_SEATS = 1_000_000  # keeps the numbers of seats short
 _MAX_QUOTED = 200  # characters of a peer
-_SEATS = "seats"
 _LAST = "last"  # the key of the last grant's number among the seats
 
 
@@ -63,7 +63,7 @@ def claim_seat(run: str, peer_id: str, wanted: int | None, taken: Collection[int
 
 async def store_holders(journal: Journal, holders: Mapping[int, str], last: int = 0) -> None:
     """Store the ids that have seats, for the SeatAllocator of a restart. `last`: the number of the last grant."""
-    await journal.keep(_SEATS, {**{str(seat): holder for seat, holder in holders.items()}, _LAST: last})
+    await journal.keep(JournalEntry.SEATS, {**{str(seat): holder for seat, holder in holders.items()}, _LAST: last})
 
 
 class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
@@ -139,7 +139,7 @@ class SeatAllocator:
 
     def __post_init__(self) -> None:
         self.n = max(self.n, _OPEN_SEATS * self.is_open)
-        kept = {} if self.journal is None else self.journal.kept(_SEATS) or {}
+        kept = {} if self.journal is None else self.journal.kept(JournalEntry.SEATS) or {}
         self._last = int(kept.get(_LAST, 0))  # number of the last grant
         self._holders: dict[int, str] = {
             int(seat): str(holder)

@@ -10,6 +10,7 @@ from p2pfl.app.host.service.network_access import address_for_others, by_ip_addr
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.data.specs import is_named
 from p2pfl.errors import ConfigError, LinkError
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.node import Node
@@ -17,7 +18,6 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["join_lines", "open_port"]
 
-_PORT = "port"  # the entry of the journal
 _ONLY_DIALS = (
     "it takes part over the links that it dials itself, but nobody can join through it, and it needs neighbours that "
     "listen"
@@ -34,7 +34,7 @@ async def open_port(node: Node, options: ProcessOptions, journal: Journal, say: 
     if options.dial_only:
         say(f"note: this node does not listen, because of --dial-only; {_ONLY_DIALS}")
         return
-    host, former = _host(options), (journal.kept(_PORT) or {}).get(_PORT)
+    host, former = _host(options), (journal.kept(JournalEntry.PORT) or {}).get("port")
     if former is not None:
         with suppress(ConfigError, LinkError):  # the next attempt tells why, if it fails too
             await node.listen(f"{host}:{former}")
@@ -46,7 +46,7 @@ async def open_port(node: Node, options: ProcessOptions, journal: Journal, say: 
             raise
         say(f"WARNING: this node cannot listen ({error}); {_ONLY_DIALS}")
         return
-    await journal.keep(_PORT, {_PORT: parse_address(node.given_addresses[0]).port})
+    await journal.keep(JournalEntry.PORT, {"port": parse_address(node.given_addresses[0]).port})
 
 
 def _host(options: ProcessOptions) -> str:

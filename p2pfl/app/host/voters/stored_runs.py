@@ -11,6 +11,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, interrupted
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import runs_of
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.credentials.records import Grant, Verify
 
@@ -18,9 +19,6 @@ __all__ = [
     "GrantedSeat", "binding_run", "elected_runs", "genuine_seats", "has_rounds", "store_absent", "store_seats",
     "stored_absent", "stored_seats",
 ]  # fmt: skip
-
-_SEATS = "granted"  # entries of the journal
-_ABSENT = "absent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,20 +63,20 @@ def genuine_seats(seats: Iterable[GrantedSeat], run: str, hub: str, verify: Veri
 
 def stored_seats(journal: Journal) -> tuple[GrantedSeat, ...]:
     """The seats of the members that this node has met."""
-    kept = journal.kept(_SEATS)
-    return () if kept is None else msgspec.json.decode(str(kept[_SEATS]), type=tuple[GrantedSeat, ...])
+    kept = journal.kept(JournalEntry.GRANTED)
+    return () if kept is None else msgspec.json.decode(str(kept["granted"]), type=tuple[GrantedSeat, ...])
 
 
 async def store_seats(journal: Journal, seats: tuple[GrantedSeat, ...]) -> None:
     """See `stored_seats`. Raises JournalError."""
-    await journal.keep(_SEATS, {_SEATS: msgspec.json.encode(seats).decode()})
+    await journal.keep(JournalEntry.GRANTED, {"granted": msgspec.json.encode(seats).decode()})
 
 
 def stored_absent(journal: Journal) -> list[str]:
     """The ids of the members that may have missed the end of the run."""
-    return str((journal.kept(_ABSENT) or {}).get(_ABSENT, "")).split()
+    return str((journal.kept(JournalEntry.ABSENT) or {}).get("absent", "")).split()
 
 
 async def store_absent(journal: Journal, members: Iterable[str]) -> None:
     """See `stored_absent`. Raises JournalError."""
-    await journal.keep(_ABSENT, {_ABSENT: " ".join(sorted(members))})
+    await journal.keep(JournalEntry.ABSENT, {"absent": " ".join(sorted(members))})

@@ -7,20 +7,22 @@ refused if the site's policy demands noise.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
-from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, require
+from p2pfl.errors import ConfigError, JournalError, PolicyError, PrivacySpent, require
+from p2pfl.journal.disk import Folder
 from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.record_budget import NO_GUARANTEE, RecordBudget
+from p2pfl.privacy.record_budget import NO_GUARANTEE, UNCOVERED, RecordBudget
 from p2pfl.privacy.spec import WEAK_EPSILON
 from p2pfl.text import joined
 
-__all__ = ["ONE_PROCESS", "PLAIN_UPDATES", "NoisyTraining", "RecordGuard", "checked_noise"]
+__all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
 
 ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
-PLAIN_UPDATES = "the updates of an earlier loop without noise"
+_PLAIN_UPDATES = "updates without RecordNoise"
 _NO_METRICS = "keep such numbers at this site; it has the global model, and can measure that by itself"
 _PLAIN_OPACUS = (
     "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
@@ -127,6 +129,17 @@ class RecordGuard:
         if self.noise is not None:
             self.noise.begin_training(module)
 
+    def mark_if_plain(self, home: Path) -> bool:
+        """Note in the run's folder that updates leave without noise, so that a later start claims no epsilon.
+
+        Returns whether this is the first of this start.
+        """
+        if self.noise is not None or self._earlier_values is _PLAIN_UPDATES:
+            return False
+        with suppress(JournalError):  # the round itself reports a broken disk
+            Folder(home).store(UNCOVERED, _PLAIN_UPDATES.encode(), durable=False)
+        return True
+
     def weight_of_update(self, round: int, weight: float) -> float:
         """Charge the training. Returns the weight with which it may leave; 0 for none. It blocks.
 
@@ -136,7 +149,7 @@ class RecordGuard:
             if self._module is not None and _is_trained_by_opacus(("", each) for each in self._module.parameters()):
                 self._say("opacus", _PLAIN_OPACUS)
             if weight:
-                self._earlier_values = PLAIN_UPDATES
+                self._earlier_values = _PLAIN_UPDATES
             return weight
         if what := noise.other_training():
             self._uncovered("training", what, _ONLY_STEPS)
@@ -164,7 +177,7 @@ class RecordGuard:
         if self.noise is not None and self.noise.budget.is_simulated:
             self._say("simulation", f"{NO_GUARANTEE}; this host's ledger is not charged")
         if self._earlier_values:
-            kind = "training" if self._earlier_values is PLAIN_UPDATES else "values"
+            kind = "training" if self._earlier_values is _PLAIN_UPDATES else "values"
             self._uncovered(kind, self._earlier_values, "send nothing from private rows before the noise begins")
 
     def charge(self, round: int, *, is_forced: bool = False) -> bool:

@@ -126,3 +126,11 @@ async def test_a_site_refuses_a_run_that_has_sums_without_it_or_whose_hosts_it_d
     *others, error = await hosts.outcomes()
     assert isinstance(error, PolicyError) and "all-sites" in str(error) and cure in str(error)
     assert not any(others) and set(sizes.values()) == {3}
+
+
+async def test_a_site_that_adds_the_policy_later_stays_in_every_sum(tmp_path):
+    hosts, sizes = Hosts(4, tmp_path), {}
+    assert not any(await hosts.run(training(sizes, 2)))
+    start(hosts, range(4), training(sizes, 5))
+    assert not any(await hosts.outcomes())
+    assert sizes == dict.fromkeys(range(5), 4)

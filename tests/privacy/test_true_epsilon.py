@@ -203,7 +203,7 @@ async def test_steps_after_a_loop_are_charged_also_in_a_group_without_the_noise(
     assert charged(0) == 2 * STEPS
 
 
-@pytest.mark.parametrize("lives", [[(False, True)], [(True,), (False,)]])
+@pytest.mark.parametrize("lives", [[(False, True)], [(True,), (False,)], [(False,), (True,)]])
 async def test_a_run_with_updates_outside_of_its_noise_has_no_epsilon(lives, tmp_path):
     for rounds, loops in enumerate(lives, 1):
         assert await Hosts(1, tmp_path, masked=False).run(looping(Site(), *loops, rounds=rounds)) == [None]

@@ -34,6 +34,8 @@ class CourseNoise:
         self._model = model
         self._options = options
         self._evaluates = evaluates
+        self._home: Path  # once it has a seat
+        self._speaks = False
         policy = Policy() if noise is None else options  # without RecordNoise, the course's own noise must keep it
         self._guard = RecordGuard(policy, lambda sentence: log.warning("%s", sentence))
 
@@ -45,11 +47,13 @@ class CourseNoise:
             if self._evaluates:
                 self._guard.check_values("the metrics of evaluate")
             self._guard.charge_or_refuse()
+        self._speaks = speaks
         if speaks:
             self._check_model()
 
     def take_seat(self, run: str, seat: int, home: Path) -> None:
         """The course may share other tensors than the script would."""
+        self._home = home
         if self._noise is not None:
             options = self._options
             is_trial = HostAddresses(peers=(*options.peers, *options.listen), relays=options.relays).are_others_local
@@ -71,6 +75,8 @@ class CourseNoise:
     def may_send(self, round: int, examples: int, metrics: Mapping[str, float]) -> bool:
         """Charge the training. Returns False if the budget does not allow its update."""
         self._options.floors.admit_weight(examples)
+        if self._speaks:
+            self._guard.mark_if_plain(self._home)
         if not self._guard.weight_of_update(round, examples or 1):  # even without a weight, the model would leave
             return False
         if metrics and self._noise is not None:

@@ -301,11 +301,15 @@ class CallAdder(HoldingMember):
             return SumObjection("a sum that its policy allows")
         return None
 
+    async def keep_hosts_bound(self) -> None:
+        """See `AllSitesRule.run`."""
+        await self.all_sites.run(self._consensus, DemandAllSites(has_added=self._pledges.revealed_step >= 0))
+
     @DemandAllSites.handler
     async def hear_demand(self, request: DemandAllSites, peer: Peer) -> DemandAnswer:
         await self._consensus.asker(peer)
         await self.census.identify([peer.id])
-        is_late = not self.all_sites.binds and self._pledges.revealed_step >= 0
+        is_late = not (self.all_sites.binds or request.has_added) and self._pledges.revealed_step >= 0
         if is_late or peer.id not in self.census.ids or not self._commits.is_masked:
             return DemandAnswer(is_bound=False, is_late=is_late)
         if not self.all_sites.binds:

@@ -37,6 +37,9 @@ class DemandAnswer(Message, tag="group/bound", reveals=Reveals.NODE):
 class DemandAllSites(Request[DemandAnswer], tag="group/demand", reveals=Reveals.NODE):
     """For the rest of this run, add only to sums of exactly the listed hosts."""
 
+    has_added: bool = False
+    """Whether the sender has been in a sum of this run. It is never too late then, since leaving would expose it."""
+
 
 class AllSitesRule:
     """Knows whether the rule binds this member, and whom it has bound."""
@@ -75,7 +78,7 @@ class AllSitesRule:
         if self._journal is not None:
             await self._journal.keep(JournalEntry.ALL_SITES, {"host": demander.id})
 
-    async def run(self, consensus: ConsensusDriver) -> None:
+    async def run(self, consensus: ConsensusDriver, demand: DemandAllSites) -> None:
         """Bind each host that appears, until this is cancelled. Raises PolicyError."""
         node = self.census.node
         met: list[str] = []
@@ -85,7 +88,7 @@ class AllSitesRule:
                 met = members
                 await self.census.identify(members)
                 node.notify_change()  # a leader invites only the hosts that it knows
-            answers = [await self._bind(peer) for peer in self._unbound() if peer in consensus.members()]
+            answers = [await self._bind(peer, demand) for peer in self._unbound() if peer in consensus.members()]
             await (node.change(looked) if all(answers) else asyncio.sleep(_RETRY_SECONDS))
 
     def _unbound(self) -> list[Peer]:
@@ -95,15 +98,15 @@ class AllSitesRule:
         peers = map(node.peer, sorted(self.census.ids - {node.id}))
         return [peer for peer in peers if not peer.connected or self._bound.get(peer.id) is not peer.active]
 
-    async def _bind(self, host: Peer) -> bool:
+    async def _bind(self, host: Peer, demand: DemandAllSites) -> bool:
         link = host.active
         answer = DemandAnswer(is_bound=False)
         with suppress(LinkError, RemoteError, TimeoutError):
             async with asyncio.timeout(_ANSWER_SECONDS):
-                answer = await host.ask(DemandAllSites())
+                answer = await host.ask(demand)
         if answer.is_late:
             raise PolicyError(
-                f"the policy has {ALL_SITES}, but {host.name} has made sums of this run without that rule; begin a new "
+                f"the policy has {ALL_SITES}, but {host.name} has made sums of this run without this site; begin a new "
                 "run with another name in run=, and start this site first"
             )
         if answer.is_bound:

@@ -22,8 +22,8 @@ from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.record_budget import UNCOVERED, RecordBudget
-from p2pfl.privacy.record_guard import PLAIN_UPDATES, NoisyTraining, RecordGuard
+from p2pfl.privacy.record_budget import RecordBudget
+from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
 
 __all__ = ["GroupNoise", "NoiseSite", "NoiseWarning"]
@@ -96,11 +96,9 @@ class GroupNoise:
     async def before_mean(self, weight: float) -> float:
         """Returns the weight with which the model may leave."""
         home = self._site.home
-        is_plain = weight and self._guard.noise is None
-        if is_plain and home is not None and (home / GROUP_EPSILON).exists() and not (home / UNCOVERED).exists():
+        if weight and home is not None and self._guard.mark_if_plain(home) and (home / GROUP_EPSILON).exists():
             spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
             await Folder(home).write(GROUP_EPSILON, msgspec.json.encode(PrivacyStatus(spent=spent)))
-            await Folder(home).write(UNCOVERED, PLAIN_UPDATES.encode())
         return await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
 
     async def before_call(self, operation: str, tree: Any, weight: float) -> float:

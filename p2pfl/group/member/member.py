@@ -267,7 +267,7 @@ class GroupMember:
             self._start(self._keep_older_models())
             self._start(self._raise_trouble())
             self._start(self._note_returns())
-            self._start(caller.all_sites.run(commits.consensus))
+            self._start(caller.keep_hosts_bound())
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
             with node.waiting(lambda: f"a majority of the voters, and their leader{self.advice()}"):

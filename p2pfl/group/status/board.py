@@ -161,7 +161,10 @@ class GroupBoard(Bystander, Observer):
             curve=[*record.curve],
             curve_note="" if record.curve else f"No {group.unit} has ended since this member began",
             privacy=group_privacy(
-                is_masked=self._is_masked, has_folder=self.folder is not None, trusts_leader=self._trusts_leader
+                is_masked=self._is_masked,
+                has_folder=self.folder is not None,
+                trusts_leader=self._trusts_leader,
+                needs_all=self._needs_all,
             ),
             machine=machine_status(self.node, self.folder),
         )
@@ -236,6 +239,11 @@ class GroupBoard(Bystander, Observer):
     def _trusts_leader(self) -> bool:
         seated = self._attendance.seated
         return seated is not None and seated.adder.has_fallen_back
+
+    @property
+    def _needs_all(self) -> bool:
+        seated = self._attendance.seated
+        return seated is not None and seated.adder.all_sites.binds
 
     def _is_stalled(self, census: PeerCensus, members: list[MemberStatus]) -> bool:
         if census.may_fail < 0 or census.leader is None or any(each.awaited and each.left_out for each in members):

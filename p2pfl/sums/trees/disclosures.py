@@ -23,7 +23,7 @@ __all__ = ["DisclosureWatch", "SumDiscloses"]
 _Kind = Literal["absence", "rows", "ratio"]
 _WORDS = {
     "absence": "{} is in one masked sum and not in another, so their difference can reveal nearly its update or value; "
-    'to wait for every site instead, write require = "all-sites" in the policy',
+    'to wait for every site instead, stop all sites, and write require = "all-sites" in their policies',
     "rows": "this site has changed only a few rows of {}, and a masked mean reveals each row that no other site "
     "changes; to keep such a table at its site, name it in local= or leave it out of your pytree, in a new run",
     "ratio": "{} looks like a ratio of counts k / n, and the digits of the pooled result can reveal each site's k and "

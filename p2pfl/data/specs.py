@@ -495,7 +495,7 @@ class PartitionSpec:
     consistent: bool = False
     """Deal the test part to the clients too. Each client then has about the same proportions of classes in its
     training, holdout and test examples; with `natural`, its test part has its own ids. Clients then evaluate on their
-    test part."""
+    test part. With `holdout`, that gives `client_test_accuracy`, and the held-out examples give `client_accuracy`."""
     shift: Literal["none", "rotation", "noise", "scale"] = "none"
     """Feature shift that grows with a client's seat: `none`, `rotation`, `noise`, `scale`."""
     shift_strength: float = bounded(0.0, least=0)

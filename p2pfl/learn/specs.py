@@ -16,8 +16,8 @@ from p2pfl.data.specs import Option
 from p2pfl.errors import ConfigError, require, unknown
 
 __all__ = [
-    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_TOKENS", "PROBE", "RANKING", "UNSEEN", "MetricsSpec", "ModelSpec", "Tier",
-    "TrainSpec", "metric_name",
+    "BY_CLIENTS", "CLIENT", "OF_ANSWERS", "OF_TOKENS", "PROBE", "RANKING", "TESTED", "UNSEEN", "MetricsSpec",
+    "ModelSpec", "Tier", "TrainSpec", "metric_name",
 ]  # fmt: skip
 
 CLIENT = "client_"
@@ -25,6 +25,8 @@ CLIENT = "client_"
 UNSEEN = "unseen_"
 """Prefix of a metric that was measured by clients that never train."""
 BY_CLIENTS = (CLIENT, UNSEEN)
+TESTED = "test_"
+"""Follows one of these prefixes in a metric on the test rows of clients that also have validation rows."""
 
 OF_ANSWERS = ("exact_match", "multiple_choice", "rouge_1", "rouge_2", "rouge_l")
 """The metrics of instructions; see learn/evaluation/answers.py."""

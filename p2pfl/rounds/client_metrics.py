@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from p2pfl.learn.evaluation.fairness import summaries
-from p2pfl.learn.specs import MetricsSpec
+from p2pfl.learn.specs import TESTED, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import Event
 from p2pfl.rounds.messages import Rating, Score, number
@@ -64,7 +64,8 @@ class ClientScores:
         `each`: include the scores of single clients, if the settings ask for summaries of them.
         """
         clients = {str(seat): rating for seat, rating in sorted(self._clients.items())} if each else {}
-        return Score(Rating(self._means(), self.num_examples), clients)
+        tested = sum(rating.num_tested for rating in self._answers)
+        return Score(Rating(self._means(), self.num_examples).with_tested(tested), clients)
 
     @property
     def num_examples(self) -> int:
@@ -87,8 +88,8 @@ class ClientScores:
 
     def _means(self) -> dict[str, float]:
         names = self._names()
-        known = [(_finite(rating, names), rating.num_examples) for rating in self._answers]
-        means = {name: weighted_mean((found.get(name), count) for found, count in known) for name in names}
+        known = [(_finite(rating, names), rating) for rating in self._answers]
+        means = {name: weighted_mean((found.get(name), _rows(each, name)) for found, each in known) for name in names}
         return {name: value for name, value in means.items() if value is not None}
 
     def _names(self) -> tuple[str, ...]:
@@ -96,6 +97,10 @@ class ClientScores:
         counts = Counter(name for rating in self._answers for name in rating.metrics if name not in named)
         further = sorted(filter(_PLAIN.fullmatch, counts), key=lambda name: (-counts[name], name))
         return (*named, *sorted(further[:_MAX_FURTHER]))
+
+
+def _rows(rating: Rating, name: str) -> int:
+    return rating.num_tested if name.startswith(TESTED) else rating.num_examples
 
 
 def _finite(rating: Rating, names: Iterable[str]) -> dict[str, float]:

@@ -109,13 +109,18 @@ class Learner:
     def measured(self) -> Shard:
         """The examples that this seat evaluates on.
 
-        These are its share of the test, else its held-out examples. They may be empty. A course in which clients
+        These are its held-out examples, else its share of the test. They may be empty. A course in which clients
         evaluate gives them one of the two, unless a site's own code chooses the examples.
         """
-        held_out = [part for part in (self.own_test, self.validation) if part is not None]
+        held_out = [part for part in (self.validation, self.own_test) if part is not None]
         if not held_out or self.model.is_external:
             return self.training_shard
-        return next(filter(None, held_out), held_out[0])
+        return held_out[0]
+
+    @property
+    def tested(self) -> Shard | None:
+        """The test examples that this seat evaluates on besides `measured`."""
+        return None if self.validation is None else self.own_test
 
     @property
     def examples(self) -> SeatExamples:

@@ -13,6 +13,7 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "UpdateLate", "number"]
 
 MODEL = "params"  # the name of the model's vector among the tensors of a message
+_NUM_TESTED = "#tested"  # travels among the metrics; it is no plain name, so no release shows it as one
 
 
 class Update(Message, reveals=Reveals.UPDATE):
@@ -52,6 +53,18 @@ class Rating:
 
     def __post_init__(self) -> None:
         _check_count(self.num_examples)
+
+    @property
+    def num_tested(self) -> int:
+        """The number of examples behind the metrics whose names begin with `test_`."""
+        count = number(self.metrics.get(_NUM_TESTED))
+        return self.num_examples if count is None else max(0, int(count))
+
+    def with_tested(self, count: int) -> Rating:
+        """The same with this `num_tested`."""
+        if count == self.num_tested:
+            return self
+        return Rating(self.metrics | {_NUM_TESTED: float(count)}, self.num_examples)
 
 
 class Score(Message, reveals=Reveals.METRICS):

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from p2pfl.learn.evaluation.fairness import summaries
-from p2pfl.learn.specs import BY_CLIENTS, MetricsSpec
+from p2pfl.learn.specs import BY_CLIENTS, TESTED, MetricsSpec
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.node.events import CourseEnded, Event, RoundEnded, RoundStarted, Trouble, UpdateMissing
 from p2pfl.rounds.client_events import CaughtUp, StoppedEarly
@@ -23,6 +23,7 @@ __all__ = ["NOBODY", "Departed", "OpenRecorder", "Recorder", "Round", "SeatRows"
 NOBODY = -1
 """The seat of events that belong to no seat."""
 _LEVELS = (0.5, 0.8, 0.9, 0.95, 0.98, 0.99)
+_ON_TESTS = tuple(prefix + TESTED for prefix in BY_CLIENTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,7 @@ class SeatRows(NamedTuple):
 
     trained: int = 1
     measured: int = 1
+    tested: int = 1
 
 
 @dataclass(slots=True)
@@ -163,7 +165,9 @@ class Recorder:
 
     def _mean(self, name: str, by_seat: dict[int, float]) -> float:
         weighted = None
-        if len(by_seat) > 1 and name.startswith(BY_CLIENTS):
+        if len(by_seat) > 1 and name.startswith(_ON_TESTS):
+            weighted = weighted_mean((value, self.rows_of(seat).tested) for seat, value in by_seat.items())
+        elif len(by_seat) > 1 and name.startswith(BY_CLIENTS):
             weighted = weighted_mean((value, self.rows_of(seat).measured) for seat, value in by_seat.items())
         elif len(by_seat) > 1 and name.startswith("train_loss"):
             weighted = weighted_mean((value, self.rows_of(seat).trained) for seat, value in by_seat.items())
@@ -171,7 +175,7 @@ class Recorder:
 
     def _spread(self, seconds: float, by_seat: dict[int, RoundEnded]) -> dict[str, float]:
         """The spread of metrics over the nodes, as `metrics.clients` asks for it."""
-        names = {f"{where}{name}" for where in ("", *BY_CLIENTS) for name in self.measured.names}
+        names = {f"{where}{name}" for where in ("", *BY_CLIENTS, *_ON_TESTS) for name in self.measured.names}
         found = {
             seat: {name: part.metrics[name] for name in part.metrics if name in names}
             for seat, part in sorted(by_seat.items())

@@ -21,7 +21,7 @@ from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
 from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import require
-from p2pfl.learn.specs import BY_CLIENTS
+from p2pfl.learn.specs import BY_CLIENTS, TESTED
 from p2pfl.rounds.stopping import BETTER, Goal
 
 __all__ = ["PAUSING", "TuneOptions", "plan", "warnings_of"]
@@ -126,7 +126,7 @@ def warnings_of(config: Config[Any], goal: Goal) -> Iterator[str]:
     of_clients = goal.by.startswith(BY_CLIENTS) or (not goal.by and (goal.of_clients or evaluate == "clients"))
     if config.shape.ends_with_own_models and not config.shape.clients_evaluate:
         yield "trials are compared by the global model; to compare the personal ones, add --course.evaluate clients"
-    if not of_clients or partition.consistent or not partition.holdout:
+    if not of_clients or TESTED in goal.by or not partition.holdout:
         yield (
             "trials are compared on the test data, so the best result looks better than it is; to compare on examples "
             "that clients hold out from training, add --partition.holdout 0.2 --course.evaluate clients"

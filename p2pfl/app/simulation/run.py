@@ -306,7 +306,7 @@ class _Stretch:
             return SeatRows()
         if not self.setup.config.shape.settings.takes_plain_mean:
             return SeatRows(len(learner.shard))
-        return SeatRows(len(learner.shard), len(learner.measured))
+        return SeatRows(len(learner.shard), len(learner.measured), len(learner.tested or learner.measured))
 
     def _held(self, world: World) -> dict[int, Tensor]:
         """The models that the honest nodes have now, by seat."""

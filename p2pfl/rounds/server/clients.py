@@ -607,7 +607,7 @@ class Clients:
 
     async def _score(self, node: Node, clients: Cohort, request: Evaluate, scores: ClientScores) -> None:
         for peer, score in (await self.answers(node, clients, request, request.round)).items():
-            if (claimed := score.rating.num_examples) > self.rules.most_examples:
+            if (claimed := max(score.rating.num_examples, score.rating.num_tested)) > self.rules.most_examples:
                 reason = f"its score claims {claimed} examples; course.most_examples is {self.rules.most_examples}"
                 node.emit(UpdateMissing(request.round + 1, peer.name, reason, "unusable"))
             else:
@@ -643,7 +643,8 @@ def group_numbers(seats: Iterable[int], rules: RoundRules, seed: int) -> dict[in
 
 def _once(score: Score) -> Score:
     """The same score with a weight of at most 1."""
-    return Score(replace(score.rating, num_examples=min(1, score.rating.num_examples)), score.clients)
+    rating = replace(score.rating, num_examples=min(1, score.rating.num_examples))
+    return Score(rating.with_tested(min(1, rating.num_tested)), score.clients)
 
 
 def _tell_late(node: Node, peers: Iterable[Peer], news: UpdateLate) -> None:

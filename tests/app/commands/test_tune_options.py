@@ -97,7 +97,12 @@ def test_trials_are_judged_as_the_course_judges_its_models() -> None:
         ({"evaluate": "clients"}, {"holdout": 0.2}, "", ""),
         ({"evaluate": "clients"}, {}, "", "compared on the test data"),
         ({"finetune_epochs": 1}, {"holdout": 0.2}, "client_accuracy", "compared by the global model"),
-        ({"evaluate": "clients"}, {"holdout": 0.2, "consistent": True}, "", "compared on the test data"),
+        (
+            {"evaluate": "clients"},
+            {"holdout": 0.2, "consistent": True},
+            "client_test_loss",
+            "compared on the test data",
+        ),
     ],
 )
 def test_who_tunes_on_the_test_part_is_told(

@@ -421,3 +421,12 @@ async def test_the_margin_counts_the_members_that_the_policy_needs(tmp_path, boa
     for status in statuses(boards, but="host3"):
         assert (status.state, status.group.waits_for) == ("waiting", ["host3"])
     await stop(hosts)
+
+
+async def test_all_members_show_that_one_requires_all_sites(tmp_path, boards):
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, for_ever, policy=Policy(require=None if number else "all-sites"))
+    await asyncio.sleep(20)
+    assert ["all-sites" in status.privacy.readers.detail for status in statuses(boards)] == [True] * 4
+    await stop(hosts)

@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config, check_config, course_hash, from_mapping, load_config, written_tables
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
+from p2pfl.app.host.own_files import with_own_files
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import ConfigError
 from p2pfl.learn.specs import ModelSpec
@@ -29,8 +30,10 @@ def script_course(
     changed. `warns`: whether to name the tables that are not used. Raises ConfigError.
     """
     written = from_mapping({"course": {"name": "fedavg"}}) if file is None else load_config(file, code=code)
-    if course_hash(written) == offered:
-        return written
+    tables = {} if file is None else written_tables(file)
+    for of_command in (written, written if "scheme" in tables.get("partition", {}) else with_own_files(written)):
+        if course_hash(of_command) == offered:
+            return of_command
     config = replace(
         written,
         model=ModelSpec(OWN_MODEL, start=written.model.start, wire=written.model.wire),
@@ -38,7 +41,6 @@ def script_course(
         partition=type(written.partition)(),
         topology=replace(written.topology, n=nodes or written.topology.n),
     )
-    tables = {} if file is None else written_tables(file)
     replaced = (name for name in ("model", "data", "partition") if getattr(written, name) != getattr(config, name))
     if warns and (unused := [f"[{name}]" for name in replaced if name in tables]):
         log.warning("the script brings the model and the data, so it does not use %s of %s", ", ".join(unused), file)

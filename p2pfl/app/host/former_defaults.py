@@ -19,6 +19,8 @@ from p2pfl.app.course.identity import (
 )
 from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.course.references import NeedsPermission
+from p2pfl.app.host.options import LocalData
+from p2pfl.app.host.own_files import as_in_run
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
@@ -30,13 +32,18 @@ log = logging.getLogger("p2pfl.app")
 
 
 def with_stored_defaults(
-    options: ProcessOptions, peer: str, config: Config[Any] | None, display: Display, code: Collection[str] = ()
+    options: ProcessOptions,
+    peer: str,
+    config: Config[Any] | None,
+    display: Display,
+    code: Collection[str] = (),
+    data: LocalData | None = None,
 ) -> Config[Any] | None:
     """Return the course as the node `peer` began it, if it has an unfinished run of it; otherwise `config` itself.
 
     This is the newest run whose stored course equals `config`, either as it is or with former defaults. The hash of a
     course covers all settings, so it changes when a release adds a setting. The run is then marked with the new hash.
-    `code`: the names given with --code.
+    `code`: the names given with --code; `data`: see `as_in_run`.
     """
     own = () if config is None else (config.course.name,)
     for path, mark in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
@@ -51,8 +58,10 @@ def with_stored_defaults(
             write_mark(path, replace(mark, course=now))
         if config is None:
             continue
-        before = _with_former_defaults(config, stored)
+        given = as_in_run(config, stored, data or LocalData())
+        before = _with_former_defaults(given, stored)
         if course_hash(before) == now:
+            config = given
             before = _with_stored_fractions(before, stored)
             begun = _with_stored_bounds(before, stored)
             if (shown := begun if chooses_bounds(to_mapping(config)) else before) != config:

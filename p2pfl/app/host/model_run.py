@@ -284,7 +284,7 @@ class ModelRun(SeatRun):
     def _report_model(self, ran: RunResult, params: Tensor, verdict: dict[str, Any], **more: object) -> None:
         setup = self.setup
         more |= scaling_entries(setup) | device_usage(self.compute, (time.time_ns() - self.started_ns) / 1e9)
-        more |= hash_entries(setup) | setup.record.entries()
+        more |= hash_entries(setup) | self.row_entries()
         if verdict.get("divergence"):
             more["divergence"] = verdict["divergence"]
         self.display.lines(device_lines(more))

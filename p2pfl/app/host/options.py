@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from p2pfl.app.course.compute_options import ComputeOptions
-from p2pfl.app.course.config import Config, written_tables
+from p2pfl.app.course.config import Config, check_config, written_tables
 from p2pfl.app.course.options import parse_course
+from p2pfl.app.course.typed_tables import typed_table
+from p2pfl.app.host.own_files import READING, with_own_files, with_reading_of
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
-from p2pfl.app.terminal.parser import last_value, parse
+from p2pfl.app.terminal.parser import last_value, parse, values_of
 from p2pfl.bounds import bounded, check_bounds
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_named
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
 from p2pfl.privacy.policy_reader import read_policy
@@ -125,6 +128,8 @@ class LocalData:
     """The values that LocalTrain has been given."""
     unnamed: Hidden[bool] = field(default=False, kw_only=True)
     """Whether this host's course file and options say nothing about data."""
+    lacks_scheme: Hidden[bool] = field(default=False, kw_only=True)
+    """Whether this host's course file and options name no partition.scheme."""
     of_job: Hidden[OwnExport | None] = field(default=None, kw_only=True)
     """In a submitted job: the site's whole mapping. The node then has the course, but its user has not written it."""
     drop: tuple[str, ...] = ()
@@ -231,6 +236,22 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"
         )
+    return replace(hosting.node, tuning=hosting.tuning), *_own_course(hosting, written_tables(Path(course)), arguments)
+
+
+def _own_course(hosting: Hosting, written: Mapping[str, Any], arguments: list[str]) -> tuple[Config[Any], LocalData]:
+    """Separate the course that all hosts share from what concerns only this host's file."""
     is_typed = any(each.startswith("--data") for each in arguments)
-    unnamed = hosting.config.data == DataSpec() and "data" not in written_tables(Path(course)) and not is_typed
-    return replace(hosting.node, tuning=hosting.tuning), hosting.config, LocalData(unnamed=unnamed)
+    unnamed = hosting.config.data == DataSpec() and "data" not in written and not is_typed
+    lacks_scheme = "scheme" not in written.get("partition", {}) and not last_value("--partition.scheme", arguments)
+    config = with_own_files(hosting.config) if lacks_scheme else hosting.config
+    data = LocalData(unnamed=unnamed, lacks_scheme=lacks_scheme)
+    typed = (name for name in READING if values_of(f"--data.{name.replace('_', '-')}", arguments))
+    own = {name: value for name in typed if (value := getattr(config.data, name))}
+    if not (own and hosting.node.peers) or is_named(config.data.source):  # a hub's options are those of the course
+        return config, data
+    with suppress(ConfigError):  # an option that resolves a conflict in the file stays in the course
+        shared = with_reading_of(config, typed_table("data", DataSpec, written.get("data", {})), own)
+        check_config(shared)
+        config = shared
+    return config, replace(data, **own)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -27,6 +27,7 @@ from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.host.own_files import as_in_run, share_note
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.site.rules import Breach
@@ -34,7 +35,7 @@ from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport, is_named
-from p2pfl.errors import PolicyError, require
+from p2pfl.errors import ConfigError, CourseError, PolicyError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import as_options
 from p2pfl.privacy.account import Account
@@ -79,18 +80,20 @@ class RunOpener(Joiner):
 
     def own_part(self, course: CourseText, before: StoredRun | None = None) -> Config[Any]:
         """Read a peer's course, with this host's data source. Raises ConfigError for code that is not allowed here."""
-        allowed = self.options.code
-        if self.config is not None:
-            refuse_other_course(self.config, course.hash, course.text)
-            allowed = (*allowed, self.config.course.name)
+        allowed, own = self.options.code, self.config
+        if own is not None:
+            allowed = (*allowed, own.course.name)
+            with suppress(ConfigError, CourseError):  # the next line says how such a course differs
+                own = as_in_run(own, read_course(course, allowed), self.data)
+            refuse_other_course(own, course.hash, course.text)
         agreed, source = read_course(course, allowed), self.data.source
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks
         if self.has_external_model(agreed):
-            config = bare_part(agreed, self.config, self.options.code)
+            config = bare_part(agreed, own, self.options.code)
             return with_words_of(replace(config, data=agreed.data), to_mapping(agreed))
         if (self.options.without_data or self.options.dry_run) and not is_named(agreed.data.source):
             source = source or NO_FILE
-        config = host_part(agreed, self.config, source, self.options.code, self.data.start)
+        config = host_part(agreed, own, source, self.options.code, self.data.start)
         data = replace(config.data, standardise=agreed.data.standardise, prepare=agreed.data.prepare)
         readings: dict[str, Any] = former_readings({} if before is None else before.course)
         return with_words_of(replace(config, data=replace(data, **readings)), to_mapping(agreed))
@@ -159,9 +162,23 @@ class RunOpener(Joiner):
         await Agreement(kind, setup.config.data.standardise, setup.config.data.prepare).keep(kept.journal)
         if change := await record_rows(kept, setup):
             self.policy.warn(change)
+        self._tell_share(setup, seated)
         if self.data.train:
             self.display.line(f"this site trains with {as_options(self.data.train)}, as course.hosts_may_set allows")
         return Enrolled(ready.courier, kept, own, export, self.files.close)
+
+    def _tell_share(self, setup: Setup, seated: Seated) -> None:
+        """Say which of its rows this host uses, unless the course says that it uses all."""
+        share = share_note(setup, seated.own.seat)
+        if share and (self.data.lacks_scheme or (self.config is None and seated.before is not None)):
+            self.policy.warn(share)
+        elif share:
+            self.display.line(f"note: {share}")
+        elif self.data.lacks_scheme and setup.config.partition.scheme == "own":
+            self.policy.warn(
+                "the course names no partition.scheme, so each host uses all rows of its own file; set it to 'own' if "
+                "the files differ, or to 'iid' if they are copies, whose rows would now count once for each host"
+            )
 
     def budget_breaches(self, setup: Setup, seat: int, run: str = "a new run") -> list[Breach]:
         """A warning if this site's privacy budget is not enough for the course; a refusal if for no round."""

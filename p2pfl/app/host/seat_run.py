@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import filterfalse
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.host.own_files import share_note
 from p2pfl.app.host.running import RunResult, report_result, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, terms_of
@@ -103,6 +104,11 @@ class SeatRun:
         self.display.lines(self.setup.noise_warnings, "WARNING: ")
         self.display.lines((*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data), "note: ")
 
+    def row_entries(self) -> dict[str, Any]:
+        """The numbers of rows for the report: those of this host's file, and its share if the file is divided."""
+        dealt = {"rows_dealt": len(self.setup.data_of(self.seat) or ())} if share_note(self.setup, self.seat) else {}
+        return {**self.setup.record.entries(), **dealt}
+
     async def _report_result(self, ran: RunResult, result: bytes) -> None:
         from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - only methods on tables need it
 
@@ -112,4 +118,4 @@ class SeatRun:
         if (spent := self.setup.report()) is not None:
             found["privacy"] = asdict(spent)
             self.display.line(str(spent))
-        report_result(self.kept, self.display, ran, found | self.setup.record.entries())
+        report_result(self.kept, self.display, ran, found | self.row_entries())

@@ -147,6 +147,8 @@ class SiteData:
     def export(self, config: Config[Any], seat: int | None) -> OwnExport:
         """The differences between this host's table and the course's. With a seat, it lacks what the policy bars."""
         own = self.data.export(self.options.column)
+        if self.own_course:  # expressions may still read a column that the course itself drops
+            own = replace(own, drop=tuple(name for name in own.drop if name not in config.data.drop))
         if self.data.label and not _kind(config).has_label_setting:
             own = replace(own, names={config.data.label: self.data.label, **own.names})
         return own if seat is None else replace(own, drop=(*own.drop, *self._barred(config_of(config, seat), seat)))

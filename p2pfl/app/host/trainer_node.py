@@ -127,7 +127,7 @@ class TrainerNode:
         options, peer = self._options, self.node.id
         for path, _ in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
             await load_training(CourseShape(object_of(path / "course.json")))  # reading a course imports its algorithm
-        return with_stored_defaults(options, peer, self._config, self._display, options.code)
+        return with_stored_defaults(options, peer, self._config, self._display, options.code, self._data)
 
     def _seat_run(self, enrolled: Enrolled) -> SeatRun:
         setup, probed = enrolled.setup, self._process.probed

@@ -6,11 +6,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Literal
 
+from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.names import listed
 
-__all__ = ["ChangeKind", "DataChange", "DataRecord", "as_other", "is_mostly_other", "outside_subset"]
+__all__ = ["ChangeKind", "DataChange", "DataRecord", "Spelling", "as_other", "is_mostly_other", "outside_subset"]
 
 ChangeKind = Literal["rows_dropped", "column_dropped", "levels_merged", "read_as_missing", "filled", "rounded"]
+Spelling = tuple[str, ColumnRule]
+"""The name of a column in its file, and the reading that all its cells have shown."""
 
 _FEW = 50  # rows; in smaller tables, most values are rare
 _WORDS: dict[ChangeKind, tuple[str, str]] = {
@@ -81,6 +84,7 @@ class DataRecord:
     rows_read: int = 0
     """0 if the data are no table."""
     changes: tuple[DataChange, ...] = ()
+    spellings: tuple[Spelling, ...] = ()
 
     @classmethod
     def total(cls, records: Iterable[DataRecord]) -> DataRecord:
@@ -90,7 +94,8 @@ class DataRecord:
             before = counts.get(key := replace(change, count=None), 0)
             counts[key] = None if before is None or change.count is None else before + change.count
         changes = tuple(replace(change, count=count) for change, count in counts.items())
-        return cls(sum(table.rows_read for table in tables), changes)
+        spellings = dict.fromkeys(each for table in tables for each in table.spellings)
+        return cls(sum(table.rows_read for table in tables), changes, tuple(spellings))
 
     @property
     def rows_used(self) -> int:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from p2pfl.bounds import bounded, check_bounds, choose
+from p2pfl.data.changes import Spelling
 from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.column_uses import ColumnUse
 from p2pfl.data.expression_syntax import blaming, in_sequence, parse
@@ -449,6 +450,8 @@ class SiteSpec(DataSpec):
     """Whether a trained model is measured on all examples, so that no advice on their split applies."""
     row_ids: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
     """Read only the rows with these values of `group`, and in this order. Empty: all, as the file has them."""
+    spellings: tuple[Spelling, ...] = field(default=(), repr=False, kw_only=True)
+    """For new rows: those of the table that the model was trained on."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

@@ -11,6 +11,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.config import written_tables
+from p2pfl.app.course.model_inputs import INPUTS
 from p2pfl.app.runs.method_results import print_result, result_entries, result_files
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import print_verdict
@@ -183,6 +184,8 @@ def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> N
         print_result(display, report := result_entries(job.method, result) | {"fetched": True})
         stored = {"report.json": msgspec.json.encode(report), "course.json": msgspec.json.encode(job.course)}
         try:
+            if (reading := Path(job.folder, INPUTS)).exists():  # only at a site that has added rows
+                stored[INPUTS] = reading.read_bytes()
             folder.mkdir(parents=True, exist_ok=True)
             for name, content in (result_files(report) | stored | {"metrics.jsonl": b""}).items():
                 (folder / name).write_bytes(content)

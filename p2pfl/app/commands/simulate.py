@@ -16,6 +16,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
+from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT, REPORT
@@ -42,6 +43,7 @@ from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line, measured, measured_by_group
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.consensus.events import LeaderElected
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.status.words import counted
 from p2pfl.host.tracker_processes import TrackerName, check_trackers, tracked
@@ -195,6 +197,7 @@ def _run(options: SimulateOptions, where: Path, profile: Profile | None, notes: 
         if not setup.algorithm.has_model:
             from p2pfl.app.verdict.of_tables import table_verdict  # noqa: PLC0415 - loads the engine for tables
 
+            folder.inputs({WHOLE: ModelInputs(DataSchema(), spellings=setup.record.spellings)})
             results |= table_verdict(setup, results, options.compare_alone)
         elif len(outcome.params):  # roles of one's own may have no model
             _keep_models(display, folder, setup, outcome)

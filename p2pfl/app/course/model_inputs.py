@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from p2pfl.data.changes import Spelling
 from p2pfl.data.ids import Vocabulary
 from p2pfl.data.scaling import Scaling
 from p2pfl.data.schema import DataSchema
@@ -48,6 +49,8 @@ class ModelInputs:
     """The ids behind the model's rows, with the private ones of this site."""
     file_hashes: Mapping[str, str] = field(default_factory=dict)
     """In the first part of a simulation: the hash of each data file when data.json was first written."""
+    spellings: tuple[Spelling, ...] = ()
+    """The decimal marks, orders of dates and units of this host's table. Like `own`, they are never sent."""
 
 
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:

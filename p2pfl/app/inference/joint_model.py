@@ -134,7 +134,8 @@ def _common(source: str, model: JointModel, labelled: bool) -> _JointRows:
     require(twice is None, f"several parties have a column {twice!r}; give a table for each, with {{seat}} in the name")
     means = {name: mean for each in model.inputs.values() for name, mean in each.means.items()}
     dates = tuple(name for each in model.inputs.values() for name in each.kind.dates)
-    inputs = ModelInputs(DataSchema(tuple(features), dates=dates), means=means)
+    spellings = tuple(spelling for each in model.inputs.values() for spelling in each.spellings)
+    inputs = ModelInputs(DataSchema(tuple(features), dates=dates), means=means, spellings=spellings)
     found = model.read(Path(source).expanduser(), inputs, labelled=labelled)
     widths = [len(each.kind.features) for each in model.inputs.values()]
     x = dict(zip(model.inputs, torch.split(found.x[torch.from_numpy(found.whole)], widths, 1), strict=True))

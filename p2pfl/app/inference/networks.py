@@ -128,7 +128,8 @@ class _NetworkPredictor(Predictor):
     def _trained(self) -> TrainedModel:
         found = open_run(self.folder, self.code, 1 if self._by_user else self.seat)
         own = replace(found.inputs.own, dates=self.dates) if self.dates else found.inputs.own
-        return replace(found, inputs=replace(found.inputs, own=replace(own, computed={}) if self.probing else own))
+        plain = replace(found.inputs, own=replace(own, computed={}, dictionary={}), spellings=())
+        return replace(found, inputs=plain if self.probing else replace(found.inputs, own=own))
 
     @property
     def has_pixels(self) -> bool:

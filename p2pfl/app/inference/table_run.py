@@ -156,6 +156,7 @@ def open_table_run(folder: Path, seat: int | None = None, dates: str | None = No
     require(seat is None, f"--seat is {seat}, but all nodes of {name} have the same model; leave it out")
     config, stored = stored_course(folder), read_inputs(folder).get(WHOLE)
     spec = SiteSpec.of(config.data, None if stored is None else stored.own)
+    spec = spec if stored is None else replace(spec, spellings=stored.spellings)
     computed = {each.name: each.expression for each in model.design.features if each.expression}
     spec = replace(spec, derive=spec.derive | computed)  # only the model has the knots that the run has found
     return TableRun(config, SiteSpec.of(spec, replace(spec.own, dates=dates)) if dates else spec, model)

@@ -103,20 +103,21 @@ class TrainedModel:
 def inputs_of(setup: Setup, own: OwnExport | None = None, *, whole: bool = False) -> dict[str, ModelInputs]:
     """What a run folder stores about the data of its model; see `read_inputs`. `whole`: with hidden statistics."""
     if setup.parts:
-        return {str(seat): _party_inputs(setup, seat) for seat in setup.parts}
+        return {str(seat): replace(_party_inputs(setup, seat), own=own or OwnExport()) for seat in setup.parts}
     varied = () if setup.variants is None else setup.variants.seats
     views = {WHOLE: setup.at(None), **{str(seat): setup.at(seat) for seat in varied}}
     found = {}
     for name, view in views.items():
         odd = tuple(each.name for each in view.dataset.columns if "=" in each.name and each.kind != "dropped")
-        inputs = _inputs(view.config, view.dataset, whole=whole)
+        inputs = replace(_inputs(view.config, view.dataset, whole=whole), spellings=setup.record.spellings)
         found[name] = replace(inputs, own=own or OwnExport(), columns=odd, ids=view.dataset.ids)
     return found
 
 
 def _party_inputs(setup: Setup, seat: int) -> ModelInputs:
     table, per_score = setup.shards[seat].dataset, setup.config.shape.settings.columns_per_score
-    return replace(_inputs(setup.config, table), noise=noise_sizes(table, per_score) if seat else (), ids=table.ids)
+    noise = noise_sizes(table, per_score) if seat else ()
+    return replace(_inputs(setup.config, table), noise=noise, ids=table.ids, spellings=table.record.spellings)
 
 
 def _inputs(config: Config[Any], dataset: Dataset, *, whole: bool = False) -> ModelInputs:
@@ -298,7 +299,7 @@ def _read_again(folder: Path, config: Config[Any], why: str, mend: str) -> dict[
     except UserError as error:
         again = f"so the data of the course have to be read again: {error}"
         raise ConfigError(f"{folder} {why}, {again}; {mend}") from error
-    return inputs_of(setup, whole=True)
+    return inputs_of(setup, next((each.own for each in read_inputs(folder).values()), None), whole=True)
 
 
 class _HiddenMeans(Mapping[str, float]):

@@ -33,7 +33,8 @@ class _TablePredictor(Predictor):
     @cached_property
     def _run(self) -> TableRun:
         run = open_table_run(self.folder, self.seat, self.dates)
-        return replace(run, spec=replace(run.spec, own=replace(run.spec.own, computed={}))) if self.probing else run
+        plain = replace(run.spec.own, computed={}, dictionary={})
+        return replace(run, spec=replace(run.spec, own=plain, spellings=())) if self.probing else run
 
     def predict(self, source: str) -> PredictedRows:
         run = self._run
@@ -80,7 +81,8 @@ class _TablePredictor(Predictor):
     def export(self, formats: Collection[str]) -> dict[str, bytes]:
         from p2pfl.app.tables.export import table_files  # noqa: PLC0415 - only an export needs it
 
-        return table_files(self._run, formats, replace(self, probing=True).predict)
+        probed = replace(self, probing=True)
+        return table_files(probed._run, formats, probed.predict)
 
 
 def _check_metrics(paths: Sequence[str], targets: str) -> None:

@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 import polars as pl
 
-from p2pfl.data.changes import DataChange
+from p2pfl.data.changes import DataChange, Spelling
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.limits import SizeLimit, is_packed, unpacked
 from p2pfl.data.names import is_number, matches
@@ -90,6 +90,8 @@ class Grid:
 
     inputs: ExpressionInputs | None = None
     """The columns that data.derive and data.where have read, for sites to compare."""
+    spellings: tuple[Spelling, ...] = ()
+    """Those of the columns from which others were computed."""
 
     @property
     def all_lines(self) -> npt.NDArray[np.int64]:

@@ -16,7 +16,7 @@ import polars as pl
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.saved import Arrays
-from p2pfl.data.changes import DataChange, DataRecord
+from p2pfl.data.changes import DataChange, DataRecord, Spelling
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.ids import UNKNOWN, Ids, rows_gone
@@ -35,6 +35,7 @@ from p2pfl.data.tables.numerals import numerals_of, point_notes
 from p2pfl.data.tables.one_hot import encoded_column, side_by_side
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.data.tables.seasons import calendar_columns
+from p2pfl.data.tables.spellings import spellings_of
 from p2pfl.errors import ConfigError, LabelsNotClasses
 
 __all__ = [
@@ -274,17 +275,26 @@ def _open(path: Path, spec: DataSpec, grid: Grid | None = None) -> tuple[Grid, D
     if grid is None:
         grid = read_grid(path, _in_header(spec), spec.names)
     if isinstance(spec, SiteSpec) and (rules := spec.own.dictionary):
-        unruled = (name for name in rules if not grid.declared.get(name, GUESSED).is_computed)
+        unruled = (name for name in rules if name in grid.columns and not grid.declared.get(name, GUESSED).is_computed)
         read = {name: read_by_rule(grid, name, rules[name], spec.own.missing_values) for name in unruled}
         grid = ruled_grid(path, grid, rules, read)
     grid = replace(grid, notes=(*grid.notes, *repeating_id_notes(grid.columns, spec)))
-    return fitted(path, *_with_last_label(path, grid, spec), partial(site_columns, path, spec))
+    spellings: list[Spelling] = []
+    grid, spec = fitted(path, *_with_last_label(path, grid, spec), partial(site_columns, path, spec, record=spellings))
+    if spec.calendar and spec.cell_uses is None:  # nothing else records these dates if data.drop lists them
+        dated = guessed_columns(path, spec, grid, matches(spec.calendar, grid.columns).values())
+        spellings += spellings_of((each for each in dated.values() if each.dates), spec)
+    return replace(grid, spellings=tuple(spellings)), spec
 
 
-def site_columns(path: Path, spec: DataSpec, grid: Grid, names: Collection[str]) -> dict[str, SiteColumn]:
-    """Some columns with all their rows, as expressions read them. Raises ConfigError."""
+def site_columns(
+    path: Path, spec: DataSpec, grid: Grid, names: Collection[str], record: list[Spelling] | None = None
+) -> dict[str, SiteColumn]:
+    """Some columns with all their rows, as expressions read them. `record` gets their spellings. Raises ConfigError."""
     ready = _converted(grid, spec, names)
     columns = guessed_columns(path, spec, grid, [name for name in names if name not in ready])
+    if record is not None:
+        record += spellings_of(columns.values(), spec)
     return ready | {name: column.site_column() for name, column in columns.items()}
 
 
@@ -360,7 +370,8 @@ def _columns(
     if not kept or not len(next(iter(columns.values())).lines if columns else grid.lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
     settled = settled_columns({name: column_of(path, name, grid, spec) for name in witnesses} | columns, spec)
-    return {name: settled[name] for name in columns}, DataRecord(len(grid.all_lines)).plus(changes)
+    spellings = tuple(dict.fromkeys((*grid.spellings, *spellings_of(settled.values(), spec))))
+    return {name: settled[name] for name in columns}, DataRecord(len(grid.all_lines), (), spellings).plus(changes)
 
 
 def _is_open(column: Column, spec: DataSpec) -> bool:

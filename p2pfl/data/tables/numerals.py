@@ -25,9 +25,11 @@ __all__ = [
     "numerals_of",
     "plain_numerals",
     "point_notes",
+    "possible_decimals",
     "settle_decimals",
     "shown_decimal",
     "shown_sign",
+    "shown_unit",
 ]
 
 GAPS = (
@@ -218,6 +220,17 @@ def shown_sign(cells: pl.Series) -> str:
     signs = cells.str.extract(f"({_UNIT}|%)").drop_nulls()
     is_common = signs.n_unique() == 1 and (signs[0] != "%" or 2 * len(signs) > cells.count())
     return str(signs[0]) if is_common else ""
+
+
+def shown_unit(cells: pl.Series) -> str:
+    """The unit, currency or percent sign of a column's numbers; empty if they have none, or several."""
+    return "" if plain_numerals(cells) else _measure(cells) or shown_sign(cells)
+
+
+def possible_decimals(cells: pl.Series) -> set[str]:
+    """The decimal marks that the cells allow, whatever stands around their numbers; empty if they need none."""
+    mark = _decimal(cells.str.extract(r"([.,]?\d(?:[\d.,'’\s]*\d)?(?:[eE][+-]?\d+)?)"))
+    return {".", ","} if mark == "?" else {*mark}
 
 
 def settle_decimals(columns: Mapping[str, Numerals], given: str) -> Mapping[str, Numerals]:

@@ -21,7 +21,7 @@ from p2pfl.data.tables.declared import GUESSED, stored_as
 from p2pfl.data.tables.numerals import GAPS, fixed_numbers, plain_numerals
 from p2pfl.data.tables.typed import plain_types
 
-__all__ = ["RuledCells", "has_cells", "missing_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
+__all__ = ["RuledCells", "has_cells", "missing_texts", "present_texts", "read_by_rule", "ruled_grid", "why_unreadable"]
 
 _USUAL = ("?", "na", "n/a", "nan", "null")
 _TRUTHS = {"true": 1.0, "t": 1.0, "yes": 1.0, "y": 1.0, "1": 1.0, "false": 0.0, "f": 0.0, "no": 0.0, "n": 0.0, "0": 0.0}
@@ -66,7 +66,7 @@ def read_by_rule(grid: Grid, name: str, rule: ColumnRule, of_table: Sequence[str
     if rule.type in ("category", "text") and declared.labels:
         missing = {*map(str.lower, declared.with_counterparts(rule.missing_values))} | missing
     plain = plain_numerals(raw) if rule.type == "number" else None
-    texts = _texts(raw, missing) if plain is None else plain.cells
+    texts = present_texts(raw, missing) if plain is None else plain.cells
     if rule.type == "number":
         stored = raw.is_not_null() if raw.dtype.is_numeric() else grid.stored.get(name)
         is_plain = rule.decimal == "." or raw.dtype.is_numeric()
@@ -123,7 +123,8 @@ def why_unreadable(path: Path, grid: Grid, name: str, rule: ColumnRule, cells: R
     return f"{place} is {first[0][:80]!r}, which {why}{also}; {cure} in the data dictionary, and publish"
 
 
-def _texts(raw: pl.Series, missing: Collection[str]) -> pl.Series:
+def present_texts(raw: pl.Series, missing: Collection[str]) -> pl.Series:
+    """The cells as texts without blanks around them; None for those that are empty or `missing`."""
     texts = raw.cast(pl.String).str.strip_chars()
     words = "|".join(pl.escape_regex(word) + r"(?:[.,]0+)?" * word[-1:].isdecimal() for word in missing)
     return texts.set(texts.str.contains(f"^(?i:{words})?$").fill_null(value=False), None)

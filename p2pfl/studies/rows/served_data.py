@@ -20,6 +20,7 @@ from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.terminal.console import Display
+from p2pfl.data.column_rule import ColumnRule
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.data.specs import OwnExport, SiteSpec
@@ -204,6 +205,11 @@ class ServedData:
     def _show(self, dictionary: DataDictionary) -> None:
         if read_dictionary(self.dictionary_file) != dictionary:
             write_dictionary(self.dictionary_file, self.name, dictionary)
+
+    @property
+    def dictionary(self) -> Mapping[str, ColumnRule]:
+        """The rule in force for each column."""
+        return self._frozen.rules
 
     def erase_earlier(self) -> list[str]:
         """Delete all other copies of the table, and the levels that only they have. Returns lines to tell."""

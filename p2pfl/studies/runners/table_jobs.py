@@ -11,10 +11,13 @@ from typing import Any
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.derived_tables import role_columns
 from p2pfl.app.course.config import Config, with_settings
+from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.compute.inline import Inline
 from p2pfl.data.names import matches
+from p2pfl.data.schema import DataSchema
+from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError, PolicyError, PrivacySpent, require
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
@@ -23,7 +26,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.studies.consent.review import OpenRefusal
 from p2pfl.studies.jobs.runner import LocalJob
 from p2pfl.studies.jobs.standing_aside import check_rows, check_unprepared, reasons_of
-from p2pfl.studies.jobs.store import JobStore
+from p2pfl.studies.jobs.store import JobStore, save
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.runners.design_gate import judged
 from p2pfl.studies.runners.lone_categories import CATEGORIES, CountingAdder, serve_categories
@@ -150,6 +153,7 @@ class TableJobs(SumRouter):
         """See JobRunner. Only a job with noise has a journal, by which it gives the same noise after a restart."""
         node, job, floors, journal = local.node, local.job, local.policy.floors, None
         setup, is_masked = await asyncio.to_thread(self.setup, local), local.config.course.privacy == "masked"
+        save(local.folder / INPUTS, {WHOLE: ModelInputs(DataSchema(), own=SiteSpec.of(local.config.data).own)})
 
         async def check(sites: tuple[str, ...], masked: bool) -> None:
             if (sites, masked) != (tuple(sorted(job.sites)), is_masked):

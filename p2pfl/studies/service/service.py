@@ -279,7 +279,7 @@ class SiteService:
             self.node.notify_change()
             if erase:
                 notes += served.erase_earlier()
-                erase_traces(own)
+                erase_traces(own, served.dictionary)
                 self.tables.forget()
                 self.store.audit("erased", data=data, version=served.version)
         return PublishedData(**msgspec.structs.asdict(served.offer()), notes=tuple(notes))

@@ -23,6 +23,7 @@ from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.features import read_columns, site_columns
 from p2pfl.data.tables.matching import renamed, with_derived, with_own_columns
 from p2pfl.data.tables.seasons import calendar_columns, with_calendar
+from p2pfl.data.tables.spellings import read_as_trained
 from p2pfl.errors import ConfigError, require
 from p2pfl.tables.columns.design import Feature
 from p2pfl.text import name_key
@@ -68,6 +69,8 @@ def read_rows(
     if label and whole_grid.nameless and label[0] not in whole_grid.columns:
         label = (list(whole_grid.columns)[-1],)
     needed = columns_of(features, [*whole_grid.columns, *inputs.own.names, *spec.derive])
+    named = [*(name for name, values in needed.items() if values), *(label if inputs.kind.classes else ())]
+    spec = _without_spellings(replace(spec, spellings=inputs.spellings), named)
     whole_grid, columns, notes = _matched(path, spec, whole_grid, needed, label, subset=labelled)
     for name in (name for name, values in needed.items() if not values):
         _check_dates(columns[name], dated=name in inputs.kind.dates)
@@ -107,6 +110,7 @@ def read_features(
     if not every:  # a model such as y ~ 1 needs only the number of rows
         rows = SiteTable({"": SiteColumn(np.zeros(len(grid.lines)))})
         return NewTable(rows, {name: each.to_list() for name, each in grid.columns.items()}, ())
+    spec = _without_spellings(spec, [each.name for each in every if each.values is not None])
     (grid, columns, notes), found = _matched(path, spec, grid, needed, (), subset=label is not None), {}
     for feature in every:
         column = columns[feature.name]
@@ -130,6 +134,15 @@ def _in_header(spec: SiteSpec, names: Iterable[str]) -> list[str]:
     ]
 
 
+def _without_spellings(spec: SiteSpec, named: Sequence[str]) -> SiteSpec:
+    """The settings without the spellings of the `named` columns, which are read by the model's list of values."""
+    made = matches(named, [*spec.derive, *spec.own.computed])
+    skipped = {*map(name_key, _in_header(spec, (name for name in named if name not in made)))}
+    texts = {name_key(name) for name, rule in spec.spellings if rule.type == "category"}
+    skipped -= texts.intersection(map(name_key, _in_header(spec, spec.inputs)))  # an expression has no such list
+    return replace(spec, spellings=tuple(each for each in spec.spellings if name_key(each[0]) not in skipped))
+
+
 def _lacking(spec: SiteSpec, grid: Grid, needed: Iterable[str], where: str) -> SiteSpec:
     """The settings that derive only the columns which are needed, and which the table does not have."""
     wanted, derive = {*map(name_key, (*needed, *parse(where or "true").columns))}, {}
@@ -147,13 +160,18 @@ def _matched(
     known = (*needed, *label, spec.label, spec.group, *filter(None, [spec.time, spec.person]), *spec.drop)
     known += (*spec.calendar, *calendar_columns(spec), *filter(None, [spec.timeline]))
     read, sources = partial(site_columns, path, spec), _in_header(spec, spec.own.computed)
-    grid = with_own_columns(whole, spec, read, {*sources} - {*matches(sources, whole.columns)})
+    lacking = _lacking(spec, whole, (*needed, *label), spec.where * subset)
+    used = [*sources, *_in_header(lacking, (*needed, *label, *lacking.inputs, *spec.calendar))]
+    grid, notes = read_as_trained(path, whole, spec, used)
+    for name in matches(spec.own.computed, matches(sources, whole.columns)):  # both units have the same name
+        notes.append(f"column {name!r} is converted as in this site's run: {spec.own.computed[name]}")
+    grid = with_own_columns(grid, spec, read, {*sources} - {*matches(sources, whole.columns)})
     grid = renamed(with_calendar(path, grid, spec), known, spec.own.names)
     grid = renamed(with_derived(grid, _lacking(spec, grid, (*needed, *label), spec.where * subset), read), known, {})
     unknown = [name for name in spec.underived(grid.columns) if name not in (*known, *spec.own.drop, *spec.inputs)]
     _check_columns(path, [*needed, *label], grid, unknown)
     require(len(whole.lines) > 0, f"{path} has no rows below its header; it needs at least one")
-    notes = [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
+    notes += [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
     if outside := len(whole.lines) - len(grid.lines):
         require(len(grid.lines) > 0, f"data.where is true for no row of {path}; give rows like those of the run")
         whole, notes = whole.take(np.isin(whole.lines, grid.lines)), [*notes, str(outside_subset(outside))]

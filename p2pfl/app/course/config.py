@@ -414,6 +414,8 @@ def course_text(config: Config[Any]) -> str:
     """
     usual = every_setting(Config(ALGORITHMS[config.course.name].settings()))
     own = every_setting(config)  # `to_mapping` leaves newer settings out of inner tables
+    if config.partition.scheme == "natural":  # a file without it would have a client for each id
+        usual["topology"]["n"] = None
     scalars, tables = [], []
     for section, value in to_mapping(config).items():
         if not isinstance(value, Mapping):

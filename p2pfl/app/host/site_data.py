@@ -184,11 +184,11 @@ class SiteData:
             facts = self._describing(setup, seat, facts)
         if (learner := setup.learner(seat, Inline())).shard is None:
             return facts
-        shard, measured = learner.shard, learner.measured
+        shard, parts = learner.shard, [*filter(None, (learner.measured, learner.tested))] or [learner.measured]
         repeats = len(shard) - len(np.unique(shard.indices.numpy()))
         visits = sorted(Counter(shard.persons or ()).values())
-        measured_rows = len(np.unique(measured.indices.numpy())) if measured.persons is None else measured.units
-        return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=measured_rows)
+        fewest = min(len(np.unique(each.indices.numpy())) if each.persons is None else each.units for each in parts)
+        return replace(facts, rows=shard.units, visits=visits[::-1], repeats=repeats, measured_rows=fewest)
 
     def _known(self, spec: DataSpec, seat: int | None, *, trains: bool, columns: tuple[str, ...] | None) -> SiteFacts:
         person = self._mine(spec.person) or None

@@ -401,7 +401,8 @@ def rows_behind_each(terms: Terms, site: SiteFacts) -> Iterator[tuple[float, str
             fix = f"train on more with the --train options that the course allows, or {fix}"
         yield rows - site.repeats, "an update of this site can be made of", fix
     if site.trains and terms.sends_metrics and site.measured_rows is not None:
-        fix = "ask the hub for a larger partition.holdout" + " or data.test_share" * (not terms.client_holdout)
+        uses_tests = terms.divides_tests or terms.pools_metrics or not terms.client_holdout
+        fix = "ask the hub for a larger partition.holdout" + " or data.test_share" * uses_tests
         yield site.measured_rows, "this site's metrics are measured on", fix
     if site.scaling_rows is not None:
         yield site.scaling_rows, "the means and deviations of this site are those of", more

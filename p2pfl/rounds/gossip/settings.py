@@ -12,7 +12,7 @@ from torch import Tensor
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import ComputeError
-from p2pfl.learn.specs import CLIENT, UNSEEN
+from p2pfl.learn.specs import CLIENT, TESTED, UNSEEN
 from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.common_settings import CommonSettings
@@ -174,6 +174,8 @@ class GossipSettings:
         if self.is_personal or self.evaluate in ("clients", "both"):
             used = await self.finetuned(learner, params if personal is None else personal)
             own = await learner.figures(used, learner.measured)
+            if learner.tested:
+                own |= {TESTED + name: value for name, value in (await learner.figures(used, learner.tested)).items()}
             prefix = UNSEEN if learner.is_unseen else CLIENT
             told |= {f"{prefix}{name}": value for name, value in own.items()}
         return told

@@ -17,6 +17,7 @@ from torch import Tensor
 from p2pfl.errors import RemoteProtocolError, TrainingDiverged
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.specs import TESTED
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
@@ -117,7 +118,11 @@ class Outbox:
         served = await self.read(params)
         learner = self._learner.at(round)
         found = await self.local.evaluate(learner, served, learner.measured)
-        return Score(Rating(found.figures, found.num_examples), {})
+        if learner.tested is None:
+            return Score(Rating(found.figures, found.num_examples), {})
+        test = await self.local.evaluate(learner, served, learner.tested)
+        figures = found.figures | {TESTED + name: value for name, value in test.figures.items()}
+        return Score(Rating(figures, found.num_examples).with_tested(test.num_examples), {})
 
     async def read(self, served: Tensors) -> Tensor:
         """Convert what the server has sent for evaluation. Raises RemoteProtocolError if it is malformed."""

@@ -113,6 +113,8 @@ def _leaving(terms: Terms, site: SiteFacts) -> Iterator[str]:
         )
     if terms.family == "own":
         yield "The method is code of the course's authors, which may send more. Read it before you allow it."
+        if terms.sums or not terms.noise.plain:
+            yield "Messages that this code adds are not masked, and get no noise."
 
 
 def _is_server(terms: Terms, site: SiteFacts) -> bool:

@@ -24,6 +24,7 @@ from p2pfl.rounds.secure_settings import CONSISTENT, SECAGG
 from p2pfl.rounds.server.aggregation import PlainAggregation
 from p2pfl.rounds.server.best_personal import BestAnnouncer, PersonalBest, clients_keep_best, may_keep_best
 from p2pfl.rounds.server.client import Trainer, duties_of
+from p2pfl.rounds.server.own_requests import answering_roles, check_own_requests
 from p2pfl.rounds.server.profiles import ProfileCollector, ProfileServer
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.seatwise import SeatwiseServer, SingleAggregation
@@ -162,7 +163,7 @@ def _parts(context: SeatContext, strategy: Strategy, server: type[Server]) -> Se
 def _client_roles(context: SeatContext, parts: SeatParts, client: Trainer | None) -> tuple[object, ...]:
     if client is None:
         return ()
-    roles: list[object] = [client]
+    roles: list[object] = [client, *answering_roles(client)]
     if asked := context.settings.ask:
         roles.append(ProfileServer(context.learner, asked, client.obey))
     if parts.announcer is not None:
@@ -272,6 +273,7 @@ def server_algorithm(
 
     def check(context: SeatContext) -> None:
         found = checked(context)
+        check_own_requests(context, found, has_rounds=server in (Server, SeatwiseServer))
         context.settings.rules.sampling.sampler()  # raises if it names no function
         _parts(context, found, server)
 

@@ -346,7 +346,7 @@ class Clients:
         asks_for_update = isinstance(request, Train)
         if asks_for_update and self.contributors is not None:
             return Replies(node, self.to_each(peers, request), rejoin_seconds)
-        if self.address is None:
+        if self.address is None or not isinstance(request, Train | Evaluate | Finish):
             return node.ask_all(peers, request, rejoin_seconds=rejoin_seconds)
         seats = {peer: seat for peer in peers if (seat := seat_of(peer)) >= 0}
         own = await self.address(request, sorted(seats.values()))

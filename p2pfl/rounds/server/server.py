@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import replace
+from functools import partial
 
 from torch import Tensor
 
@@ -30,6 +31,7 @@ from p2pfl.rounds.server.cohort_share import Totals
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.end_reason import EndReason
 from p2pfl.rounds.server.merit_chain import MeritChain
+from p2pfl.rounds.server.own_requests import ask_cohort, innermost
 from p2pfl.rounds.server.pace_store import PaceStore
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening
@@ -165,6 +167,8 @@ class Leader(ABC):
         """Let a cohort train, and make the next model from its updates."""
         cohort = await self._clients.cohort(node, round)
         node.emit(RoundStarted(round + 1, len(cohort)))
+        ask = partial(ask_cohort, node, self._clients, cohort, round)
+        await innermost(self._central).before_training(ask, self.params, round)
         request = await self._ask(round)
         collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
         while await self._tries_again(node, round, self._clients.seats_in(cohort), collected):

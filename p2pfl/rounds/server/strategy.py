@@ -16,9 +16,9 @@ Both halves can have a state. It is saved with the round or with the update, and
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -32,12 +32,15 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.update_similarity import Diagnosis
+from p2pfl.wire.message import Request
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
     "Accumulates", "Averaging", "PersistentOptimizerTraining", "PersonalModelTraining", "Seatwise", "SingleUpdate",
     "Strategy", "Trained", "Training", "WrappedAveraging", "WrappedTraining", "averaging", "mean_of", "rescale",
 ]  # fmt: skip
+
+_Ask = Callable[[Request[Any]], Awaitable[dict[int, Any]]]
 
 
 class Trained(NamedTuple):
@@ -134,6 +137,12 @@ class Averaging(Remembering):
 
     broadcasts_mean = False
     """Whether it sends the last mean of whole models instead of `params`. A server optimizer then moves that mean."""
+
+    async def before_training(self, ask: _Ask, params: Tensor, round: int) -> None:
+        """Exchange messages of your own with the clients that were drawn for a round (from 0), before `broadcast`.
+
+        `await ask(request)` returns the replies that have come in time, by seat. The client's half has the handlers.
+        """
 
     def broadcast(self, params: Tensor, round: int) -> Tensor:
         """The vector that is sent to the clients of a round (from 0), made of the parts that go down."""

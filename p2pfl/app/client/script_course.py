@@ -31,7 +31,7 @@ def script_course(
     """
     written = from_mapping({"course": {"name": "fedavg"}}) if file is None else load_config(file, code=code)
     tables = {} if file is None else written_tables(file)
-    for of_command in (written, written if "scheme" in tables.get("partition", {}) else with_own_files(written)):
+    for of_command in (written, with_own_files(written)):
         if course_hash(of_command) == offered:
             return of_command
     config = replace(

@@ -20,7 +20,6 @@ from p2pfl.app.course.identity import (
 from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.options import LocalData
-from p2pfl.app.host.own_files import as_in_run
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished, write_mark
 from p2pfl.app.terminal.console import Display
@@ -43,7 +42,7 @@ def with_stored_defaults(
 
     This is the newest run whose stored course equals `config`, either as it is or with former defaults. The hash of a
     course covers all settings, so it changes when a release adds a setting. The run is then marked with the new hash.
-    `code`: the names given with --code; `data`: see `as_in_run`.
+    `code`: the names given with --code; `data`: see `LocalData.as_in_run`.
     """
     own = () if config is None else (config.course.name,)
     for path, mark in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
@@ -58,7 +57,7 @@ def with_stored_defaults(
             write_mark(path, replace(mark, course=now))
         if config is None:
             continue
-        given = as_in_run(config, stored, data or LocalData())
+        given = config if data is None else data.as_in_run(config, stored)
         before = _with_former_defaults(given, stored)
         if course_hash(before) == now:
             config = given

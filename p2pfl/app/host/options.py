@@ -146,6 +146,19 @@ class LocalData:
     def __post_init__(self) -> None:
         SiteSpec.of(DataSpec(), self.export())  # checks the values
 
+    def as_in_run(self, config: Config[Any], run: Config[Any]) -> Config[Any]:
+        """This host's course, with the choices of a stored or offered run where its user has left them open.
+
+        These are a scheme that the user has not named, and the settings that the host overrides for its own file.
+        """
+        if self.lacks_scheme and config.partition.scheme == "own" and run.partition.scheme == "iid":
+            course = run.course if with_own_files(run).course == config.course else config.course
+            config = replace(config, course=course, partition=replace(config.partition, scheme="iid"))
+        overridden = {name for name in READING if getattr(self, name)}
+        if run.data.drop != self.drop and not set(config.data.drop) <= set(run.data.drop):
+            overridden.discard("drop")  # a peer must not bring back a column that this host's file leaves out
+        return with_reading_of(config, run.data, overridden)
+
     def export(self, columns: Sequence[str] = ()) -> OwnExport:
         """The differences between this host's table and the course's. `columns`: the values of --column."""
         if self.of_job is not None:

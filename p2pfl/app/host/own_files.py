@@ -12,9 +12,8 @@ from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
     from p2pfl.app.course.building.setup import Setup
-    from p2pfl.app.host.options import LocalData
 
-__all__ = ["READING", "as_in_run", "share_note", "with_own_files", "with_reading_of"]
+__all__ = ["READING", "share_note", "with_own_files", "with_reading_of"]
 
 READING = ("drop", "missing", "missing_values", "decimal", "dates")
 """The settings of [data] that a host may set for its own file."""
@@ -40,20 +39,6 @@ def with_own_files(config: Config[Any]) -> Config[Any]:
 def with_reading_of(config: Config[Any], other: DataSpec, names: Collection[str]) -> Config[Any]:
     """The course with the values that another table [data] has for these settings."""
     return replace(config, data=replace(config.data, **{name: getattr(other, name) for name in names}))
-
-
-def as_in_run(config: Config[Any], run: Config[Any], data: LocalData) -> Config[Any]:
-    """This host's course, with the choices of a stored or offered run where the host's user has left them open.
-
-    These are a scheme that the user has not named, and the settings that the host overrides for its own file anyway.
-    """
-    if data.lacks_scheme and config.partition.scheme == "own" and run.partition.scheme == "iid":
-        course = run.course if with_own_files(run).course == config.course else config.course
-        config = replace(config, course=course, partition=replace(config.partition, scheme="iid"))
-    overridden = {name for name in READING if getattr(data, name)}
-    if run.data.drop != data.drop and not set(config.data.drop) <= set(run.data.drop):
-        overridden.discard("drop")  # a peer must not bring back a column that this host's file leaves out
-    return with_reading_of(config, run.data, overridden)
 
 
 def share_note(setup: Setup, seat: int) -> str:

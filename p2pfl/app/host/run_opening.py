@@ -27,7 +27,7 @@ from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
-from p2pfl.app.host.own_files import as_in_run, share_note
+from p2pfl.app.host.own_files import share_note
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.site.rules import Breach
@@ -84,7 +84,7 @@ class RunOpener(Joiner):
         if own is not None:
             allowed = (*allowed, own.course.name)
             with suppress(ConfigError, CourseError):  # the next line says how such a course differs
-                own = as_in_run(own, read_course(course, allowed), self.data)
+                own = self.data.as_in_run(own, read_course(course, allowed))
             refuse_other_course(own, course.hash, course.text)
         agreed, source = read_course(course, allowed), self.data.source
         with_host_trains(agreed, {holders_of(agreed)[0]: self.data.train} if self.data.train else {})  # only checks

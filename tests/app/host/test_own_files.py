@@ -18,7 +18,6 @@ from p2pfl.app.course.private_users import FACTORIZATION
 from p2pfl.app.host.enrolment import Enrolled
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.host.options import host_command
-from p2pfl.app.host.own_files import as_in_run
 from p2pfl.app.host.trainer_node import TrainerNode
 from tests.app.host.kit import Sites
 from tests.end_to_end.process import free_port, places
@@ -217,7 +216,7 @@ def test_the_users_of_own_files_stay_private_and_a_script_joins_with_the_same_fi
         for more in ({"partition": {"scheme": "own"}}, {"partition": {"scheme": "iid"}}, {})
     )
     assert config == named[1] and config.course.private
-    assert as_in_run(config, dealt[1], data) == dealt[1]
+    assert data.as_in_run(config, dealt[1]) == dealt[1]
     assert script_course(tmp_path / "mine.json", 0, (), course_hash(config)) == config
 
 
@@ -225,7 +224,7 @@ def test_a_peer_changes_no_setting_that_a_host_has_given(tmp_path):
     _, theirs, _ = host_command([*course_file(tmp_path, GOSSIP), "--listen", ":0", "--partition.scheme", "iid"])
     course = course_file(tmp_path, with_settings(GOSSIP, {"data.drop": ["name"], "partition.scheme": "own"}))
     _, config, data = host_command([*course, "--peers", "127.0.0.1:1", "--data.drop", "ward"])
-    assert as_in_run(config, theirs, data) == config and (config.data.drop, data.drop) == (("name",), ("ward",))
+    assert data.as_in_run(config, theirs) == config and (config.data.drop, data.drop) == (("name",), ("ward",))
 
 
 async def test_a_stored_run_keeps_its_reading_with_a_warning(tmp_path):

@@ -31,6 +31,7 @@ TABLE_HOSTS = """
 course = {name = "glm", server_trains = true}
 topology = {n = 3}
 data = {source = "../table.csv", label = "y"}
+partition = {scheme = "iid"}
 """
 PATIENCE_SECONDS = 300
 

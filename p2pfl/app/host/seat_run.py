@@ -58,7 +58,8 @@ class SeatRun:
 
     async def prepare(self) -> None:
         """Print the notes about the course, and create the roles."""
-        self.kept.folder.inputs({WHOLE: ModelInputs(DataSchema(), own=self.enrolled.export or OwnExport())})
+        own = self.enrolled.export or OwnExport()
+        self.kept.folder.inputs({WHOLE: ModelInputs(DataSchema(), own=own, spellings=self.setup.record.spellings)})
         self.show_seat()
         self.show_notes(code_notes(self.setup.config), data_notes(self.setup))
         self.roles = self.setup.roles(self.seat, self.compute, journal=self.kept.journal, floors=self.floors)

@@ -22,6 +22,7 @@ from p2pfl.app.commands.predict import predict_command
 from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_text, from_mapping, load_config
+from p2pfl.app.course.model_inputs import WHOLE, read_inputs
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.inference.table_run import open_table_run
@@ -304,6 +305,7 @@ async def test_a_host_judges_and_predicts_with_its_own_names_of_columns(boosted,
     assert report_of(server)["verdict"]["quality"] == report_of(site)["verdict"]["quality"] == simulated["quality"]
     assert report_of(site)["verdict"]["comparison"]["sites"] == [own]
     assert predicted(site, renamed(new, 2)).iloc[:, -1].equals(predicted(boosted, new).iloc[:, -1])
+    assert dict(read_inputs(site)[WHOLE].spellings)["Years"].type == "number"
     count, metrics = evaluated(site)
     assert (count, metrics["auc"]) == (own["rows"], pytest.approx(own["together"], abs=1e-6))
     with pytest.raises(ConfigError, match="--data"):

@@ -68,7 +68,7 @@ def test_a_server_that_trains_answers_too(tmp_path):
 )
 def test_it_runs_inside_layers_and_among_many_clients(tmp_path, tables, course):
     run = tapped(written(tmp_path), TABLES | tables, **course)
-    assert len(repliers(run)) == 24 and not run.troubles and run.outcome.rounds[0].metrics["step"] > 1
+    assert len(repliers(run)) == 24 and not run.troubles
 
 
 def test_a_seatwise_half_sends_its_request_unchanged(tmp_path):

@@ -10,6 +10,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility_table import CHECKPOINTS, OWN_DATA, TABLE, VARIED
+from p2pfl.rounds.own_settings import ignored_settings
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values
 
 __all__ = [
@@ -111,6 +112,16 @@ class _Options:
             if value is not _Absent and not values.allow(value):
                 yield self._conflict(requirement, field, values)
 
+    def ignored(self) -> Iterator[Conflict]:
+        """A conflict for each setting that the roles of a user's algorithm do not carry out."""
+        if self.algorithm is None or ":" not in self.name:
+            return
+        for name in ignored_settings(self.algorithm, self.tables["course"], has_noise=self.value("privacy") is True):
+            problem = f"course.{name} is set, but no role of {self.algorithm.name} carries it out"
+            undo = "set it to 'plain'" if name == "privacy" else "leave it out"
+            change = f"{undo}, or write carries_out = ({name!r},) in the role that implements it"
+            yield Conflict(problem, frozenset({f"course.{name}"}), change)
+
     def _have(self, wanted: Mapping[str, Values]) -> bool:
         for field, values in wanted.items():
             value = self.value(field)
@@ -160,7 +171,8 @@ def conflicts(algorithm: Algorithm | None, tables: Mapping[str, Any], traits: Tr
     own = () if traits is None else traits.requires
     name = CommonSettings(tables.get("course")).name or ("" if algorithm is None else algorithm.name)
     options = _Options(name, tables, algorithm, traits, {})
-    return [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
+    found = [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
+    return [*options.ignored(), *found]
 
 
 def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:

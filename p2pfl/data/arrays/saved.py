@@ -37,7 +37,7 @@ def is_saved(folder: Path) -> bool:
 
 def load_saved(folder: Path) -> Any:
     """The `Dataset` or `DatasetDict` in a folder that `save_to_disk` wrote. Raises MissingPackage, ConfigError."""
-    with needs_package(f"the data set {folder}", "datasets"):
+    with needs_package(f"the data set {folder}", "datasets[vision]>=4"):
         from datasets import load_from_disk  # noqa: PLC0415 - optional: only such folders need it
     try:
         return load_from_disk(str(folder))

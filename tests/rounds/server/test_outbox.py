@@ -184,7 +184,7 @@ async def test_once_it_stops_nothing_is_left_behind(desk, why):
     assert desk.compute.cancelled == 1
 
 
-async def test_a_client_scores_on_its_test_part_or_what_it_holds_out_or_all_as_they_are_in_that_round():
+async def test_a_client_scores_on_what_it_holds_out_or_its_test_part_or_all_as_they_are_in_that_round():
     learner = replace(Desk().learner, compute=Inline())
     first, second, third = (replace(learner.shard, indices=learner.shard.indices[:size]) for size in (3, 5, 7))
     served = learner.parts.tensors(learner.model.initial)
@@ -192,7 +192,7 @@ async def test_a_client_scores_on_its_test_part_or_what_it_holds_out_or_all_as_t
         (await Trainer(replace(learner, shard=first, **held), 0).outbox.score(1, served)).rating.num_examples
         for held in ({}, {"validation": second}, {"validation": second, "own_test": third})
     ]
-    assert sizes == [3, 5, 7]
+    assert sizes == [3, 5, 5]
     names = tuple((place + 1) % 10 for place in range(10))
     drifting = [replace(third, shift=Shift("none", 0.0, names=names, onset=onset)) for onset in (1, 2)]
     tested = [replace(learner, own_test=shard) for shard in (third, *drifting)]

@@ -16,13 +16,24 @@ from p2pfl.data.persons import first_rows, whole_persons
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["SCHEMES", "Integers", "Parts", "RowKeys", "deal", "deal_rows", "largest_remainder"]
+__all__ = [
+    "SCHEMES",
+    "Integers",
+    "Parts",
+    "RowKeys",
+    "deal",
+    "deal_rows",
+    "ids_left_out",
+    "largest_remainder",
+    "natural_notes",
+]
 
 Integers = npt.NDArray[np.int64]
 Parts = list[Integers]
 Scheme = Callable[[Integers, int, PartitionSpec, "np.random.Generator"], Parts]
 
 _STREAM = 3  # a random stream that no other module uses
+_IDS = 0x696473  # separates the choice of ids from other draws with the same seed
 _DRAWS = 200  # attempts to give every client its minimum number of examples
 
 
@@ -53,6 +64,19 @@ def deal_rows(name: str, keys: RowKeys, spec: PartitionSpec, clients: int, seed:
     few = f"data.person names {len(firsts)} persons for training, too few for {clients} clients"
     require(len(firsts) >= clients * spec.min_examples, f"{few}; lower topology.n or partition.min_examples")
     return whole_persons(persons, deal(labels[firsts], spec, clients, seed))
+
+
+def ids_left_out(ids: Integers, spec: PartitionSpec, seed: int) -> Integers:
+    """The natural ids that `partition.id_share` does not choose. A larger share chooses those of a smaller one too."""
+    drawn = np.random.default_rng([seed, _IDS]).permutation(np.unique(ids))
+    return drawn[max(1, round(spec.id_share * len(drawn))) :]
+
+
+def natural_notes(ids: Integers, spec: PartitionSpec, clients: int) -> list[str]:
+    """Notes if the clients of the natural split are not simply all ids. `ids`: those of the rows that are dealt."""
+    count = len(np.unique(ids)) if spec.scheme == "natural" else 0
+    merged = f"{count} natural ids are merged into {clients} clients (raise topology.n for one client each)"
+    return [f"partition.id_share keeps {count} natural ids"] * (spec.id_share < 1) + [merged] * (count > clients)
 
 
 def _dealt_by(name: str, keys: RowKeys, spec: PartitionSpec) -> Integers:

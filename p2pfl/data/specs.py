@@ -516,6 +516,8 @@ class PartitionSpec:
     by: Literal["label", "group"] = "label"
     """dirichlet: skew the classes (`label`), or the natural ids (`group`). Those of molecules are their scaffolds,
     unless data.group names others."""
+    id_share: float = bounded(1.0, above=0, most=1)
+    """natural: the share of the ids that take part, drawn by seed. The rows of the others are left out."""
 
     def __post_init__(self) -> None:
         dealt = ("iid", "dirichlet", "classes", "lognormal", "power", "natural", "community", "bootstrap")
@@ -524,6 +526,8 @@ class PartitionSpec:
             choose("partition.scheme", self.scheme, (*schemes, "a path such as ./mine.py:by_region"))
         check_bounds(self, "partition")
         self._check_overlap()
+        by_id = self.id_share == 1 or self.scheme == "natural"
+        require(by_id, f"partition.id_share is set, but partition.scheme is {self.scheme!r}; set it to 'natural'")
         skewed = self.by == "label" or self.scheme == "dirichlet"
         require(skewed, f"partition.by is group, but partition.scheme is {self.scheme!r}; set it to 'dirichlet'")
         idle = self.shift_strength > 0 and self.shift == "none"

@@ -159,7 +159,7 @@ def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) 
     pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")
     exec(blocks(SIMULATE, "python")[0], {})
-    assert re.findall(r"^(\w+) +0\.\d+ +0\.\d+$", capsys.readouterr().out, re.MULTILINE) == [
+    assert re.findall(r"^\d +(\w+) +accuracy +0\.\d+ +0\.\d+ +3$", capsys.readouterr().out, re.MULTILINE) == [
         "fedavg",
         "fedprox",
         "scaffold",

@@ -16,7 +16,17 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
-from p2pfl.app.runs.summaries import Result, Summary, check_metric, goal_for, read_all, summarise, unranked_note
+from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
+from p2pfl.app.runs.summaries import (
+    Result,
+    Summary,
+    check_metric,
+    goal_for,
+    read_all,
+    seed_means,
+    summarise,
+    unranked_note,
+)
 from p2pfl.app.runs.verdict_lines import as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.app.terminal.options import Positional
@@ -123,6 +133,10 @@ def _describe(options: ReportOptions, results: list[Result]) -> None:
 def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
     reached = f"reaches {goal.target:g}" if goal.target else f"within {options.tolerance:g} of best"
     columns, rows = _cells(summaries, reached)
+    metric = options.metric or on_test_rows(goal.by, set.intersection(*({*each.metrics} for each in results)))
+    means = seed_means(results, metric)
+    by_run = {name: mean for names, mean in means.items() for name in names}
+    records = [each | _of_seeds(metric, by_run.get(each["run"])) for each in _records(results, summaries)]
     for result in results:
         if result.torn:
             file = one_line(str(result.path / "metrics.jsonl"))
@@ -131,17 +145,23 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
         from p2pfl.app.status.html_page import page  # noqa: PLC0415 - only --html needs it
 
-        html = _document(results[0]) if is_alone else page(title, columns, rows, results, goal)
+        more = [f"{metric} over seeds"] * bool(means)
+        cells = [row + [str(by_run.get(each.name, ""))] * len(more) for row, each in zip(rows, results, strict=True)]
+        html = _document(results[0]) if is_alone else page(title, columns + more, cells, results, goal)
         _write("--html", options.html, html)
     if options.csv is not None:
-        _write("--csv", options.csv, _csv(_records(results, summaries)))
+        _write("--csv", options.csv, _csv([*map(dict, records)]))
     if options.json or str(options.csv) == "-":
         _note_refusals(results)
     if options.json:
-        sys.stdout.writelines(json_line(orjson.dumps(record)) for record in _records(results, summaries))
+        sys.stdout.writelines(json_line(orjson.dumps(record)) for record in records)
     elif str(options.csv) != "-":
         console = plain_console()
         console.print(_fitting(console, f"by {goal.by}", columns, rows))
+        sys.stdout.writelines(
+            f"{one_line(', '.join(names))}: {metric} {mean} (mean and sample deviation of {mean.seeds} seeds)\n"
+            for names, mean in means.items()
+        )
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
         _print_pooled(results)
@@ -174,6 +194,10 @@ def _records(results: Sequence[Result], summaries: Sequence[Summary]) -> list[di
         asdict(summary) | ({"measured_on": result.measured_on} if result.measured_on else {})
         for result, summary in zip(results, summaries, strict=True)
     ]
+
+
+def _of_seeds(metric: str, of: SeedMean | None) -> dict[str, Any]:
+    return {"seeds": of.seeds, "seeds_metric": metric, "seeds_mean": of.mean, "seeds_std": of.std} if of else {}
 
 
 def _print_pooled(results: Sequence[Result]) -> None:

@@ -53,12 +53,14 @@ def tune_command(arguments: list[str]) -> int:
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
     data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
-    search = {
+    search: dict[str, Any] = {
         "course": searched_course(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
         "scheduler": [options.scheduler, options.eta, *(rungs[0].rounds for rungs in planned.ladders)],
         "goal": goal_entries(options.goal),
     }
+    if "seed" in variants.space and options.scheduler == "random":  # earlier releases drew other trials
+        search["over_seeds"] = "mean"
     digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
     name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
     if unset := [each for each in former_readings_of(options.runs / name) if not getattr(options.config.data, each)]:

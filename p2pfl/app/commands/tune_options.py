@@ -11,12 +11,13 @@ from typing import Any
 from p2pfl.app.commands.simulate import WorldOptions
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.options import CourseOptions
+from p2pfl.app.runs.over_seeds import without_seed
 from p2pfl.app.terminal.options import Repeated
 from p2pfl.app.tuning.forest import ForestGuide
 from p2pfl.app.tuning.halving import Rung, first_rung, hyperband, ladder
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.search import SearchPlan
-from p2pfl.app.tuning.space import Guide, Point, Space, draws, grid
+from p2pfl.app.tuning.space import Choices, Guide, Point, Space, draws, grid
 from p2pfl.app.tuning.tpe import GaussianProcessGuide, Tpe
 from p2pfl.bounds import bounded, check_bounds, one_of
 from p2pfl.data.specs import PartitionSpec
@@ -50,7 +51,7 @@ class TuneOptions(CourseOptions):
     over: Repeated[str] = ()
     """Values to try for one of the settings below: a range such as `train.lr=0.001..1`, or a list such as
     `train.batch_size=8,16,32`. If the ends of a range differ by a factor of 10 or more, values are drawn on a
-    logarithmic scale."""
+    logarithmic scale. `seed=1,2,3` repeats each trial, and ranks by the mean."""
     scheduler: str = one_of("random", "grid", "tpe", "gp", "forest", *PAUSING)
     """`random`: random values, each trial runs to its end; `grid`: every combination of listed values; `tpe`: from the
     eleventh trial on, values near the best so far (needs Optuna); `gp`, `forest`: likewise, by a Gaussian process
@@ -103,9 +104,10 @@ def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
     """Make the plan of a search. Raises ConfigError for options that conflict."""
     last, eta = options.config.course.rounds, options.eta
     trials = options.trials or _TRIALS
-    if options.scheduler == "grid":
+    if options.scheduler == "grid" or "seed" in variants.space:
+        wanted = grid(variants.space) if options.scheduler == "grid" else _repeated(options, variants.space, trials)
         points: list[Point] = []
-        points += (point for point in map(variants.fitted, grid(variants.space)) if point not in points)
+        points += (point for point in map(variants.fitted, wanted) if point not in points)
         return SearchPlan(points, [[Rung(len(points), last)]])
     if options.scheduler == "halving":
         ladders = [ladder(trials, options.rounds or first_rung(trials, last, eta), last, eta)]
@@ -117,6 +119,15 @@ def plan(options: TuneOptions, variants: Variants) -> SearchPlan:
     drawn = islice(draws(variants.space, seed), sum(rungs[0].trials for rungs in ladders))
     guide = _GUIDES[options.scheduler](variants.space, seed) if options.scheduler in _GUIDES else None
     return SearchPlan(list(map(variants.fitted, drawn)), ladders, guide)
+
+
+def _repeated(options: TuneOptions, space: Space, trials: int) -> list[Point]:
+    """Random points, each with every seed. Raises ConfigError."""
+    single = f"--over seed repeats each trial, but --scheduler {options.scheduler} judges single runs"
+    require(options.scheduler == "random", f"{single}; use --scheduler random or grid")
+    require(isinstance(space["seed"], Choices), "--over seed is a range; list the seeds, as in --over seed=1,2,3")
+    drawn = islice(draws(without_seed(space), options.config.seed), trials)
+    return [{**point, **seed} for point in drawn for seed in grid({"seed": space["seed"]})]
 
 
 def warnings_of(config: Config[Any], goal: Goal) -> Iterator[str]:

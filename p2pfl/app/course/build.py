@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.building.seats import AlreadyRead, build_topology, training_seats
 from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, check_config, with_declared_settings
+from p2pfl.app.course.config import Config, check_config, seat_tables, with_declared_settings
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.compute.modes import default_modes
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 from p2pfl.topology.schedule import Schedule
 
-__all__ = ["Setup", "check_without_data", "prepare"]
+__all__ = ["Setup", "check_without_data", "prepare", "with_natural_clients"]
 
 
 @default_modes()
@@ -57,6 +57,35 @@ def prepare(
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup
+
+
+def with_natural_clients(config: Config[Any], written: Mapping[str, Any], data: Any = None) -> Config[Any]:
+    """The course with the `topology.n` that its ids need, unless the user has `written` one. Raises ConfigError."""
+    if config.topology.file or "n" in written.get("topology", ()):
+        return config
+    if config.shape.kind.trains:
+        from p2pfl.app.course.building.seat_data import count_ids  # noqa: PLC0415 - loads torch
+    else:
+        from p2pfl.app.course.building.site_tables import count_ids  # noqa: PLC0415 - loads the engine for tables
+    if not (ids := count_ids(config, data)):
+        return config  # `prepare` says that the data have none
+    nodes, tables, why = ids, seat_tables(config), ""
+    while nodes <= 2 * ids + 1:  # servers come on top
+        try:
+            sized = replace(config, topology=replace(config.topology, n=nodes))
+            seats = training_seats(sized, build_topology(sized).union)
+        except ConfigError as error:
+            nodes, why = nodes + 1, why or f" ({error})"
+            continue
+        lacking = ids - sum(not tables.has_data(seat) for seat in seats)
+        if not lacking:
+            return sized
+        if lacking < 0:
+            break
+        nodes += lacking
+    raise ConfigError(
+        f"topology.n is missing, and this topology cannot have a client for each of {ids} ids{why}; set it"
+    )
 
 
 def check_without_data(config: Config[Any]) -> None:

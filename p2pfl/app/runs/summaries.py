@@ -8,9 +8,11 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions
 from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -23,8 +25,8 @@ if TYPE_CHECKING:
     from p2pfl.host.status.status import NodeStatus
 
 __all__ = [
-    "Result", "Summary", "check_metric", "common_metric", "goal_for", "read_all", "run_names", "summarise",
-    "unranked_note",
+    "Result", "Summary", "check_metric", "common_metric", "goal_for", "read_all", "run_names", "seed_means",
+    "summarise", "unranked_note",
 ]  # fmt: skip
 
 
@@ -100,6 +102,15 @@ class Result:
         """The bytes that all nodes of a simulation sent, or this one on its host."""
         sent: int | None = self.report.get("bytes", self.report.get("bytes_sent", self.rows[-1].get("bytes")))
         return sent
+
+    def kept(self, metric: str) -> float:
+        """A metric of the final model, by `course.keep`. Not a number if it is missing, or if training has diverged."""
+        rows = [row["metrics"] for row in self.rows if row["round"] == self.report.get("kept_round", row["round"])]
+        if goal := kept_by(CourseShape(self.config)):
+            rows = sorted(filter(goal.name_in, reversed(rows)), key=lambda metrics: goal.merit(metrics) or 0.0)
+        elif metric in self.report.get("metrics", ()):  # peers measure their final models after the last round
+            rows = [self.report["metrics"]]
+        return float(rows[-1].get(metric, math.nan)) if rows and "divergence" not in self.report else math.nan
 
     def client_scores(self, metric: str) -> dict[int, float]:
         """The last value of a metric at each client, by seat. Empty unless `metrics.clients` has `each`."""
@@ -229,6 +240,18 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
         ended=bool(report),
         spread=spread[-1] if spread else {},
     )
+
+
+def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], SeedMean]:
+    """The means of finished runs that differ only in their seed, by their names. Runs with one seed count as one."""
+    found = {}
+    finished = (each for each in results if each.report and "seed" in each.config)
+    for runs in repetitions(finished, lambda run: run.config):
+        seeds = {CourseShape(run.config).seed for run in runs}
+        if len(seeds) > 1:
+            values = [fmean(run.kept(metric) for run in runs if CourseShape(run.config).seed == seed) for seed in seeds]
+            found[tuple(run.name for run in runs)] = SeedMean.of(values)
+    return found
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.default_data import default_data_notes
 from p2pfl.app.runs.method_results import result_entries, result_of
+from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
 from p2pfl.app.simulation.arguments import (
     AlgorithmChoice,
     Course,
@@ -27,6 +29,7 @@ from p2pfl.app.simulation.arguments import (
     model_name,
     names_data,
     setup_from,
+    sized,
 )
 from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
 from p2pfl.app.simulation.notebook import plot_rounds, progress_line, round_rows
@@ -37,6 +40,7 @@ from p2pfl.compute.modes import default_modes
 from p2pfl.errors import CourseError, require
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles, check_seat_roles
+from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
 from p2pfl.tables.results.method_result import data_frame
@@ -143,6 +147,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     check_seat_roles(roles)
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
+    config = context.run(sized, config, course, changes, data)
     if not names_data(course, data, changes):
         context.run(_note_default_data, config)
     if not (isinstance(course, Setup) and course.config is config and data is None):
@@ -292,6 +297,27 @@ class Sweep:
         return data_frame(
             {"algorithm": name, "seed": seed} | row for name, seed, run in runs for row in round_rows(run)
         )
+
+    def summary(self, metric: str = "") -> DataFrame:
+        """A pandas frame with each algorithm's mean and sample deviation over the seeds, in the rounds that were kept.
+
+        `metric`: by default accuracy, or else loss; that of the clients if any algorithm has personal models.
+        """
+        return data_frame({"algorithm": label, "metric": by} | of._asdict() for label, by, of in self._means(metric))
+
+    def _means(self, metric: str) -> Iterator[tuple[str, str, SeedMean]]:
+        """A seed without the metric, as after divergence, makes the mean not a number."""
+        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
+        for label, seeds in self.outcomes.items():
+            known = {name for each in seeds.values() for done in each.rounds for name in done.metrics}
+            require(metric in ("", *known), f"{label} has no metric {metric!r}; choose one of {sorted(known)}")
+            usual = Goal(of_clients=of_clients).name_in(known) or Goal().name_in(known) or "train_loss"
+            name = metric or on_test_rows(usual, known)
+            kept = (each.kept.metrics if each.kept else {} for each in seeds.values())
+            yield label, name, SeedMean.of([metrics.get(name, math.nan) for metrics in kept])
+
+    def __repr__(self) -> str:
+        return "\n".join(f"{label}: {name} {mean}" for label, name, mean in self._means(""))
 
     def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
         """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""

@@ -8,7 +8,7 @@ from dataclasses import is_dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
-from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.build import Setup, prepare, with_natural_clients
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import (
     Config,
@@ -39,6 +39,7 @@ __all__ = [
     "names_data",
     "rounds_for",
     "setup_from",
+    "sized",
 ]
 
 
@@ -87,6 +88,15 @@ def config_from(
         tables["model"] = kept | {"name": model_name(model)}
     plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
     return from_mapping(with_settings(tables, plain))
+
+
+def sized(config: Config[Any], course: Course, settings: Mapping[str, Any], data: Any) -> Config[Any]:
+    """The result of `config_from`, with a client for each natural id. A course that is already loaded has its size."""
+    is_loaded = isinstance(course, Setup | Config) or is_dataclass(settings.get("topology"))
+    if config.partition.scheme != "natural" or is_loaded:
+        return config
+    tables = written_tables(Path(course)) if isinstance(course, Path | str) else course
+    return with_natural_clients(config, with_settings(tables if isinstance(tables, Mapping) else {}, settings), data)
 
 
 def rounds_for(course: Course, algorithm: AlgorithmChoice) -> dict[str, Any]:

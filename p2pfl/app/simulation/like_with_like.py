@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.seats import build_topology, training_seats
 from p2pfl.app.course.config import Config
-from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, config_from, rounds_for
+from p2pfl.app.simulation.arguments import AlgorithmChoice, Course, config_from, rounds_for, sized
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.errors import ConfigError
 
@@ -39,7 +39,7 @@ class Contender:
     def config(self, changes: Changes) -> Config[Any]:
         """Its course with these changes. Raises ConfigError."""
         settings = {**rounds_for(self.course, self.algorithm), **self.settings, **changes}
-        return config_from(self.course, self.algorithm, self.model, settings)
+        return sized(config_from(self.course, self.algorithm, self.model, settings), self.course, settings, self.data)
 
     def by_seed(self, changes: Changes, seeds: Iterable[int]) -> list[Config[Any]]:
         """Its course with these changes, for each seed. Raises ConfigError."""

@@ -10,6 +10,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import course_hash
 from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.app.runs.method_results import result_entries
+from p2pfl.app.runs.over_seeds import kept_by
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.compute.inline import Inline
 from p2pfl.sim.report import seconds_to_accuracy
@@ -34,6 +35,7 @@ def report_entries(setup: Setup, outcome: Outcome, seconds: float) -> dict[str, 
         **({"warning": outcome.warning} if outcome.warning else {}),
         **({"divergence": outcome.divergence} if outcome.divergence else {}),
         "metrics": outcome.rounds[-1].metrics if outcome.rounds else {},
+        **({"kept_round": outcome.kept.round} if kept_by(setup.config.shape) and outcome.kept else {}),
         "seconds_to_accuracy": seconds_to_accuracy(outcome.rounds, goal.target_accuracy, goal),
         "bytes": outcome.bytes,
         "down_bytes": outcome.down_bytes,

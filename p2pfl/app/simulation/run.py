@@ -7,10 +7,12 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.config import check_end, seat_tables
+from p2pfl.app.runs.over_seeds import kept_by
 from p2pfl.app.simulation.added_roles import AddedRoles
 from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
@@ -20,6 +22,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
+from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
 from p2pfl.sim.report import OpenRecorder, Recorder, Round, SeatRows
@@ -94,6 +97,20 @@ class Outcome:
     are_models_apart: bool = field(default=False, kw_only=True)
     """Whether roles of your own have ended without a global model. If none has a model, `params` is empty."""
     _modules: ModuleMaker | None = field(default=None, kw_only=True, compare=False)
+    _kept_by: Goal | None = field(default=None, kw_only=True, compare=False)
+
+    @property
+    def kept(self) -> Round | None:
+        """The round whose metrics describe the final models, by `course.keep`. None if training has diverged."""
+        if self.divergence or not self.rounds:
+            return None
+        if (goal := self._kept_by) is None:
+            return self.rounds[-1]
+        judged = [done for done in self.rounds if goal.name_in(done.metrics)]
+        server = self.end.roles.get(0, [{}])[0]
+        if "since_best" in server:  # not always the highest value: the server allows for clients that were away
+            return next(islice(reversed(judged), int(server["since_best"]), None), None)
+        return max(judged, key=lambda done: goal.merit(done.metrics) or 0.0, default=None)
 
     @property
     def skipped_most(self) -> bool:
@@ -209,6 +226,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         skipped=skipped,
         warning=recorder.warning,
         is_judged_by_clients=setup.config.shape.is_judged_by_clients,
+        _kept_by=kept_by(setup.config.shape),
     )
 
 

@@ -10,6 +10,7 @@ from multiprocessing.connection import wait
 from typing import Any
 
 from p2pfl.app.course.config import Config, course_text, to_mapping
+from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows, repetitions, without_seed
 from p2pfl.app.terminal.console import Display, table, writing
 from p2pfl.app.tuning.halving import Bracket, Rung, TrialStep
 from p2pfl.app.tuning.options import Variants
@@ -152,12 +153,17 @@ class TrialSearch:
 
     def _shown(self, finding: TrialResult) -> dict[str, float]:
         """The metrics to print: the one that trials are compared by, accuracy and loss."""
-        names = dict.fromkeys((*self.goal.names, *USUAL))
+        by = self.goal.name_in(finding.metrics) or ""
+        names = dict.fromkeys((*self.goal.names, *USUAL, on_test_rows(by, finding.metrics)))
         return {name: finding.metrics[name] for name in names if name in finding.metrics}
 
     def best(self) -> TrialResult:
         """Print the results, and write the course file of the best trial."""
-        ranked = sorted(self._found.values(), key=lambda finding: finding.rank)
+        groups = [[finding] for finding in self._found.values()]
+        if is_repeated := "seed" in self.variants.space:
+            groups = repetitions(map(self._found.__getitem__, sorted(self._found)), lambda finding: finding.settings)
+        means = {group[0].trial: _means(group) for group in groups}
+        ranked = sorted(map(_averaged, groups), key=lambda finding: finding.rank)
         best, path = ranked[0], self.record.path / "best.toml"
         if best.merit is None:
             raise CourseError(f"every trial failed; the error of trial {best.trial}: {best.failure}")
@@ -165,19 +171,35 @@ class TrialSearch:
         settings = list(dict.fromkeys(name for finding in ranked for name in finding.settings))
         rows = [
             [str(finding.trial), str(finding.round)]
-            + [f"{finding.metrics[name]:.4f}" if name in finding.metrics else "" for name in metrics]
+            + [str(means[finding.trial].get(name, "")) for name in metrics]
             + [str(finding.settings.get(name, "")) for name in settings]
             for finding in ranked[:_MAX_ROWS]
         ]
-        self.display.table(table("trials, best first", ["trial", "round", *metrics, *settings], rows))
+        title = "trials, best first" + ": mean ± sample deviation over seeds" * is_repeated
+        self.display.table(table(title, ["trial", "round", *metrics, *settings], rows))
         if len(ranked) > _MAX_ROWS:
             self.display.line(f"and {len(ranked) - _MAX_ROWS} more, in {self.record.path / 'trials.jsonl'}")
         if note := _tie_note(ranked, self.goal):
             self.display.line(f"note: {note}")
         with writing("--runs", path):
             write_owned(path, course_text(self.variants.config(best.settings)).encode())
-        self.display.row("best", **asdict(best), course=str(path))
+        spread = {"std": {name: mean.std for name, mean in means[best.trial].items()}} if is_repeated else {}
+        self.display.row("best", **asdict(best), **spread, course=str(path))
         return best
+
+
+def _means(runs: Sequence[TrialResult]) -> dict[str, SeedMean]:
+    names = (name for name in runs[0].metrics if all(name in run.metrics for run in runs))
+    return {name: SeedMean.of([run.metrics[name] for run in runs]) for name in names}
+
+
+def _averaged(runs: Sequence[TrialResult]) -> TrialResult:
+    """The repetitions of a trial as one, with the number of the first. It has failed if one of them has."""
+    merits = [run.merit for run in runs if run.merit is not None]
+    merit = SeedMean.of(merits).mean if len(merits) == len(runs) else None
+    metrics = {name: each.mean for name, each in _means(runs).items()}
+    failure = next((run.failure for run in runs if run.failure), "")
+    return replace(runs[0], settings=without_seed(runs[0].settings), merit=merit, metrics=metrics, failure=failure)
 
 
 def _tie_note(ranked: Sequence[TrialResult], goal: Goal) -> str:

@@ -36,6 +36,7 @@ from p2pfl.app.course.config import Config, seat_tables
 from p2pfl.app.course.stored_rows import stored_rows
 from p2pfl.data.classes import united_classes
 from p2pfl.data.dataset import Dataset, Shard
+from p2pfl.data.dealing import ids_left_out, natural_notes
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of, outline_of
 from p2pfl.data.graphs.linked import propagated, settle
 from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_notes
@@ -48,7 +49,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
 from p2pfl.rounds.open_seats import OpenSeats
 
-__all__ = ["SeatData", "is_divided", "read_seats"]
+__all__ = ["SeatData", "count_ids", "is_divided", "read_seats"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +88,32 @@ class _BySeat(Mapping[int, Shard]):
         return len(self._seats)
 
 
-def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any) -> SeatData:
-    """Partition one data set, which every host has, among the seats."""
+def count_ids(config: Config[Any], data: Any) -> int:
+    """The number of natural ids whose examples are dealt."""
+    dataset, _ = _to_deal(config, None, data)
+    return 0 if dataset.groups is None else len(torch.unique(dataset.groups[dataset.train_indices]))
+
+
+def _to_deal(config: Config[Any], like: ExpectedSchema | None, data: Any) -> tuple[Dataset, Tensor | None]:
+    """The data set that every host has, not scaled, and its public rows."""
     reading = _reading(config, None if like is None else like.kind)
     dataset = _as_before(load_examples(reading, config.seed, data), reading)
     dataset = AsGiven(config)(as_stored(config, dataset, like), None if like is None else like.kind)
-    dataset, public = set_aside(config.data, dataset, config.seed)
+    if config.partition.id_share < 1 and (ids := dataset.groups) is not None:
+        require(dataset.edges is None, "partition.id_share is set, but a graph is dealt as a whole; leave it out")
+        others = torch.from_numpy(ids_left_out(ids[dataset.train_indices].numpy(), config.partition, config.seed))
+        train, test = (rows[~torch.isin(ids[rows], others)] for rows in (dataset.train_indices, dataset.test_indices))
+        require(len(test) > 0, "partition.id_share leaves no test rows; raise it, or data.test_share")
+        dataset = replace(dataset, train_indices=train, test_indices=test)
+    return set_aside(config.data, dataset, config.seed)
+
+
+def _dealt(config: Config[Any], seats: Sequence[int], like: ExpectedSchema | None, data: Any) -> SeatData:
+    """Partition one data set, which every host has, among the seats."""
+    dataset, public = _to_deal(config, like, data)
+    if dataset.groups is not None:
+        notes = natural_notes(dataset.groups[dataset.train_indices].numpy(), config.partition, len(seats))
+        dataset = replace(dataset, notes=(*dataset.notes, *notes))
     dataset = standardised_alone(config, _compared(config, {0: dataset}, is_host=False)[0])
     places = own_places(config.partition, dataset, len(seats), config.seed)
     dataset = scaled_alone(config, dataset if like is None else like.fit(dataset, "this host"))

@@ -15,7 +15,7 @@ from p2pfl.app.course.building.derived_tables import course_table, role_columns
 from p2pfl.app.course.config import Config
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.column_uses import column_uses
-from p2pfl.data.dealing import Integers, RowKeys, deal_rows
+from p2pfl.data.dealing import Integers, RowKeys, deal_rows, ids_left_out, natural_notes
 from p2pfl.data.described import ColumnRead, alike_notes
 from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.held_out import RowUnits
@@ -26,7 +26,7 @@ from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, is_table, nam
 from p2pfl.errors import require
 from p2pfl.text import name_key
 
-__all__ = ["columns_read", "reading_spec", "site_tables", "whole_table"]
+__all__ = ["columns_read", "count_ids", "reading_spec", "site_tables", "whole_table"]
 
 _NAMED = 3  # natural ids in the name of a site
 _MADE_UP_STRATA = (
@@ -60,8 +60,7 @@ def site_tables(
             frame = _frame(own, config.seed, each) if data is None else data[each]
             tables[each] = whole_table(replace(spec, source=own), frame, names)
     else:
-        whole = whole_table(spec, _frame(spec.source, config.seed, None) if data is None else data, names)
-        dealt = dict(zip(holders, _dealt(config, whole, len(holders)), strict=True))
+        dealt = dict(zip(holders, _dealt(config, _to_deal(config, data), len(holders)), strict=True))
         tables = {each: dealt[each] for each in wanted}
     is_person = spec.person and spec.person == spec.group
     has_role = spec.group in (config.shape.settings.by, *config.shape.settings.strata)
@@ -168,6 +167,21 @@ def whole_table(spec: DataSpec, frame: Any, names: Collection[str] | None = None
     return SiteTable(found, persons=keys, timeline=timeline, patients=patients, record=record, notes=notes)
 
 
+def count_ids(config: Config[Any], data: Any) -> int:
+    """The number of natural ids whose rows are dealt."""
+    table, group = _to_deal(with_cell_uses(config), data), config.data.group
+    return len(np.unique(_codes(table, "data.group", group)[0])) if group else 0
+
+
+def _to_deal(config: Config[Any], data: Any) -> SiteTable:
+    spec = config.data
+    table = whole_table(spec, _frame(spec.source, config.seed, None) if data is None else data, columns_read(config))
+    if config.partition.id_share == 1 or not spec.group:
+        return table
+    ids, _ = _codes(table, "data.group", spec.group)
+    return table.take(np.flatnonzero(~np.isin(ids, ids_left_out(ids, config.partition, config.seed))))
+
+
 def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]:
     """Deal all rows as `partition` deals those for training."""
     spec, scheme = config.data, config.partition.scheme
@@ -182,6 +196,8 @@ def _dealt(config: Config[Any], table: SiteTable, sites: int) -> list[SiteTable]
     keys = RowKeys(labels, groups, None if table.persons is None else table.persons.view(np.int64))
     if config.shape.settings.baseline == "site" and scheme != "natural" and sites > 1:
         table = replace(table, notes=(*table.notes, _MADE_UP_STRATA))
+    if groups is not None:
+        table = replace(table, notes=(*table.notes, *natural_notes(groups, dealing, sites)))
     found, named = [], scheme == "natural" and spec.group != spec.person
     for rows in deal_rows(Path(spec.source).name, keys, dealing, sites, config.seed):
         own = np.unique(groups[rows]).tolist() if groups is not None and named else []

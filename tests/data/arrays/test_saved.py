@@ -150,7 +150,7 @@ def test_without_the_library_the_command_that_installs_it_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(MissingPackage, match="pip install datasets"):
+    with pytest.raises(MissingPackage, match="pip install 'datasets"):
         load_saved(tmp_path)
 
 

@@ -164,7 +164,9 @@ class TestARunOfHostsThatWereKilled:
         async with continued(home, source="site-{seat}.csv", **seats) as nodes:
             pass
         await assert_ends_as_if_uninterrupted(home, nodes["first"])
-        assert before and read_inputs(home / "first/runs/run") == before
+        after = read_inputs(home / "first/runs/run")
+        spellings = before["whole"].spellings or after["whole"].spellings  # releases up to 0.7.0 stored none
+        assert after == {"whole": replace(before["whole"], spellings=spellings)}
 
     @releases(THIRD, since=THIRD)
     async def test_that_grows_trees_with_the_former_defaults(self, release: Path, tmp_path: Path) -> None:

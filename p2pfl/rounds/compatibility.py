@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, is_dataclass
 from typing import Any
@@ -15,7 +16,7 @@ from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values
 
 __all__ = [
     "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "CourseRefused", "check_options", "check_seat",
-    "checks_itself", "conflicts",
+    "checks_itself", "conflicts", "idle_settings",
 ]  # fmt: skip
 
 _TABLES = ("attack", "compress", "compress.down", "course.robust", "model", "nodes", "privacy", "train")
@@ -100,12 +101,12 @@ class _Options:
             return getattr(self.traits, names[0], declared)
         found = self.tables.get(table, _Absent)
         for name in names:
-            found = getattr(found, name, _Absent)
+            found = found.get(name, _Absent) if isinstance(found, dict) else getattr(found, name, _Absent)
         return found
 
     def unmet(self, requirement: Requirement) -> Iterator[Conflict]:
         """A conflict for each field that is not as it must be."""
-        if not self._have(requirement.when) or (requirement.unless and self._have(requirement.unless)):
+        if not self.applies(requirement):
             return
         for field, values in requirement.needs.items():
             value = self.value(field)
@@ -121,6 +122,18 @@ class _Options:
             undo = "set it to 'plain'" if name == "privacy" else "leave it out"
             change = f"{undo}, or write carries_out = ({name!r},) in the role that implements it"
             yield Conflict(problem, frozenset({f"course.{name}"}), change)
+
+    def applies(self, requirement: Requirement) -> bool:
+        """Whether the course must meet a requirement."""
+        return self._have(requirement.when) and not (requirement.unless and self._have(requirement.unless))
+
+    def changed(self, field: str, usual: _Options) -> list[str]:
+        """This field, or those of this table, as far as they differ from the usual ones."""
+        if _is_table(found := self._found(field)):
+            return [
+                each for inner in dataclasses.fields(found) for each in self.changed(f"{field}.{inner.name}", usual)
+            ]
+        return [] if found == usual._found(field) else [field]
 
     def _have(self, wanted: Mapping[str, Values]) -> bool:
         for field, values in wanted.items():
@@ -173,6 +186,20 @@ def conflicts(algorithm: Algorithm | None, tables: Mapping[str, Any], traits: Tr
     options = _Options(name, tables, algorithm, traits, {})
     found = [conflict for requirement in (*own, *TABLE) for conflict in options.unmet(requirement)]
     return [*options.ignored(), *found]
+
+
+def idle_settings(
+    rows: Iterable[Requirement], algorithm: Algorithm, tables: Mapping[str, Any], defaults: Mapping[str, Any]
+) -> Iterator[Conflict]:
+    """A conflict for each of these rows of idle_table.py whose settings are given."""
+    options, usual = (_Options(algorithm.name, each, algorithm, algorithm.traits, {}) for each in (tables, defaults))
+    named: set[str] = set()
+    for row in filter(options.applies, rows):
+        if idle := [each for field in row.needs for each in options.changed(field, usual) if each not in named]:
+            named.update(idle)
+            verb, pronoun = ("has", "it") if len(idle) == 1 else ("have", "them")
+            problem = f"{', '.join(idle)} {verb} no effect, because {row.why}"
+            yield Conflict(problem, frozenset(idle), f"change that, or leave {pronoun} out")
 
 
 def check_options(algorithm: Algorithm, tables: Mapping[str, Any]) -> None:

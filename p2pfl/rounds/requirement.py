@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["ABOVE_ZERO", "SET", "UNSET", "Requirement", "Values", "including", "only", "other_than"]
+__all__ = ["ABOVE_ZERO", "SET", "UNSET", "USUAL", "Requirement", "Values", "including", "only", "other_than"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +21,8 @@ SET = Values(bool, "given")
 """Any value except false, zero and empty. For a table: anything but the defaults."""
 UNSET = Values(lambda value: not value, "left out")
 """The opposite of SET."""
+USUAL = Values(lambda changed: not changed, "its default")
+"""The default of a field, or of each field of a table; see idle_table.py."""
 
 
 def only(*values: object) -> Values:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.compatibility import TABLE, _shown
+from p2pfl.rounds.idle_table import MISLEADING
 from p2pfl.rounds.requirement import SET, UNSET, Values
 from tests.matrix.features import FEATURES, refusal, tables
 
@@ -48,7 +49,7 @@ def _accepts(algorithm: Algorithm, settings: dict[str, object]) -> bool:
 
 def compatibility_table(algorithms: Iterable[Algorithm]) -> str:
     """All requirements as a table for the docs: those of all algorithms, then those of single ones."""
-    found = [("", each) for each in TABLE]
+    found = [("", each) for each in (*TABLE, *MISLEADING)]
     found += [(each.name, own) for each in algorithms if each.traits is not None for own in each.traits.requires]
     lines = ["| with | needed | because |", "|---|---|---|"]
     for name, each in found:

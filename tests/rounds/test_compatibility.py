@@ -22,6 +22,7 @@ from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.assembly import assemble
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.compatibility import TABLE
+from p2pfl.rounds.idle_table import MISLEADING
 from tests.matrix.table import tables_of
 from tests.reference.compatibility import compatibility_table
 
@@ -192,6 +193,8 @@ def test_an_algorithm_without_a_declaration_is_refused_once_its_updates_are_know
 
 def test_the_table_for_the_pages_has_all_requirements() -> None:
     rows = compatibility_table(ALGORITHMS.values()).splitlines()[2:]
-    assert len(rows) == len(TABLE) + sum(len(each.traits.requires) for each in ALGORITHMS.values() if each.traits)
+    assert len(rows) == len(TABLE + MISLEADING) + sum(
+        len(each.traits.requires) for each in ALGORITHMS.values() if each.traits
+    )
     assert all(row.count(" | ") == 2 and "|  |" not in row for row in rows)
     assert "| `course.unseen` | `course.evaluate`: `clients` or `both` | unseen clients are only evaluated |" in rows

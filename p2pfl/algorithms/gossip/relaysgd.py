@@ -10,7 +10,7 @@ whatever the examples are.
 
 Because models count late, training is slower than with a server by the factor 1 + the mean delay: 1.7 on a star of 9, 3
 on a chain of 9, and 21 on a chain of 64. On the default tree, `shallow-tree`, it is at most 4, as two nodes are at most
-4 hops apart. Its nodes multiply `train.lr` by this factor if it has its default value. With another tree or your own
+4 hops apart. Its nodes multiply `train.lr` by this factor if the course leaves it out. With another tree or your own
 learning rate, the rate is used unchanged, as in the paper: choose a larger one than for D-PSGD.
 
 Deviation: the paper always divides by n, and uses the first model for missing ones. Here, as in its code for links that

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -14,7 +16,14 @@ import msgspec
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE, DEFAULT_ALGORITHM, FLOWER, entry_of
 from p2pfl.app.course.files import included, is_course_file, located, read_tables, written_tables
 from p2pfl.app.course.formula_settings import with_formula, written_where
-from p2pfl.app.course.identity import agreed_hash, has_former_words, own_table, with_named_reading, with_named_words
+from p2pfl.app.course.identity import (
+    agreed_hash,
+    has_former_words,
+    names_setting,
+    own_table,
+    with_named_reading,
+    with_named_words,
+)
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.newer_settings import without_unused
 from p2pfl.app.course.private_users import FACTORIZATION, private_user_settings
@@ -38,8 +47,10 @@ from p2pfl.learn.specs import MetricsSpec, ModelSpec, TrainSpec
 from p2pfl.learn.training.per_seat import HostTrain, NodeSpec, SeatTables, TrainSpecs, check_host_train, model_table
 from p2pfl.privacy.spec import COORDINATED, PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, CourseRefused, conflicts
+from p2pfl.rounds.compatibility import CHECKPOINTS, OWN_DATA, VARIED, Conflict, CourseRefused, conflicts, idle_settings
 from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.idle_table import HARMLESS, MISLEADING
+from p2pfl.rounds.requirement import Requirement
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.sim.availability import AvailabilitySpec
@@ -49,10 +60,11 @@ from p2pfl.sim.profiles import PROFILES
 from p2pfl.topology.file import dumps, load, toml_value
 
 __all__ = [
-    "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "config_of", "course_hash",
-    "course_text", "every_setting", "from_mapping", "included", "is_course_file", "load_config", "read_config",
-    "seat_tables", "stored_course", "to_mapping", "with_declared_settings", "with_host_trains", "with_profile",
-    "with_settings", "with_topology", "with_words_of", "written_tables",
+    "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "check_new_run",
+    "config_of", "course_hash", "course_text", "every_setting", "from_mapping", "idle_notes", "included",
+    "is_course_file", "load_config", "read_config", "seat_tables", "stored_course", "to_mapping",
+    "with_declared_settings", "with_given_rates", "with_host_trains", "with_profile", "with_settings", "with_topology",
+    "with_words_of", "written_tables",
 ]  # fmt: skip
 
 SettingsT = TypeVar("SettingsT")
@@ -269,6 +281,7 @@ def from_mapping(given: Mapping[str, Any], *, check: bool = True, is_agreed: boo
     if not (is_agreed or mistakes) and (changes := _private_user_settings(config)):
         return from_mapping({**given, "course": {**course, **changes}}, check=check)
     config = config if "weights" in course else _with_default_weights(config)
+    config = config if is_agreed or mistakes else with_given_rates(config, partial(names_setting, given))
     found = _conflicts(config) if check or mistakes else []
     found = [each for each in found if not any(map(each.is_about, mistakes))]
     said = [
@@ -296,6 +309,22 @@ def _with_default_weights(config: Config[Any]) -> Config[Any]:
     return dataclasses.replace(config, course=dataclasses.replace(config.course, weights="equal"))
 
 
+def with_given_rates(config: Config[Any], is_given: Callable[[str, str], bool]) -> Config[Any]:
+    """The course with its rates marked as given. `is_given`: whether the user has named a field of a table.
+
+    Some algorithms replace the default rate, and stored runs, hashes and released nodes rely on that. So a given rate
+    that equals it becomes the next float64: the same number in float32, which nodes of every release use as it is.
+    """
+    course, train, topology = config.course, config.train, config.topology
+    is_one = isinstance(course, FedAvgSettings) and is_given("course", "server_lr") and course.server_lr == 1
+    if is_one and course.optimizer_spec().server_lr != 1:
+        return dataclasses.replace(config, course=dataclasses.replace(course, server_lr=math.nextafter(1, math.inf)))
+    on_own_tree = course.name == "relaysgd" and topology.family in ("", "shallow-tree") and not topology.file
+    if on_own_tree and train.lr == TrainSpec().lr and is_given("train", "lr"):
+        return dataclasses.replace(config, train=dataclasses.replace(train, lr=math.nextafter(train.lr, math.inf)))
+    return config
+
+
 def changed_fields(settings: Any) -> dict[str, Any]:
     """A settings object as a table, without the fields that have their default."""
     given, usual = (msgspec.to_builtins(dataclasses.asdict(each)) for each in (settings, type(settings)()))
@@ -315,6 +344,26 @@ def check_config(config: Config[Any], *, checkpoints: bool = False) -> None:
     """Raise ConfigError with a line for each conflict between options. `checkpoints`: whether the run makes some."""
     if found := _conflicts(config, checkpoints=checkpoints):
         raise CourseRefused(found)
+
+
+def check_new_run(config: Config[Any]) -> None:
+    """Raise ConfigError for settings without effect that would mislead. A run that has begun only gets a note."""
+    if found := _idle(config, MISLEADING):
+        raise CourseRefused(found)
+
+
+def idle_notes(config: Config[Any]) -> list[str]:
+    """Notes about the settings that have no effect, one line each."""
+    return [each.problem for each in _idle(config, (*MISLEADING, *HARMLESS))]
+
+
+def _idle(config: Config[Any], rows: Collection[Requirement]) -> list[Conflict]:
+    algorithm = ALGORITHMS[config.course.name]
+    if config.data.former_reading:  # such a run spells out the defaults of its release, which nobody gave
+        return []
+    names = [each.name for each in dataclasses.fields(config) if each.name != "course" or config.shape.is_built_in]
+    own, usual = ({name: getattr(each, name) for name in names} for each in (config, Config(algorithm.settings())))
+    return list(idle_settings(rows, algorithm, own, usual))
 
 
 def check_end(config: Config[Any]) -> None:

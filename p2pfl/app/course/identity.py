@@ -26,8 +26,9 @@ from p2pfl.sums.encoding import MIN_BITS
 
 __all__ = [
     "ADDED", "FORMER", "agreed_hash", "agreed_settings", "as_released", "check_names", "chooses_bounds", "differences",
-    "former_readings", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "own_table", "portable",
-    "short_name", "stored_differences", "with_named_reading", "with_named_words", "without_named_reading",
+    "former_readings", "has_bounds", "has_former_split", "has_former_words", "is_local_source", "names_setting",
+    "own_table", "portable", "short_name", "stored_differences", "with_named_reading", "with_named_words",
+    "without_named_reading",
 ]  # fmt: skip
 
 _NO_RULE = {"before": (), "byzantine": 1, "groups": 0, "radius": 0.0, "rule": "mean"}
@@ -236,6 +237,11 @@ def _with_words(course: Mapping[str, Any], *, is_former: bool) -> dict[str, Any]
 def _is_written_by_a_run(stored: Mapping[str, Any]) -> bool:
     data = stored.get("data")
     return isinstance(data, dict) and "hops" in data
+
+
+def names_setting(tables: Mapping[str, Any], table: str, name: str) -> bool:
+    """Whether a user has written a setting. The tables of a run spell out the defaults too, which nobody has given."""
+    return name in tables.get(table, ()) and not (_is_written_by_a_run(tables) and "text" in tables.get("topology", ()))
 
 
 def former_readings(stored: Mapping[str, Any]) -> dict[str, bool]:

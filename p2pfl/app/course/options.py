@@ -7,8 +7,9 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.config import Config, check_config, read_config, with_topology, written_tables
+from p2pfl.app.course.config import Config, check_config, read_config, with_given_rates, with_topology, written_tables
 from p2pfl.app.course.default_data import default_data_notes
+from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat
@@ -107,4 +108,9 @@ def parse_course(
     topology = parsed.config.topology
     if topology.file != config.topology.file:
         topology = replace(topology, text="")
-    return replace(parsed, config=with_topology(replace(parsed.config, topology=topology)))
+
+    def is_given(table: str, name: str) -> bool:
+        is_typed = bool(values_of(f"--{table}.{name.replace('_', '-')}", arguments))
+        return is_typed or names_setting(written_tables(file), table, name)
+
+    return replace(parsed, config=with_given_rates(with_topology(replace(parsed.config, topology=topology)), is_given))

@@ -11,11 +11,10 @@ from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.building.site_tables import site_tables
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, idle_notes
 from p2pfl.data.changes import DataRecord
 from p2pfl.data.described import reading_notes
 from p2pfl.data.expected_schema import ExpectedSchema
-from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.algorithm import SeatContext, TableContext
 from p2pfl.topology.schedule import Schedule
 
@@ -53,7 +52,7 @@ class TableSetup(Setup):
     @property
     def reading_notes(self) -> Sequence[str]:
         """All notes on the tables."""
-        return notes_on_data(self)
+        return [*notes_on_data(self), *idle_notes(self.config)]
 
     def _context_at(self, seat: int, compute: Compute) -> Callable[..., SeatContext]:
         learner = partial(self.learner, seat, compute)
@@ -69,12 +68,6 @@ def built_setup(
 
 
 def notes_on_data(setup: Setup) -> list[str]:
-    """Notes about how the tables were read, and about settings that have no effect."""
-    config = setup.config
-    unused = config.train != TrainSpec() or config.model != ModelSpec() or config.data.standardise is True
+    """Notes about how the tables were read."""
     notes = [*dict.fromkeys(note for table in setup.tables.values() for note in table.notes)]
-    idle = [f"[train], [model] and data.standardise have no effect on {config.course.name}"] * unused
-    ignored = {f"metrics.{name}": getattr(config.metrics, name) for name in ("own", "clients", "groups")}
-    ignored["[nodes]"] = config.nodes
-    idle += [f"{name} has no effect on {config.course.name}" for name, value in ignored.items() if value]
-    return [*reading_notes((), notes, standardised=True), *setup.record.lines(), *idle]
+    return [*reading_notes((), notes, standardised=True), *setup.record.lines()]

@@ -153,7 +153,7 @@ class FedAvgSettings(metaclass=KeepsPositions):
     server_optimizer: OptimizerName = field(default="none", metadata=_BY_SPEC, kw_only=True, repr=False)
     """The server takes the algorithm's step as a gradient for `sgd`, `adagrad`, `adam` or `yogi`; or `none`."""
     server_lr: float = field(default=1.0, kw_only=True, repr=False)
-    """The learning rate of this optimizer in the first round. 1 stands for 0.1 in adagrad, 0.02 in adam and yogi."""
+    """The learning rate of this optimizer in the first round. If left out: 0.1 in adagrad, 0.02 in adam and yogi."""
     server_schedule: RateSchedule = field(default="constant", metadata=_BY_SPEC, kw_only=True, repr=False)
     """The schedule of the learning rate over the rounds: `constant`, `step` or `cosine`."""
     server_schedule_rounds: int = field(default=10, kw_only=True, repr=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, idle_notes
 from p2pfl.rounds.secure_settings import MASKED, absence_notes, plain_notes, server_notes
 from p2pfl.topology.file import loads
 
@@ -69,8 +69,8 @@ def _update_notes(config: Config[Any]) -> list[str]:
 
 
 def data_notes(setup: Setup) -> list[str]:
-    """Notes about how the examples were read and divided, one line each."""
-    return setup.kind.own(notes_on_data)(setup)
+    """Notes about how the examples were read and divided, and about settings without effect, one line each."""
+    return [*setup.kind.own(notes_on_data)(setup), *idle_notes(setup.config)]
 
 
 def notes_on_data(setup: Setup) -> list[str]:

@@ -40,6 +40,8 @@ class Mistake(NamedTuple):
             data.write_bytes(self.data if isinstance(self.data, bytes) else self.data.encode())
         (folder / "user_function.py").write_text(self.code)
         lines = f'[course]\nname = "{self.algorithm}"\nrounds = 2\n{self.course}\n[topology]\n{self.topology}'
+        if "[partition]" not in self.more:  # so that a host divides the file, as a simulation does
+            lines += '\n[partition]\nscheme = "iid"'
         course.write_text(f'{lines}\n[data]\nsource = "{data}"\n{self.more}\n')
         return course
 

@@ -292,7 +292,10 @@ def site_columns(
 ) -> dict[str, SiteColumn]:
     """Some columns with all their rows, as expressions read them. `record` gets their spellings. Raises ConfigError."""
     ready = _converted(grid, spec, names)
-    columns = guessed_columns(path, spec, grid, [name for name in names if name not in ready])
+    columns = {name: column_of(path, name, grid, spec) for name in names if name not in ready}
+    others = [name for name in grid.columns if name not in columns and name not in spec.drop]
+    settled = settled_columns(_witnesses(path, grid, spec, columns, others) | columns, spec)
+    columns = {name: settled[name] for name in columns}
     if record is not None:
         record += spellings_of(columns.values(), spec)
     return ready | {name: column.site_column() for name, column in columns.items()}
@@ -349,8 +352,7 @@ def _columns(
     left_out = set(spec.drop) - {person, spec.timeline or None}
     kept = [name for name in grid.columns if (name in used if spec.text_column else name not in left_out)]
     columns = {name: column_of(path, name, grid, spec) for name in kept if name not in unread}
-    is_open = bool(unread) and spec.cell_uses is None and any(_is_open(each, spec) for each in columns.values())
-    witnesses = [name for name in kept if is_open and name in unread and _may_witness(grid, name)]
+    witnesses = _witnesses(path, grid, spec, columns, [name for name in kept if name in unread])
     why = ("the course says so", "data.drop")
     why = ("the model takes one column", "data.text" if spec.text else "data.smiles") if spec.text_column else why
     dropped = [name for name in grid.columns if name not in columns and name not in unread]
@@ -369,9 +371,17 @@ def _columns(
             columns = {name: column.filter(whole) for name, column in columns.items()}
     if not kept or not len(next(iter(columns.values())).lines if columns else grid.lines):
         raise ConfigError(f"{path} has no rows to learn from; check the file and data.missing")
-    settled = settled_columns({name: column_of(path, name, grid, spec) for name in witnesses} | columns, spec)
+    settled = settled_columns(witnesses | columns, spec)
     spellings = tuple(dict.fromkeys((*grid.spellings, *spellings_of(settled.values(), spec))))
     return {name: settled[name] for name in columns}, DataRecord(len(grid.all_lines), (), spellings).plus(changes)
+
+
+def _witnesses(
+    path: Path, grid: Grid, spec: DataSpec, columns: Mapping[str, Column], others: Collection[str]
+) -> dict[str, Column]:
+    """Those other columns that can show a decimal mark or an order of dates, if `columns` leave one open."""
+    is_open = bool(others) and spec.cell_uses is None and any(_is_open(each, spec) for each in columns.values())
+    return {name: column_of(path, name, grid, spec) for name in others if is_open and _may_witness(grid, name)}
 
 
 def _is_open(column: Column, spec: DataSpec) -> bool:

@@ -15,7 +15,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
-from p2pfl.app.course.config import check_config, check_end, load_config, to_mapping
+from p2pfl.app.course.config import check_config, check_end, check_new_run, load_config, to_mapping
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.references import seal_code
@@ -142,6 +142,8 @@ def simulate_command(arguments: list[str]) -> int:
 
 
 def _prepared(options: SimulateOptions, where: Path, start: Checkpoint) -> Setup:
+    if not options.resume:
+        check_new_run(options.config)
     setup = simulated_again(where, options.config) if options.resume else prepare(options.config)
     if start.standing.former_names:
         setup = setup.with_former_names()

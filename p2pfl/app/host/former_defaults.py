@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping
+from p2pfl.app.course.config import Config, course_hash, from_mapping, stored_course, to_mapping, with_given_rates
 from p2pfl.app.course.identity import (
     FORMER,
     chooses_bounds,
@@ -77,6 +77,9 @@ def _with_former_defaults(config: Config[Any], stored: Config[Any]) -> Config[An
     """The course with a former default wherever the stored course has it and this one has the new default."""
     if stored.course != config.course and _as_new_run(stored).course == config.course:
         config = replace(config, course=stored.course)
+    given = with_given_rates(stored, lambda table, name: True)
+    if given != stored and (given.course, given.train) == (config.course, config.train):
+        config = replace(config, course=stored.course, train=stored.train)
     name = config.course.name
     if stored.course.name != name:
         return config

@@ -14,7 +14,7 @@ from p2pfl.app.course.build import check_without_data
 from p2pfl.app.course.building.notes import topology_notes
 from p2pfl.app.course.building.seats import build_topology, hides_statistics, may_pool
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, check_config, seat_tables, to_mapping
+from p2pfl.app.course.config import Config, check_config, check_new_run, seat_tables, to_mapping
 from p2pfl.app.course.permission import reaches
 from p2pfl.app.course.run_files import store_host_train
 from p2pfl.app.course.shape import OWN_MODEL
@@ -63,6 +63,8 @@ class Founder:
         The other nodes of a run come here only if they have not stored its offer, as older releases did not.
         """
         self.policy.trial = self.options.trial
+        if before is None:
+            await asyncio.to_thread(check_new_run, config)
         if before is None and (
             sentence := await asyncio.to_thread(left_behind, self.options, self.node.id, to_mapping(config))
         ):
@@ -109,6 +111,7 @@ class Founder:
             await self.opener.bare(config, seat, await asyncio.to_thread(code.first))
         else:
             await asyncio.to_thread(check_config if is_external else check_without_data, config)
+        check_new_run(config)
 
     def _wanted_seat(self, config: Config[Any]) -> int:
         kept = _kept_seats(config)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import Config
+from p2pfl.app.course.config import Config, check_new_run
 from p2pfl.app.course.default_data import default_data_notes
 from p2pfl.app.runs.method_results import result_entries, result_of
 from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
@@ -235,6 +235,8 @@ def _outcome(
     **options: Any,
 ) -> Outcome:
     """Simulate a course, log its notes, and add the objects that only a program needs. `run`: its name in a sweep."""
+    if options.get("start") is None:
+        check_new_run(setup.config)
 
     def after_round(done: Round) -> None:
         notes.say(round_lines(setup, done), run)

@@ -13,7 +13,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.tune_options import PAUSING, TuneOptions, plan, warnings_of
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.config import Config, check_end
+from p2pfl.app.course.config import Config, check_end, idle_notes
 from p2pfl.app.course.identity import short_name
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
@@ -53,6 +53,7 @@ def tune_command(arguments: list[str]) -> int:
     configs = [variants.config(point) for point in planned.points]
     _check(options, planned, variants.space, configs)
     data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
+    data_notes |= dict.fromkeys(note for config in configs for note in idle_notes(config))
     search: dict[str, Any] = {
         "course": searched_course(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},

@@ -162,9 +162,9 @@ class RecordNoise:
         device = weights[0].device
         sizes = [weight.numel() for weight in weights]
         totals = torch.cat([weight.summed_grad.flatten().to(device) for weight in weights]).cpu()  # one wait for all
-        for total in totals.split(sizes):
+        for total in torch.split(totals, sizes):
             add_noise(self._source, total, multiplier * bound)
-        for weight, total in zip(weights, totals.to(device).split(sizes), strict=True):
+        for weight, total in zip(weights, torch.split(totals.to(device), sizes), strict=True):
             weight.grad = total.view_as(weight).to(weight, copy=True)
             weight.summed_grad = None  # without zero_grad, the next step would add this batch again
 

@@ -59,7 +59,7 @@ async def ask_cohort(node: Node, clients: Clients, cohort: Cohort, round: int, r
 def answering_roles(client: Trainer) -> list[object]:
     """A role for each handler of the client's half. It answers only the server."""
     handlers = handlers_of((innermost(client.outbox.local).__class__,))
-    return [_answering(kind, name)(client) for kind, _, name in handlers]
+    return [_answering(kind, name)(client) for kind, _, name in handlers]  # type: ignore[arg-type]  # a class hashes
 
 
 @cache

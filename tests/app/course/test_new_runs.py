@@ -4,6 +4,7 @@ import pytest
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.app.commands.tune import tune_command
 from p2pfl.app.host.former_defaults import with_stored_defaults
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
@@ -20,3 +21,9 @@ def test_a_simulation_is_refused(tmp_path, capsys):
 def test_a_run_keeps_the_rate_that_replaced_the_given_one(tmp_path):
     then, now = (course("fedavg", server_optimizer="adam", **more) for more in ({}, {"server_lr": 1.0}))
     assert with_stored_defaults(begun_with(tmp_path, then), "me", now, Display(as_json=False, total=0)) == then != now
+
+
+def test_a_search_over_a_setting_without_effect_says_so(tmp_path, capsys):
+    options = "--over partition.sigma=0.1,0.2 --scheduler grid --course.rounds 1 --data.subsample 0.1"
+    assert tune_command(["digits", *options.split(), "--runs", str(tmp_path)]) == 0
+    assert "partition.sigma has no effect" in "".join(capsys.readouterr())

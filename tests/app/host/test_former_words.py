@@ -12,6 +12,7 @@ import pytest
 from p2pfl.app.course.config import Config, course_hash, load_config, to_mapping
 from p2pfl.app.host.course_text import draft_of, read_course
 from p2pfl.app.host.former_defaults import with_stored_defaults
+from p2pfl.app.host.options import LocalData
 from p2pfl.app.host.run_opening import RunOpener
 from p2pfl.app.terminal.console import Display
 from tests.app.host.test_former_defaults import begun_with, course
@@ -61,7 +62,7 @@ def test_a_site_takes_the_words_of_the_hub_and_not_those_of_its_own_file(is_form
     text = draft_of(masked(former_words=is_former), "hub", "run")
     assert read_course(text, ()).course.secagg.former_words == is_former
     options = SimpleNamespace(code=(), without_data=False, dry_run=False)
-    site: Any = SimpleNamespace(options=options, data=SimpleNamespace(source="", train={}, start=""))
+    site: Any = SimpleNamespace(options=options, data=LocalData())
     code: Any = object() if has_own_code else None
     opener = RunOpener.__new__(RunOpener)
     vars(opener).update(vars(site), config=masked(former_words=not is_former), code=code)

@@ -1,4 +1,4 @@
-"""Five peers run train.py, and train one model in secret. Their leader is killed, and the others end with one model.
+"""Five peers run train.py, and train one model together. Their leader is killed, and the others end with one model.
 
 Each peer is `python -m p2pfl.node train.py` on this host, with its own folder and its own part of the digits. Updates
 are masked, so peers see only sums. The survivors' models must be equal to the last bit, and the accuracy must be at

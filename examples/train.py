@@ -1,4 +1,4 @@
-"""Sites with their own images of digits train one model in secret. The same file runs in three places:
+"""Sites with their own images of digits train one model together. The same file runs in three places:
 
 p2pfl simulate train.py --nodes 5 --baselines
 p2pfl launch 5 train.py

@@ -35,7 +35,7 @@ TreeT = TypeVar("TreeT")
 
 
 class Group:
-    """One member of a group of peers that train a model together, and add numbers in secret.
+    """One member of a group of peers that train a model together, and add numbers under masks.
 
     Every host runs the same program:
 

@@ -19,7 +19,8 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
 TELLING = {
-    "demo.py": r"\A5 peers start .*\n(round .* leads .*\n){10}peer \d is killed.*\n(round .* leads .*\n){8,10}"
+    "demo.py": r"\A5 peers start .*\n(round .* leads .*\n){10}peer \d is killed.*\n"
+    r"(?:round .* 5 peers .*\n)?WARNING: a site is in one masked sum and not in another.*\n(round .* leads .*\n){8,10}"
     r"WARNING: not every member was counted.*\n\n"
     r"peer \d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(peer \d  model \3  test accuracy \4\n){3}"
     r"the models of the 4 survivors are EQUAL\nnext: .*simulate .*\n\Z",

@@ -83,6 +83,7 @@ from p2pfl.studies.runners.training_jobs import TrainingJobs
 from p2pfl.studies.runners.training_links import LinkCarrier
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.training.slots import SlotLeases
+from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.masked.messages import MeasureExtents, Share
 from p2pfl.sums.sliced.messages import AwaitSlice, FetchSlice, MaskedSlice, PlainSlice
 from p2pfl.sums.sliced.recipe import Slice, SlicePlace
@@ -535,6 +536,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     protected = [course for name in ("fedavg", "dpsgd", *VARIANTS) for course in courses(name)]
     roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY, *OF_A_SERVICE}
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
+    covered |= {MaskingMember.reveal: None}  # courses and groups both reach it through their own `reveal`
     lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS
     assert {handler.__qualname__ for handler in lacking} == set()
 

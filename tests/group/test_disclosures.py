@@ -11,6 +11,8 @@ from p2pfl.sums.trees.disclosures import DisclosureWatch, SumDiscloses
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts, until
 
+pytestmark = pytest.mark.slow
+
 
 class Listener:
     def __init__(self):
@@ -90,7 +92,6 @@ def careless():
             group.average((31 + round.number) / 412, weight=group.index > 0 or round.number == 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topology", [{}, {"topology.family": "star"}], ids=["peers", "star"])
 @pytest.mark.parametrize("unmasked", [False, True])
 def test_only_masked_runs_warn(topology, unmasked, caplog):
@@ -98,7 +99,6 @@ def test_only_masked_runs_warn(topology, unmasked, caplog):
     assert [cure in caplog.text for cure in ("all-sites", "local=", "weight=n")] == [not unmasked] * 3
 
 
-@pytest.mark.slow
 def test_the_first_example_gets_no_warning(caplog):
     script = Path(__file__).parents[2] / "examples" / "train.py"
     p2pfl.simulate(script, nodes=3, train_seconds=10, arguments=["--rounds", "3"])

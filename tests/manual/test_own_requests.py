@@ -1,6 +1,7 @@
 """The request that extending.md adds to a built-in round."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from p2pfl import from_mapping, load_config, prepare, simulate
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, P2pflError
 from p2pfl.rounds.messages import Update
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import sent
@@ -18,6 +19,8 @@ from tests.app.host.test_own_code import hub
 from tests.end_to_end.process import places
 from tests.manual.test_docs import blocks
 from tests.rounds.secure.test_combinations import Masked, tapped
+
+pytestmark = pytest.mark.slow
 
 [CODE] = (each for each in blocks("docs/how-to/extending.md", "python") if "before_training" in each)
 TABLES = {"topology": {"n": 9}, "model": {"name": "logistic"}, "partition": {}, "data": {"source": "digits"}}
@@ -82,7 +85,6 @@ def test_an_elected_leader_is_refused(tmp_path):
         tapped(written(tmp_path), coordinator="peers")
 
 
-@pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 async def test_hosts_equal_the_simulation(tmp_path):
     name = written(tmp_path)
@@ -98,3 +100,10 @@ async def test_hosts_equal_the_simulation(tmp_path):
     torch.testing.assert_close(weight, outcome.params[: len(weight)], atol=2e-5, rtol=0)
     kinds = {kind for seat in range(1, 6) for kind in sent(tmp_path, seat)}
     assert Reveals.MASKED_UPDATE in kinds and Reveals.UPDATE not in kinds
+
+
+async def test_a_client_answers_only_its_server(tmp_path):
+    setup = prepare(from_mapping({"course": {"name": written(tmp_path)}, **TABLES}))
+    [role] = (each for each in setup.roles(1, Inline()) if type(each).__name__ == "OwnRequestHandler")
+    with pytest.raises(P2pflError, match="seat"):
+        await role.answer(None, Mock(seat=2))

@@ -18,6 +18,8 @@ from p2pfl.app.inference.predictor import Scoring
 from p2pfl.app.inference.run_models import open_model
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 RUN = Path("runs/a")
 HEADER = ("pay", "dose", "day", "code", "pain", "smokes", "label")
 SPELLINGS = {  # the separator, the marks for thousands and decimals, a sum of money, a dose, and a date

@@ -11,6 +11,8 @@ from p2pfl.app.course.config import check_new_run, from_mapping, to_mapping, wit
 from p2pfl.app.course.options import parse_options
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"course": {"name": "fedavg", "rounds": 1}, "topology": {"n": 4}, "data": {"subsample": 0.1}}
 NOISE = {"privacy.mode": "ldp", "privacy.epsilon": 9.0}
 

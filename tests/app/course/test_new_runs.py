@@ -10,6 +10,8 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
 from tests.app.host.test_former_defaults import begun_with, course
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_simulation_is_refused(tmp_path, capsys):
     assert main(["simulate", "digits", "--course.secagg.bits", "12", "--runs", str(tmp_path)]) == 2

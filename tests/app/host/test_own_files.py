@@ -22,6 +22,8 @@ from p2pfl.app.host.trainer_node import TrainerNode
 from tests.app.host.kit import Sites
 from tests.end_to_end.process import free_port, places
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[3] / "docs"
 DATA = {"source": "mine.csv", "label": "diagnosis"}
 GOSSIP = {"course": {"name": "dpsgd", "rounds": 2}, "topology": {"family": "ring", "n": 3}, "data": DATA}
@@ -114,7 +116,6 @@ def party(seat: int) -> dict[str, list[Any]]:
 MANUAL = courses_of_the_manual()
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", MANUAL)
 async def test_each_course_of_the_manual_uses_all_rows_of_each_host(tmp_path, capsys, name):
@@ -141,7 +142,6 @@ async def test_each_course_of_the_manual_uses_all_rows_of_each_host(tmp_path, ca
     assert data is party or ("common test rows" not in said and "names no partition.scheme" in said)
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("tables", [GOSSIP, STATISTICS], ids=["training", "statistics"])
 async def test_a_given_scheme_divides_each_file_and_all_hosts_say_so(tmp_path, capsys, tables):
@@ -153,7 +153,6 @@ async def test_a_given_scheme_divides_each_file_and_all_hosts_say_so(tmp_path, c
     assert said.count("WARNING: partition.scheme is 'iid'") == 2, "those that have not named it"
 
 
-@pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("way", ["hub", "all", "listed"])
 @pytest.mark.parametrize("tables", [GOSSIP, STATISTICS], ids=["training", "statistics"])

@@ -21,6 +21,8 @@ from p2pfl.app.tuning.worker import TrialDone, TrialFailed
 from p2pfl.errors import ConfigError
 from p2pfl.sim.report import Round
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("scheduler", ["grid", "random"])
 def test_a_search_ranks_by_the_mean(tmp_path: Path, scheduler: str, capsys: pytest.CaptureFixture[str]) -> None:

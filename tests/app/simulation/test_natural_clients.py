@@ -11,6 +11,8 @@ from p2pfl.app.course.config import course_text, to_mapping
 from p2pfl.app.course.options import CourseOptions, parse_options
 from p2pfl.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def course(tmp_path: Path) -> Path:

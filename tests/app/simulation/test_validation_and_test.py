@@ -13,6 +13,8 @@ from p2pfl.compute.inline import Inline
 from p2pfl.rounds.messages import Rating, Score
 from p2pfl.rounds.server.clients import _once
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "course",

@@ -151,7 +151,8 @@ class RunOpener(Joiner):
             setup = await self.files.open(partial(self._with_ledger, seated, setup))
         ready = seated.ready(kept := await self.folder(seated, setup.config))
         if setup.budgets is not None:
-            await asyncio.to_thread(setup.budgets.accounts[seat].ledger.keep_copy, kept.folder.path)
+            ledger = setup.budgets.accounts[seat].ledger
+            await self.files.open(lambda _: ledger.keep_copy(kept.folder.path))  # the ledger closes its copy
         export = await asyncio.to_thread(self.site.export, setup.config, None if is_external else seat)
         if setup.kind.shares_model:  # with this host's own values in place of withheld ones
             general = setup.at(None).dataset

@@ -139,6 +139,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.host.former_defaults": "a course that has been read before",
     "app.host.hosted_world": "a constant",
     "app.host.joining_sites": "the name of an algorithm that has been read before",
+    "app.host.own_files": "a course that has been read before",
     "app.simulation.arguments": "a user's program",
     "app.topologies.course": "a course that has been read before",
     "app.topologies.options": "the name of an algorithm that has been read before",

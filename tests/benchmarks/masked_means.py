@@ -1,7 +1,7 @@
 """Measures masked means beside a release, hivemind and gloo, and prints them with their targets. Linux only.
 
-The parts `adapters`, `number` and `members` are simulated. The others run `group.rounds` in four real processes, with
-masks and folders, as round_cost.py does. The programs take turns, and each figure is the median of the repeats.
+The parts `adapters`, `number` and `members` are simulated. The others run `group.rounds` or a course in four real
+processes, with masks and folders. The programs take turns, and each figure is the median of the repeats.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from statistics import median
 
 from tests.benchmarks import simulated_means
 from tests.benchmarks.against_release.trees import ROOT, BenchError, export
-from tests.benchmarks.round_cost import Load, measure_series, own_loop
+from tests.benchmarks.round_cost import Load, course, measure_series, own_loop
 from tests.benchmarks.shapes import entries_of
 
-RELEASE = "0d1d0296"
+RELEASE = "b6a50ddf"
 """The commit that the targets refer to."""
 
 Figures = Mapping[str, float]
@@ -60,13 +60,18 @@ MODELS = {
     "resnet": Model("ResNet-18", "resnet"),
     "minilm": Model("MiniLM-L6", "minilm"),
 }
-PARTS = (*simulated_means.PARTS, *MODELS)
+PARTS = (*simulated_means.PARTS, *MODELS, "course")
 TARGETS = (
     Target("bits sent for a weight of LoRA adapters", "adapter_bits", 52, digits=1),
     Target("their CPU time, to one matrix of the same size", "adapter_cpu", 1.3),
-    Target("CPU time for {weights:,} weights, to the release", "matrix_cpu", 0.65, is_relative=True),
-    Target("the same with 8 bits", "matrix8_cpu", 0.75, is_relative=True),
-    Target("CPU time of a mean of one number, to the release", "number_cpu", 0.6, is_relative=True),
+    Target("CPU time for {weights:,} weights, to the release", "matrix_cpu", 0.7, is_relative=True),
+    Target("the peak of memory for them", "matrix_memory", 1, is_relative=True),
+    Target("CPU time with 8 bits", "matrix8_cpu", 1, is_relative=True),
+    Target("in a masked course", "course_cpu", 1, is_relative=True),
+    Target("for LoRA adapters", "lora_cpu", 1, is_relative=True),
+    Target("for ResNet-18", "resnet_cpu", 1, is_relative=True),
+    Target("for MiniLM-L6", "minilm_cpu", 1, is_relative=True),
+    Target("for one number", "number_cpu", 1, is_relative=True),
     Target("a simulated round of {members} members, to its training", "members_cpu", 2.5, digits=1),
     Target("one-way delays in that round", "delays", 20, digits=0),
 )
@@ -94,7 +99,13 @@ def _real(program: str, python: str, tree: Path | None, parts: Sequence[str], op
     figures = {}
     for part, cost in zip(parts, costs, strict=True):
         figures |= {f"{part}_cpu": cost.cpu, f"{part}_bits": 32 * cost.sent}
-    return figures
+    return figures | {f"{parts[0]}_memory": costs[0].memory}  # later peaks may be those of earlier models
+
+
+def _course(tree: Path, options: argparse.Namespace) -> Figures:
+    load = Load(entries_of("matrix", options.scale), rounds=options.rounds, warm_rounds=1)
+    (cost,) = measure_series(partial(course, "elect", 0, tree=tree), load, [load.weights])
+    return {"course_cpu": cost.cpu}
 
 
 def _runs(trees: Mapping[str, Path], options: argparse.Namespace) -> list[tuple[str, Callable[[], Figures]]]:
@@ -104,6 +115,8 @@ def _runs(trees: Mapping[str, Path], options: argparse.Namespace) -> list[tuple[
         runs += [(name, partial(_simulated, tree, simulated, options)) for name, tree in trees.items()]
     if real := [part for part in MODELS if part in options.parts]:
         runs += [(name, partial(_real, "rounds", sys.executable, tree, real, options)) for name, tree in trees.items()]
+    if "course" in options.parts:
+        runs += [(name, partial(_course, tree, options)) for name, tree in trees.items()]
     if real and options.hivemind:
         runs.append(("hivemind", partial(_real, "hivemind", options.hivemind, None, real, options)))
     if unquantized := [part for part in real if MODELS[part].bits == 32]:

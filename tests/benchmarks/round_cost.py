@@ -35,6 +35,7 @@ _MOST_SECONDS = 1800
 _COURSE = """
 topology.n = {peers}
 data.source = "digits"
+partition.scheme = "iid"
 model.name = "./own.py:Layers"
 model.parameters = {{weights = {weights}, layers = {layers}}}
 train.function = "./own.py:fit"
@@ -116,8 +117,9 @@ def own_loop(name: str, python: str, load: Load, seat: Seat, options: Sequence[o
     return command if seat.key is None else [*command, "--key", seat.key]
 
 
-def course(coordinator: str, bits: int, load: Load, seat: Seat) -> list[object]:
-    """Masked `fedavgm`, started from the command line."""
+def course(coordinator: str, bits: int, load: Load, seat: Seat, tree: Path = ROOT) -> list[object]:
+    """Masked `fedavgm`, started from the command line. `tree`: the folder with the p2pfl to measure."""
+    (seat.folder / "p2pfl").symlink_to(tree / "p2pfl")  # `python -m` looks in its own folder first
     text = _COURSE.format(
         peers=load.peers, weights=load.weights, layers=load.layers, rounds=load.trainings, coordinator=coordinator
     )
@@ -242,12 +244,15 @@ def measure(program: Program, load: Load) -> list[Cost]:
 
 
 def measure_series(program: Program, load: Load, weights: Sequence[int]) -> list[Cost]:
-    """The cost of a round for each of the models that a program averages in turn. It does not tell the memory."""
+    """The cost of a round for each of the models that a program averages in turn.
+
+    The memory is the peak so far, with Python and the libraries.
+    """
     peers = _marks(program, load, len(weights))
     costs = []
     for number, each in enumerate(weights):
         part = slice(number * load.trainings, (number + 1) * load.trainings)
-        costs.append(overall([_cost(marks[part], math.nan, replace(load, weights=each)) for marks in peers]))
+        costs.append(overall([_cost(marks[part], 0, replace(load, weights=each)) for marks in peers]))
     return costs
 
 

@@ -161,3 +161,23 @@ def test_received_bytes_are_copied_only_if_they_would_keep_a_larger_block() -> N
     part[0] = 7
     copy = memory.owned(part.toreadonly())
     assert copy.obj is not part.obj and copy[0] == 7 and not copy.readonly
+
+
+def test_the_buffer_of_a_message_is_recycled_only_after_its_last_view(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "LARGE_BYTES", 4 * MB)
+    memory.release_idle()
+    view = memory.recycled(MB)[:4]
+    view[:] = b"mine"
+    assert memory.recycled(MB)[:4] == bytes(4)
+    del view
+    assert memory.recycled(MB - 1)[:4] == b"mine"
+
+
+def test_few_buffers_of_messages_stay_and_not_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "LARGE_BYTES", 4 * MB)
+    for release in (memory.release_idle, memory._trim):
+        views = [memory.recycled(MB // 4) for _ in range(20)]
+        views.clear()
+        assert len(memory._idle) == 8
+        release()
+        assert not memory._idle

@@ -278,7 +278,9 @@ class WebSocketTransport:
         """Make the link; None if the handshake failed. Raises Turned and HandshakeFailed before the upgrade."""
         with self._doors.half_open(visitor.name, len(self._links), visitor.descriptor):
             check_visitor(visitor.headers, visitor.peer, self._security.at_the_door)
-            chosen = choose_subprotocol(visitor.offered, self.versions)
+            # An ASGI server delivers only whole messages, so a link would seem silent while a bulk trickles in.
+            takes_bulks = isinstance(visitor, _Request)
+            chosen = choose_subprotocol(visitor.offered, self.versions, takes_bulks=takes_bulks)
             wire = await visitor.upgrade(chosen)
             handshake = Handshake(self._security, initiator=False, offered=visitor.offered, chosen=chosen)
             try:

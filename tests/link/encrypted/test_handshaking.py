@@ -34,6 +34,7 @@ async def test_two_ends_agree() -> None:
     )
     assert a.channel_id == b.channel_id
     assert a.suite == b.suite
+    assert not a.has_bulks and not b.has_bulks
     assert a.suite.startswith("Noise_XXpsk0+psk3_25519_")
     assert (a.remote, b.remote) == (BOB.peer_id, ALICE.peer_id)
     assert (a.initiator, b.initiator) == (True, False)

@@ -82,6 +82,7 @@ async def linked(far: WebSocketTransport) -> AsyncIterator[tuple[Connection, Lin
         connection.serving = group.create_task(connection.serve())
         accepted = await connection.answers.get()
         assert accepted["type"] == "websocket.accept"
+        assert not accepted["subprotocol"].endswith("bulk")
         security, limits = SecuritySettings(identity=ALICE, trust=Open()), LinkLimits()
         offered = offered_subprotocols()
         handshake = Handshake(security, initiator=True, offered=offered, chosen=accepted["subprotocol"])

@@ -217,3 +217,12 @@ async def test_aiohttp_reads_what_is_written(size: int, masked: bool) -> None:
     reader.feed_data(_header(size, masked=masked) + message(7, size))
     received = await queue.read()
     assert (received.type, received.data) == (WSMsgType.BINARY, message(7, size))
+
+
+async def test_each_part_of_a_message_as_long_as_a_bulk_is_a_sign_of_life() -> None:
+    wire = Wire(_header(MAX_MESSAGE, masked=True) + bytes(MAX_MESSAGE - 1))
+    heard = 0
+    while wire.deliver(10_000):
+        assert wire.shortcut.arriving > heard
+        heard = wire.shortcut.arriving
+    assert heard == MAX_MESSAGE - 1

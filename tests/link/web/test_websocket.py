@@ -15,6 +15,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
+from p2pfl.crypto.aead import aes_available
 from p2pfl.crypto.identity import Identity, NetworkKey
 from p2pfl.errors import (
     ConfigError,
@@ -1022,3 +1023,8 @@ async def test_who_is_vouched_for_is_held_against_our_trust() -> None:
     assert transport(ALICE).admits(BOB.peer_id)
     choosy = WebSocketTransport(ALICE, trust=AllowList([BOB.peer_id]))
     assert choosy.admits(BOB.peer_id) and not choosy.admits(ALICE.peer_id)
+
+
+async def test_both_ends_send_bulks_if_the_processor_has_aes() -> None:
+    async with linked(transport(ALICE), transport(BOB)) as ends:
+        assert [link._bulk_socket is not None for link in ends] == [aes_available()] * 2

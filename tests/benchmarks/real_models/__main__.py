@@ -1,5 +1,6 @@
-"""Trains five kinds of real model masked, unmasked and pooled, and exits with 1 if a bound is missed.
+"""Trains five kinds of real model masked, unmasked and pooled, and judges masked against unmasked training.
 
+It exits with 1 if a bound is missed, or if the seeds do not show that masks cost at most the margin.
 It downloads ResNet-18 and MiniLM, and needs `apt-get install dataset-fashion-mnist wordnet-base`.
 """
 
@@ -17,15 +18,23 @@ from pathlib import Path
 import torch
 
 from tests.benchmarks.real_models.comparison import Comparison, compare, over_seeds
+from tests.benchmarks.real_models.verdict import FEWEST_SEEDS, MaskingVerdict
 from tests.benchmarks.real_models.workloads import WORKLOADS
 
-_JUDGED_BY_MEAN = {"gpt": range(10)}
-"""Models with their default seeds. A change in the last bits can move the GPT's loss by as much as its bound."""
 _HEAD = (
     "| model | seed | bits | metric | untrained | pooled | unmasked | masked | error, unmasked | error, masked "
     "| CPU seconds |\n"
     "|---|---:|---:|---|---:|---:|---:|---:|---:|---:|---:|"
 )
+_VERDICT_HEAD = (
+    "| model | seeds | bits | metric | masked behind unmasked (95 %) | margin | verdict "
+    "| unmasked behind pooled (95 %), not judged |\n"
+    "|---|---:|---:|---|---:|---:|---|---:|"
+)
+_REASONS = {
+    "fail": "masked training is behind unmasked training by more than the margin, or a score is not finite",
+    "cannot tell": f"cannot tell whether masks cost more than the margin; give more --seeds, at least {FEWEST_SEEDS}",
+}
 
 
 def _row(name: str, seed: str, found: Comparison, seconds: str) -> str:
@@ -33,6 +42,12 @@ def _row(name: str, seed: str, found: Comparison, seconds: str) -> str:
     errors = (f"{error:.1e}" for error in (found.unmasked_error, found.masked_error))
     cells = (f"`{name}`", seed, str(found.bits), found.metric, *scores, *errors, seconds)
     return f"| {' | '.join(cells)} |"
+
+
+def _verdict_row(name: str, seeds: Sequence[Comparison], verdict: MaskingVerdict) -> str:
+    judged = (verdict.masking, f"{verdict.margin:.3f}", verdict.result)
+    cells = (f"`{name}`", len(seeds), seeds[0].bits, seeds[0].metric, *judged, verdict.fedavg)
+    return f"| {' | '.join(map(str, cells))} |"
 
 
 def _progress(name: str, line: str) -> None:
@@ -52,28 +67,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.real_models", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"of {', '.join(WORKLOADS)}; by default all")
     parser.add_argument("--bits", nargs="+", type=int, default=[0], help="course.secagg.bits; a masked run for each")
-    parser.add_argument("--seeds", nargs="+", type=int, help="of the data and the runs; by default 0, and ten for gpt")
+    parser.add_argument("--seeds", nargs="+", type=int, help="by default 0 to 9, and 0 to 14 for gpt")
     options = parser.parse_args(arguments)
     names = options.names or list(WORKLOADS)
     if unknown := [name for name in names if name not in WORKLOADS]:
         parser.error(f"there is no model {unknown[0]}; choose from {', '.join(WORKLOADS)}")
-    rows, misses = [], []
+    rows, verdicts, misses = [], [], []
     for name in names:
-        by_bits: dict[int, dict[str, Comparison]] = defaultdict(dict)
-        for seed in options.seeds or _JUDGED_BY_MEAN.get(name, [0]):
+        by_bits: dict[int, dict[int, Comparison]] = defaultdict(dict)
+        for seed in options.seeds or range(WORKLOADS[name].seeds):
             for found, seconds in _timed(name, options.bits, seed):
-                by_bits[found.bits][f"seed {seed}"] = found
+                by_bits[found.bits][seed] = found
+                misses += [f"{name}, seed {seed}, bits {found.bits}: {miss}" for miss in found.misses()]
                 rows.append(_row(name, str(seed), found, f"{seconds:.0f}"))
                 _progress(name, rows[-1])
         for bits, by_seed in by_bits.items():
-            judged = by_seed
-            if name in _JUDGED_BY_MEAN and len(by_seed) > 1:
-                mean = over_seeds(list(by_seed.values()))
-                rows.append(_row(name, "mean", mean, ""))
-                judged = {"all seeds": mean}
-            for seeds, found in judged.items():
-                misses += [f"{name}, {seeds}, bits {bits}: {miss}" for miss in found.misses()]
-    print(_HEAD, *rows, *misses, sep="\n")
+            seeds = list(by_seed.values())
+            verdict = MaskingVerdict.of(seeds)
+            rows.append(_row(name, "mean", over_seeds(seeds), ""))
+            verdicts.append(_verdict_row(name, seeds, verdict))
+            if verdict.result != "pass":
+                misses.append(f"{name}, bits {bits}: {_REASONS[verdict.result]}")
+    print(_HEAD, *rows, "", _VERDICT_HEAD, *verdicts, "", *misses, sep="\n")
     return 1 if misses else 0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,14 +12,18 @@ from typing import Any
 import pytest
 import torch
 
-from tests.benchmarks.real_models import __main__ as command
 from tests.benchmarks.real_models.comparison import Comparison, compare
 from tests.benchmarks.real_models.workloads import WORKLOADS, Labelled, Workload, images
 from tests.learn.kit import WORDS, save_encoder
 from tests.sweeps import full
 
-SOUND = Comparison("accuracy", 0.25, pooled=0.9, unmasked=0.88, masked=0.88, unmasked_error=0, masked_error=9e-5)
-SOUND_LOSS = replace(SOUND, metric="loss", untrained=5.0, pooled=2.0, unmasked=2.09, masked=2.09)
+
+def keeps_up(found: Comparison) -> bool:
+    """These tasks are so easy that FedAvg has no gap to pooled training, so one seed shows a fault."""
+    scores = (found.unmasked, found.masked)
+    if found.metric == "loss":
+        return all(score <= 1.05 * found.pooled for score in scores)
+    return all(score >= found.pooled - 0.03 for score in scores)
 
 
 def messages() -> list[Labelled]:
@@ -84,55 +87,12 @@ def lstm(folder: Path) -> Workload:
 def test_masked_peers_keep_up_with_pooled_training(tiny: Callable[[Path], Workload], tmp_path: Path) -> None:
     (found,) = compare(tiny(tmp_path / "pretrained"), tmp_path)
     assert list(found.misses()) == [], found
-
-
-@pytest.mark.parametrize(
-    "found",
-    [
-        replace(SOUND, untrained=0.7),
-        replace(SOUND, unmasked=0.86),
-        replace(SOUND, masked=0.86),
-        replace(SOUND, masked=math.nan),
-        replace(SOUND, masked_error=2e-4),
-        replace(SOUND, masked_error=math.nan),
-        replace(SOUND, masked_error=0.02, bits=16),
-        replace(SOUND, masked_error=0.2, bits=8),
-        replace(SOUND, masked=0.86, masked_error=0.07, bits=8),
-        replace(SOUND_LOSS, untrained=3.0),
-        replace(SOUND_LOSS, masked=2.11),
-        replace(SOUND_LOSS, masked=math.nan),
-    ],
-)
-def test_a_missed_bound_fails_the_command(found: Comparison, monkeypatch: pytest.MonkeyPatch) -> None:
-    results = iter([SOUND, SOUND_LOSS, found])
-    monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
-    assert command.main(["lstm", "gpt", "--seeds", "0"]) == 0
-    assert command.main(["lstm"]) == 1
-
-
-@pytest.mark.parametrize(
-    ("name", "changes", "code"),
-    [
-        ("gpt", {"masked": 2.2}, 0),
-        ("gpt", {"masked": 3.2}, 1),
-        ("gpt", {"masked": math.nan}, 1),
-        ("gpt", {"masked_error": 2e-4}, 1),
-        ("lstm", {"masked": 2.2}, 1),
-    ],
-)
-def test_only_the_loss_of_the_gpt_is_judged_by_the_mean_of_its_seeds(
-    name: str, changes: dict[str, float], code: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    level = replace(SOUND_LOSS, masked=2.0, masked_error=0)
-    results = iter([level, level, replace(level, **changes), *[level] * 7])
-    monkeypatch.setattr(command, "compare", lambda *_: [next(results)])
-    seeds = [] if name == "gpt" else ["--seeds", *"0123456789"]
-    assert command.main([name, *seeds]) == code
-    assert next(results, None) is None
+    assert keeps_up(found), found
 
 
 @pytest.mark.slow
 def test_with_16_and_8_bits_the_error_is_noticed_and_does_no_harm(tmp_path: Path) -> None:
     short, narrow = compare(lstm(tmp_path), tmp_path, bits=(16, 8))
     assert [*short.misses(), *narrow.misses()] == [], (short, narrow)
+    assert all(map(keeps_up, (short, narrow))), (short, narrow)
     assert 10 * short.unmasked_error < short.masked_error < narrow.masked_error / 10

@@ -49,6 +49,8 @@ class Workload:
     metric: Literal["accuracy", "loss"] = "accuracy"
     encoder: str = ""
     """The pretrained model for a table of texts. `p2pfl init` reads such a table, and writes a course for it."""
+    seeds: int = 10
+    """The default number of seeds. A model whose runs vary more needs more of them for a verdict."""
 
 
 class PaddedLSTM(nn.Module):
@@ -177,6 +179,7 @@ WORKLOADS = {
             **_adamw(1e-2),
         },
         metric="loss",
+        seeds=15,  # its pairs differ by 4 % of the loss, so ten could not tell in about one run of 15
     ),
     "lstm": Workload(
         partial(definitions, 16),

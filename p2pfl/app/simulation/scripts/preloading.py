@@ -11,6 +11,7 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,13 @@ __all__ = ["preload", "quiet_fork"]
 _Import = tuple[str, list[str]]  # a module, and the names that are imported from it
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
 _OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group", "filelock")
-_OF_TORCH = ("p2pfl.modules.kinds", "p2pfl.modules.personal", "torch._dynamo")  # any optimizer loads the last one
+_OF_TORCH = (
+    "p2pfl.modules.kinds",
+    "p2pfl.modules.personal",
+    "p2pfl.modules.probe",
+    "p2pfl.privacy.record_budget",
+    "torch._dynamo",  # any optimizer loads it
+)
 
 
 class _OwnCode(Exception):
@@ -35,7 +42,8 @@ def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
     number of the imports before it, and otherwise None.
     """
     asked = _watch_identity()
-    for number, (module, names) in enumerate([*_imports(Path(sys.argv[0])), *((each, []) for each in further)]):
+    imports = chain(_imports(Path(sys.argv[0])), ((each, []) for each in further))  # lazy, to see if torch gets loaded
+    for number, (module, names) in enumerate(imports):
         if number == most:
             break
         try:

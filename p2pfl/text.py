@@ -9,11 +9,12 @@ from __future__ import annotations
 import codecs
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 __all__ = [
     "cell", "decode_text", "joined", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some",
+    "toml_value",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -165,3 +166,15 @@ def _key(name: str) -> str:
 @lru_cache(maxsize=1 << 14)
 def _kept_key(name: str) -> str:
     return _key(name)
+
+
+def toml_value(value: object) -> str:
+    """Write a value in TOML. A table becomes a single line."""
+    import json  # noqa: PLC0415 - as above
+
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{toml_value(key)} = {toml_value(entry)}" for key, entry in value.items()) + "}"
+    if isinstance(value, (list, tuple)):
+        return f"[{', '.join(map(toml_value, value))}]"
+    # JSON's strings, numbers and booleans are valid TOML, except that TOML needs DEL escaped.
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -11,8 +11,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from p2pfl.text import name_key
-from p2pfl.topology.file import toml_value
+from p2pfl.text import name_key, toml_value
 
 __all__ = [
     "FLAG_WORDS", "TRUTHS", "as_setting", "code_name", "coded_differently", "columns_of", "in_order", "is_number",

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
+from p2pfl.collector import collector_paused
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread
@@ -21,7 +22,6 @@ from p2pfl.group.loop.stay import GroupStay, ProcessEntry
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
-from p2pfl.group.ranks.entry import RankEntry, ranks_of
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
@@ -384,14 +384,19 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
         return host.entry(options)
     options = placed(options)
     entry = _course_entry(options) if options.has_course else GroupEntry(options)
-    if options.node is None and has_other_ranks() and (ranks := await ranks_of(options)) is not None:
-        return RankEntry(options, ranks, entry)
+    if options.node is None and has_other_ranks():
+        from p2pfl.group.ranks.entry import RankEntry, ranks_of  # noqa: PLC0415 - most members are one process
+
+        if (ranks := await ranks_of(options)) is not None:
+            return RankEntry(options, ranks, entry)
     return entry
 
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """Courses are built on the core, which therefore loads their back end by its name, as a plug-in."""
-    entry: ProcessEntry[Any] = import_module("p2pfl.app.topologies.entry").CourseEntry(options)
+    with collector_paused():
+        module = import_module("p2pfl.app.topologies.entry")
+    entry: ProcessEntry[Any] = module.CourseEntry(options)
     return entry
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pfl.collector import collector_paused
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
 
@@ -26,7 +27,8 @@ class HostAddresses:
 
         `advertise`: the name of that option.
         """
-        from p2pfl.link.web.proxy import proxy_for  # noqa: PLC0415 - loads aiohttp
+        with collector_paused():
+            from p2pfl.link.web.proxy import proxy_for  # noqa: PLC0415 - loads aiohttp
 
         for address in (*self.listen, *self.advertise):
             parse_address(address)

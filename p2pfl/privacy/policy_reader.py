@@ -11,8 +11,7 @@ import msgspec
 
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.policy import MIN_ROWS, Policy
-from p2pfl.text import decode_text
-from p2pfl.topology.file import toml_value
+from p2pfl.text import decode_text, toml_value
 
 __all__ = ["POLICY", "example_rule", "policy_of", "read_policy"]
 

@@ -16,12 +16,10 @@ from p2pfl.journal.disk import Folder
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
 from p2pfl.privacy.pld import Steps
+from p2pfl.privacy.spec import UNCOVERED
 from p2pfl.privacy.spent import Spent
 
-__all__ = ["NO_GUARANTEE", "UNCOVERED", "RecordBudget"]
-
-NO_GUARANTEE = "in a simulation, batches and noise follow from the seed, so this model has no privacy guarantee"
-UNCOVERED = "uncovered.txt"  # in a run's folder, since a restart does not undo what the model has learnt
+__all__ = ["RecordBudget"]
 
 
 class RecordBudget:

@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from p2pfl.errors import ConfigError, JournalError, PolicyError, PrivacySpent, require
 from p2pfl.journal.disk import Folder
-from p2pfl.privacy.ledger import Limit
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.record_budget import NO_GUARANTEE, UNCOVERED, RecordBudget
-from p2pfl.privacy.spec import WEAK_EPSILON
+from p2pfl.privacy.spec import NO_GUARANTEE, UNCOVERED, WEAK_EPSILON
 from p2pfl.text import joined
+
+if TYPE_CHECKING:
+    from p2pfl.privacy.record_budget import RecordBudget
 
 __all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
 
@@ -81,6 +82,8 @@ class RecordGuard:
         self, noise: NoisyTraining, run: str, seat: int | None, home: Path | None, *, is_simulated: bool = False
     ) -> None:
         """Guard this training from now on. `seat`: see `RecordBudget.enter_run`. It blocks. Raises UserError."""
+        from p2pfl.privacy.ledger import Limit  # noqa: PLC0415 - only noise needs the ledger, and has loaded it
+
         policy = self._policy
         budget = noise.budget
         require(budget.is_simulated == is_simulated, "make the RecordNoise within the script that is simulated")

@@ -9,7 +9,9 @@ from typing import Literal
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
-__all__ = ["COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "WEAK_EPSILON", "PrivacySpec"]
+__all__ = [
+    "COORDINATED", "DELTA", "GOSSIPING", "LARGE_DELTA", "NO_GUARANTEE", "UNCOVERED", "WEAK_EPSILON", "PrivacySpec",
+]  # fmt: skip
 
 WEAK_EPSILON = 100.0
 """Noise that leaves a run with a larger epsilon than this counts as none."""
@@ -23,6 +25,8 @@ GOSSIPING = ("ldp", "decor")
 _ADJACENCY = {"zero-out": 1.0, "replace-one": 2.0}
 _LEAST, _MOST = 1e-12, 1e12  # limits for clip and noise: their squares are still ordinary floats
 LARGE_DELTA = 1e-3  # above this delta, an epsilon means little
+NO_GUARANTEE = "in a simulation, batches and noise follow from the seed, so this model has no privacy guarantee"
+UNCOVERED = "uncovered.txt"  # in a run's folder, since a restart does not undo what the model has learnt
 
 
 @dataclass(frozen=True, slots=True)

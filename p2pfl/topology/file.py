@@ -13,7 +13,6 @@ The README of `topologies/` explains every key. Unknown keys, wrong types and un
 
 from __future__ import annotations
 
-import json
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,12 +21,12 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from p2pfl.errors import ConfigError, unknown
-from p2pfl.text import decode_text
+from p2pfl.text import decode_text, toml_value
 from p2pfl.topology.checks import refuse_unknown, typed
 from p2pfl.topology.families import AnySchedule, build, parameters
 from p2pfl.topology.graph import Topology
 
-__all__ = ["Member", "TopologyFile", "dumps", "load", "loads", "shelf", "toml_value"]
+__all__ = ["Member", "TopologyFile", "dumps", "load", "loads", "shelf"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,13 +235,3 @@ def dumps(content: TopologyFile | Topology) -> str:
         later = {seat: [graph.name(other) for a, other in graph.edges if a == seat] for seat in range(graph.n)}
         lines += [f"{toml_value(graph.name(seat))} = {toml_value(others)}" for seat, others in later.items() if others]
     return "\n".join(lines).lstrip("\n") + "\n"
-
-
-def toml_value(value: object) -> str:
-    """Write a value in TOML. A table becomes a single line."""
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{toml_value(key)} = {toml_value(entry)}" for key, entry in value.items()) + "}"
-    if isinstance(value, (list, tuple)):
-        return f"[{', '.join(map(toml_value, value))}]"
-    # JSON's strings, numbers and booleans are valid TOML, except that TOML needs DEL escaped.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config
 from p2pfl.app.terminal.options import docstrings
-from p2pfl.topology.file import toml_value
+from p2pfl.text import toml_value
 
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"(<!-- table: ([\w -]+?) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -16,8 +16,7 @@ from p2pfl.app.site.exposure import method_exposure
 from p2pfl.app.site.rules import drowning
 from p2pfl.app.site.terms import Terms
 from p2pfl.data.specs import names_function
-from p2pfl.text import one_line
-from p2pfl.topology.file import toml_value
+from p2pfl.text import one_line, toml_value
 
 __all__ = ["advice", "own_code"]
 

@@ -10,8 +10,7 @@ from typing import Any
 from p2pfl.app.commands.init_proposals import ALL_TRAIN, ELECTED, Settings
 from p2pfl.data.specs import is_of_hub, names_function
 from p2pfl.data.tables.decision import Decision
-from p2pfl.text import one_line
-from p2pfl.topology.file import toml_value
+from p2pfl.text import one_line, toml_value
 
 __all__ = ["file_text"]
 

@@ -57,7 +57,8 @@ from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.network import NetworkSpec
 from p2pfl.sim.profiles import PROFILES
-from p2pfl.topology.file import dumps, load, toml_value
+from p2pfl.text import toml_value
+from p2pfl.topology.file import dumps, load
 
 __all__ = [
     "Config", "TopologySpec", "as_table_of", "changed_fields", "check_config", "check_end", "check_new_run",

@@ -18,8 +18,7 @@ from p2pfl.app.site.terms import Terms
 from p2pfl.host.status.answers import SUMS_SHOW
 from p2pfl.host.status.words import as_sentence
 from p2pfl.privacy.policy import Policy
-from p2pfl.text import one_line
-from p2pfl.topology.file import toml_value
+from p2pfl.text import one_line, toml_value
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["shortened", "terms_page"]

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -22,9 +22,11 @@ from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.record_budget import RecordBudget
 from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
+
+if TYPE_CHECKING:
+    from p2pfl.privacy.record_budget import RecordBudget
 
 __all__ = ["GroupNoise", "NoiseSite", "NoiseWarning"]
 

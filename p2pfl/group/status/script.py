@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.group.status.curves import PooledCurves
-from p2pfl.privacy.record_budget import RecordBudget
+
+if TYPE_CHECKING:
+    from p2pfl.privacy.record_budget import RecordBudget
 
 __all__ = ["LoopEnding", "ScriptProgress"]
 

@@ -39,8 +39,7 @@ from p2pfl.studies.rows.row_changes import RowChanges, compared
 from p2pfl.studies.rows.row_record import RowRecord, RowSets, row_sets
 from p2pfl.studies.rows.span_record import SpanRecord
 from p2pfl.studies.sites.site_file import DataRules
-from p2pfl.text import name_key
-from p2pfl.topology.file import toml_value
+from p2pfl.text import name_key, toml_value
 
 __all__ = ["ServedData"]
 

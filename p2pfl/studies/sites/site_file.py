@@ -19,8 +19,7 @@ from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy
 from p2pfl.studies.training.process_group import TrainingLimits
-from p2pfl.text import decode_text
-from p2pfl.topology.file import toml_value
+from p2pfl.text import decode_text, toml_value
 
 __all__ = ["SITE_FILE", "DataRules", "SiteFile", "add_data", "read_site_file"]
 

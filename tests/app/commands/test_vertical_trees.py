@@ -13,7 +13,7 @@ import torch
 
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.model_inputs import read_inputs
-from p2pfl.topology.file import toml_value
+from p2pfl.text import toml_value
 from tests.sweeps import full
 from tests.tables.vertical.methods.test_tree_kinds import tables_of, written
 

@@ -22,13 +22,7 @@ __all__ = ["preload", "quiet_fork"]
 _Import = tuple[str, list[str]]  # a module, and the names that are imported from it
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
 _OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group", "filelock")
-_OF_TORCH = (
-    "p2pfl.modules.kinds",
-    "p2pfl.modules.personal",
-    "p2pfl.modules.probe",
-    "p2pfl.privacy.record_budget",
-    "torch._dynamo",  # any optimizer loads it
-)
+_OF_TORCH = ("p2pfl.modules.kinds", "p2pfl.modules.personal", "p2pfl.modules.probe", "p2pfl.privacy.record_budget")
 
 
 class _OwnCode(Exception):
@@ -69,7 +63,7 @@ def _imports(script: Path) -> Iterator[_Import]:
     with suppress(_OwnCode, ImportError, OSError, SyntaxError, ValueError):  # the members raise such errors
         yield from _leading_imports(script, "", set())
     if "torch" in sys.modules:
-        yield from ((module, []) for module in _OF_TORCH)
+        yield from ((module, []) for module in (*_OF_TORCH, "torch._dynamo"))  # any optimizer loads the last one
 
 
 def _leading_imports(file: Path, package: str, seen: set[str]) -> Iterator[_Import]:

@@ -15,15 +15,26 @@ from p2pfl.sums.encoding import Ring, Words
 from p2pfl.wire.tensor import DType, Schema, Tensors, TensorSpec
 
 __all__ = [
-    "Vector", "by_hash", "chunks_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher", "tensors_of",
-    "vector_hash", "words_of", "words_schema",
+    "Vector", "aligned_bytes", "by_hash", "chunks_hash", "digest", "hash_in", "hash_of", "masked_hash", "masked_hasher",
+    "tensors_of", "vector_hash", "words_of", "words_schema",
 ]  # fmt: skip
 
 Vector = npt.NDArray[Any]
 _HASHED_AT_ONCE = 1 << 20  # bytes, which take a millisecond or two
 _LONG = 1 << 18  # entries of a vector that is hashed in a thread
 _HASH_BYTES = 32
+_CACHE_LINE = 64  # bytes
+_FEWEST_ALIGNED = 1 << 14  # bytes; for fewer, finding the address takes longer than it saves
 _WORD_TYPES: dict[int, DType] = {16: "u16", 32: "u32", 64: "u64"}
+
+
+def aligned_bytes(size: int) -> Vector:
+    """Undefined bytes. Many begin at a cache line, unlike numpy's own, so SIMD loops over them are quicker."""
+    if size < _FEWEST_ALIGNED:
+        return np.empty(size, np.uint8)
+    spare = np.empty(size + _CACHE_LINE, np.uint8)
+    start = -spare.ctypes.data % _CACHE_LINE
+    return spare[start : start + size]
 
 
 def vector_hash(flat: Vector) -> str:

@@ -164,6 +164,8 @@ def stored(values: Vector, dtype: DType) -> Vector:
     """The nearest entries of this type. A float that is too large for it becomes infinite."""
     if dtype not in FLOATS:
         return np.asarray(np.rint(values) if values.dtype.kind == "f" else values, _STORAGE[dtype])
+    if dtype != "bf16" and values.dtype == _STORAGE[dtype]:
+        return values
     with np.errstate(over="ignore"):
         if dtype != "bf16":
             return values.astype(_STORAGE[dtype], copy=False)

@@ -160,6 +160,7 @@ class Line(PipeEnd):
     """Carries `rate` bytes a second, once it has carried `at_once` bytes. It changes bulk number `spoiled`."""
 
     headroom = 3
+    shows_parts = True
 
     def __init__(self, rate: float = 1e9, at_once: int = 0, spoiled: int = 0) -> None:
         super().__init__()
@@ -170,7 +171,7 @@ class Line(PipeEnd):
         self.at_once -= len(message)
         if self.at_once < 0:
             for tenth in range(10):
-                self.other.arriving = 1 + len(message) * tenth // 10
+                self.other.arriving = 1 + len(message) * tenth // 10 if self.shows_parts else 0
                 await asyncio.sleep(len(message) / 10 / self.rate)
         self.other.arriving = 0
         self.other.put(bytes(message))
@@ -179,6 +180,12 @@ class Line(PipeEnd):
         message = bytes(buffer[self.headroom :])
         self.bulks.append(len(message))
         await self.send(flipped(message, -999) if len(self.bulks) == self.spoiled else message)
+
+
+class ProxiedLine(Line):
+    """The receiver sees only whole messages."""
+
+    shows_parts = False
 
 
 @asynccontextmanager
@@ -222,9 +229,32 @@ async def test_a_vote_does_not_wait_long_behind_a_model_on_a_slow_link(rate: int
 
 
 @pytest.mark.slow
+async def test_a_vote_does_not_share_its_message_with_a_bulk() -> None:
+    async with linked(Line(1e6)) as (near, inbox):
+        near.send(Packet(b"model", (pattern(10_000_000),)))
+        await asyncio.sleep(8)
+        near.send(Packet(b"vote"))
+        await asyncio.sleep(0.25)  # for the bulk under way
+        assert [packet.head for packet in inbox.packets] == [b"vote"]
+
+
+@pytest.mark.slow
+async def test_a_packet_of_small_tensors_gets_its_share_beside_bulks() -> None:
+    """A quarter of the line would take 4 s, and one ordinary record in each turn 22 s."""
+    async with linked(Line(2e6)) as (near, inbox):
+        for model in [pattern(20_000_000)] * 3:
+            near.send(Packet(b"model", (model,)))
+        await asyncio.sleep(5)
+        near.send(Packet(b"small", (pattern(100_000),) * 20))
+        await asyncio.sleep(6)
+        assert [packet.head for packet in inbox.packets] == [b"small"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [Line, ProxiedLine])
 @pytest.mark.parametrize(("rate", "is_enough"), [(17_000, True), (5_000, False)])
-async def test_a_bulk_may_trickle_in_at_the_lowest_allowed_rate(rate: int, is_enough: bool) -> None:
-    async with linked(line := Line(rate, at_once=10_000_000)) as (near, inbox):
+async def test_a_bulk_may_trickle_in_at_the_lowest_allowed_rate(rate: int, is_enough: bool, kind: type[Line]) -> None:
+    async with linked(line := kind(rate, at_once=10_000_000)) as (near, inbox):
         near.send(Packet(b"model", (pattern(12_000_000),)))
         await asyncio.sleep(200)
         assert line.bulks[-1] > MAX_BULK

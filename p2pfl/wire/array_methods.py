@@ -1,6 +1,7 @@
 """`==`, `hash` and `repr` for messages with arrays.
 
 Those of a dataclass do not work: `==` of arrays is not a bool, and a model would print as megabytes of numbers.
+Messages without arrays behave like any dataclass. They share methods too, since compiling their own slows the start.
 """
 
 from __future__ import annotations
@@ -22,10 +23,14 @@ _SHOWN = 3  # the most arrays of a dict in a repr
 
 def add_array_methods(kind: type, own: Collection[str]) -> None:
     """Make a dataclass treat arrays like `Tensors`. `own`: the methods that its author has written, which stay."""
-    methods: dict[str, Callable[..., object]] = {"__eq__": _equal, "__hash__": _unhashable, "__repr__": _repr}
-    for name, method in methods.items():
+    methods: dict[str, tuple[Callable[..., object], Callable[..., object]]] = {
+        "__eq__": (_equal, _usual_equal),
+        "__hash__": (_unhashable, _usual_hash),
+        "__repr__": (_repr, _repr),
+    }
+    for name, (with_arrays, usual) in methods.items():
         if name not in own:
-            setattr(kind, name, _either(kind, method, getattr(kind, name)))
+            setattr(kind, name, _either(kind, with_arrays, usual))
 
 
 def _either(kind: type, with_arrays: Callable[..., object], usual: Callable[..., object]) -> Callable[..., object]:
@@ -39,6 +44,18 @@ def _either(kind: type, with_arrays: Callable[..., object], usual: Callable[...,
             return usual
 
     return lambda *operands: chosen()(*operands)
+
+
+def _usual_equal(message: Any, other: object) -> object:
+    if type(other) is not type(message):
+        return NotImplemented
+    names = [field.name for field in dataclasses.fields(message) if field.compare]
+    return [getattr(message, name) for name in names] == [getattr(other, name) for name in names]
+
+
+def _usual_hash(message: Any) -> int:
+    hashed = (field for field in dataclasses.fields(message) if (field.compare if field.hash is None else field.hash))
+    return hash(tuple(getattr(message, field.name) for field in hashed))
 
 
 def _equal(message: object, other: object) -> object:

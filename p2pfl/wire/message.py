@@ -88,7 +88,7 @@ class Message:
         cls._is_own = not is_internal
         cls._task = task or ("answer" if is_internal else "")
         own = set(vars(cls))
-        dataclass(frozen=True)(cls)
+        dataclass(frozen=True, eq="__eq__" in own, repr=False)(cls)  # with `eq`, it adds a hash to the author's `==`
         add_array_methods(cls, own)
 
     @overload

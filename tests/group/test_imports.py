@@ -24,7 +24,7 @@ def test_peers_load_only_their_part_of_the_core_and_nothing_in_a_round() -> None
     assert {"group.group", "host.host", "modules.kinds"} <= loaded
     assert {name.partition(".")[0] for name in loaded} <= {folder for layer in CORE for folder in layer}
     assert loaded.intersection(UNNEEDED) == set()
-    assert [name for name in found["late"] if name.startswith("p2pfl.")] == []
+    assert [name for name in found["late"] if name.startswith(("p2pfl.", "numpy."))] == []
 
 
 def test_a_public_name_is_loaded_without_collections(monkeypatch: pytest.MonkeyPatch) -> None:

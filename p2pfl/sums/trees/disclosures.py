@@ -10,6 +10,7 @@ from fractions import Fraction
 from typing import Literal
 
 import numpy as np
+import numpy.ma  # or np.median would import it in the first round, on the event loop
 
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node

@@ -433,7 +433,7 @@ async def test_opacus_without_record_noise_gets_one_warning_or_the_policys_refus
 
 async def test_the_program_of_the_page_learns_and_spends_its_epsilon(tmp_path, capsys):
     page = {}
-    exec(blocks("docs/how-to/record-noise.md", "python")[0].replace("ROUNDS = 20", "ROUNDS = 2"), page)
+    exec(blocks("docs/how-to/differential-privacy.md", "python")[0].replace("ROUNDS = 20", "ROUNDS = 2"), page)
     x = torch.randn(900, 2, generator=torch.Generator().manual_seed(0))
 
     def script():

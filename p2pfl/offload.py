@@ -13,7 +13,7 @@ HUGE = 1 << 20
 """Calculations on this many numbers take up to 10 ms, and several may follow each other. Smaller ones run on the event
 loop, because a thread would cost more than they do.
 """
-_STEPS_AT_ONCE = 16
+_STEPS_AT_ONCE = 64  # each return to the event loop costs about as much as a step
 
 ResultT = TypeVar("ResultT")
 Given = ParamSpec("Given")

@@ -32,7 +32,7 @@ def test_a_command_runs(line: str) -> None:
 @pytest.mark.sockets(patient=True)
 async def test_the_ring_ends_with_one_model_although_a_host_is_killed(tmp_path: Path) -> None:
     assert main(["key", "network.key"]) == 0
-    [line] = re.findall(r"^    python -m p2pfl\.node (.+)$", PAGE, re.MULTILINE)
+    [line] = re.findall(r"^    python -m p2pfl\.node (--course .+)$", PAGE, re.MULTILINE)
     line = re.sub(r"\w+:7700", lambda _: f"127.0.0.1:{free_port()}", line)
     options = [str(tmp_path / word) if (tmp_path / word).exists() else word for word in shlex.split(line)]
     options += ["--course.rejoin_seconds", "5", "--train.epochs", "5"]  # a short wait, and time to kill one

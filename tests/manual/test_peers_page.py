@@ -1,4 +1,4 @@
-"""The first commands of docs/how-to/peers.md, with three hosts that each have their own patients."""
+"""The commands for peers in docs/tutorials/course.md, with three hosts that each have their own patients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pfl.app.commands.main import main
 from tests.end_to_end.process import free_port, node
 
 pytestmark = pytest.mark.slow
-PAGE = (Path(__file__).parents[2] / "docs/how-to/peers.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/tutorials/course.md").read_text("utf-8").partition("## Among peers")[2]
 
 
 @pytest.mark.sockets(patient=True)

@@ -26,7 +26,7 @@ from tests.end_to_end.process import free_port
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-SERVER = (ROOT / "docs/how-to/server.md").read_text("utf-8")
+SERVER = (ROOT / "docs/tutorials/course.md").read_text("utf-8").partition("## Among peers")[0]
 TREES = (ROOT / "docs/how-to/trees.md").read_text("utf-8").partition("## An example on three hosts")[2]
 _SECONDS = 200.0  # a busy host needs some
 

@@ -1,4 +1,4 @@
-"""Every program of the page on embedding runs exactly as it is printed there, and does what the page says."""
+"""The programs of the pages on embedding and on `TrainingNode` run as they are printed, and do what the pages say."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.examples.forks import GROUP
 from tests.preloaded import NODE
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/how-to/embedding.md").read_text("utf-8")
-SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
+PAGES = [(ROOT / "docs" / name).read_text("utf-8") for name in ("how-to/embedding.md", "reference/join.md")]
+SECTIONS = dict(section.split("\n", 1) for page in PAGES for section in page.split("\n## ")[1:])
 CODE = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BLOCKS = {title: CODE.findall(text) for title, text in SECTIONS.items()}
 FILES = {name[1]: blocks for title, blocks in BLOCKS.items() if (name := re.search(r"`(\w+\.py)`", title))}
@@ -106,7 +106,7 @@ async def running(folder: Path, *arguments: str) -> AsyncIterator[Program]:
 
 
 def test_each_program_of_the_page_is_tested() -> None:
-    assert sorted(FILES) == sorted(["chat.py", "mean.py", "learning.py", *WEB])
+    assert sorted(FILES) == sorted(["chat.py", "mean.py", "learning.py", "room.py", *WEB])
 
 
 @pytest.mark.smoke

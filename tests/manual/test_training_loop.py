@@ -55,7 +55,7 @@ client.main(1)
 
 def test_the_page_shows_the_difference_between_the_scripts() -> None:
     before, after = ((FOLDER / name).read_text("utf-8").splitlines() for name in ("alone.py", "client.py"))
-    [shown] = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/how-to/training-loop.md").read_text("utf-8"), re.DOTALL)
+    [shown] = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/reference/join.md").read_text("utf-8"), re.DOTALL)
     changed = [line for line in difflib.unified_diff(before, after, n=0, lineterm="") if line[:2] not in ("@@", "--")]
     changed = [line for line in changed if not line.startswith("+++")]
     assert sorted(changed) == sorted(shown.splitlines())

@@ -1,4 +1,4 @@
-"""Training on a real accelerator gives the results of the CPU, up to rounding: `pytest -m hardware`."""
+"""Training on a real accelerator gives the results of the CPU, up to rounding: `make test-gpu`."""
 
 from __future__ import annotations
 
@@ -53,9 +53,8 @@ def play(case: str, device: str, folder: Path, program: Sequence[str] = ("-m", "
     return report
 
 
-@pytest.fixture
-def device(monkeypatch: pytest.MonkeyPatch) -> str:
-    """The type of this host's accelerator."""
+def real_device(monkeypatch: pytest.MonkeyPatch) -> str:
+    """The type of this host's accelerator. Without one, the test is skipped."""
     found = devices_of("auto")
     if not found:
         pytest.skip("needs a real accelerator: torch finds no cuda, xpu or mps device")
@@ -65,7 +64,8 @@ def device(monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.mark.hardware
 @pytest.mark.parametrize("case", OPTIONS)
-def test_a_course_ends_with_the_model_of_the_cpu(case: str, device: str, tmp_path: Path) -> None:
+def test_a_course_ends_with_the_model_of_the_cpu(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    device = real_device(monkeypatch)
     play(case, "cpu", tmp_path)
     report = play(case, device, tmp_path)
     here, there = (load_file(tmp_path / where / "model.safetensors") for where in ("cpu", device))

@@ -12,6 +12,17 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.sockets
 @pytest.mark.preloaded
-@pytest.mark.parametrize("way", [ways_in.script, ways_in.hosts, ways_in.simulations, ways_in.program])
+@pytest.mark.parametrize(
+    "way",
+    [
+        ways_in.comparison,
+        ways_in.ring,
+        ways_in.star,
+        ways_in.script,
+        ways_in.hosts,
+        ways_in.simulations,
+        ways_in.program,
+    ],
+)
 def test_a_use_of_the_readme(way, tmp_path):
     way(tmp_path)

@@ -21,7 +21,8 @@ from tempfile import TemporaryDirectory
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
-COURSES = "Courses: data, but no script"
+SCRIPT = "Bring your script"
+COURSES = "p2pfl trains for you"
 SECONDS = 300  # a busy host needs some
 
 
@@ -114,17 +115,54 @@ def demo(home: Path) -> None:
     print(Terminal(home).type("python -m p2pfl.examples.demo").splitlines()[-2])
 
 
+def comparison(home: Path) -> None:
+    shutil.copy(ROOT / "examples/train.py", home)
+    *simulations, report = commands(section(SCRIPT))[:4]
+    for line in simulations:
+        print(Terminal(home).type(f"{line} -- --rounds 2"))
+    Terminal(home).type(report)
+    page = (home / "report.html").read_text("utf-8")
+    assert all(re.search(rf">{name}<", page) for name in ("peers", "star", "ring"))
+
+
+def four_sites(home: Path, site: str, *servers: str) -> None:
+    """Run the script on hosts, until all have one model and can export it."""
+    Terminal(home).type(commands(section(SCRIPT))[4], by_name=True)
+    lines = [f"{site} -- --rounds 2"] * 4 + [*servers]
+    terminals = [Terminal(home / str(number)) for number in range(len(lines))]
+    with ExitStack() as started:
+        for terminal in terminals:
+            shutil.copy(home / "network.key", terminal.folder)
+        for terminal in terminals[:4]:
+            shutil.copy(ROOT / "examples/train.py", terminal.folder)
+        processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
+        ends = {terminal.see(r"model \w{16}  test accuracy \S+\n") for terminal in terminals[:4]}
+        assert all(process.wait(SECONDS) == 0 for process in processes)
+    assert len(ends) == 1, ends
+    print(end := ends.pop())
+    assert float(end.split()[-1]) > 0.7
+    assert ".safetensors" in terminals[0].type(*commands(section("Get the model")))
+
+
+def ring(home: Path) -> None:
+    four_sites(home, on_this_host(commands(section(SCRIPT))[6], free_addresses(4)))
+
+
+def star(home: Path) -> None:
+    hub = free_addresses(1)
+    four_sites(home, *(on_this_host(line, hub) for line in commands(section(SCRIPT))[7:]))
+
+
 def script(home: Path) -> None:
     """The demo has run the same script on hosts. Here, the model comes from the folder of a launched member."""
     terminal = Terminal(home)
     shutil.copy(ROOT / "examples/train.py", home)
-    simulate, report = commands(section("2. Simulate it"))
-    launch, _, _ = commands(section("3. Run it on hosts"))
-    (export,) = commands(section("4. Get the model"))
+    simulate, launch = commands(section("Install and try"))
+    (export,) = commands(section("Get the model"))
     print(shown := terminal.type(f"{simulate} -- --rounds 3"))
     assert re.search(r"together +alone +pooled\n +accuracy( +0\.\d+){3}\n", shown)
-    pattern = report.split()[2]
-    terminal.type(report.replace(pattern, *(str(run) for run in home.glob(pattern))))
+    (run,) = home.glob("runs/train-2*")
+    terminal.type(f"p2pfl report {run} --html")
     assert "pooled" in (home / "report.html").read_text("utf-8")
     models = re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
     assert len(models) == 4 and len(set(models)) == 1, models
@@ -135,7 +173,7 @@ def script(home: Path) -> None:
 def course_on_hosts() -> tuple[str, str, str]:
     """The commands that write a course, make the network key, and start a host."""
     init, node = commands(section(COURSES))[:2]
-    return init, commands(section("3. Run it on hosts"))[1], node
+    return init, commands(section(SCRIPT))[4], node
 
 
 def hosts(home: Path) -> None:
@@ -198,7 +236,7 @@ def program(home: Path) -> None:
 
 
 if __name__ == "__main__":
-    for way in (demo, script, hosts, simulations, program):
+    for way in (demo, comparison, ring, star, script, hosts, simulations, program):
         print(f"== {way.__name__}", flush=True)
         with TemporaryDirectory(prefix="p2pfl-") as folder:
             way(Path(folder))

@@ -96,6 +96,22 @@ model = { name = "language-model", parameters = { pretrained = "tiny", method = 
 train = { optimizer = "AdamW", lr = 0.01, steps = 2, batch_size = 2 }
 metrics = { own = ["perplexity"] }
 """
+SPELT = """\
+# Two clients divide a table with German numbers.
+course = { name = "fedavg", rounds = 2 }
+topology = { n = 3 }
+data = { source = "table.csv", label = "label", drop = ["town"] }
+partition = { scheme = "iid" }
+model = { name = "logistic" }
+"""
+TOWNS = """\
+# Half of the towns take part. The learning rate is so high that the last round is not the best.
+course = { name = "fedavg", rounds = 5, keep = "best" }
+data = { source = "table.csv", label = "label", group = "town" }
+partition = { scheme = "natural", id_share = 0.5 }
+model = { name = "logistic" }
+train = { lr = 8.0 }
+"""
 PATIENCE_SECONDS = 300  # for one sample: a server waits for ever for a client that has failed
 KILLED_AFTER = 4  # rounds of the first node
 
@@ -515,12 +531,12 @@ def predictions(release: Release) -> None:
     release.play(("simulate", "course.toml", "--run", "run"))
     (release.home / "old.csv").unlink()
     inputs = [[30_000.0, 0.2, 0.0, 1.0, 0.0], [80_000.0, 0.9, 1.0, 0.0, 0.0]]
-    results = {
+    outputs = {
         "predictions.csv": release.output("predict", "runs/run", "new.csv"),
         "evaluation.json": release.output("evaluate", "runs/run", "--data", "new.csv", "--json"),
         "outputs.json": release.printed(OUTPUTS.format(inputs=inputs, call="(torch.tensor(inputs))")),
     }
-    for name, content in results.items():
+    for name, content in outputs.items():
         (release.home / name).write_bytes(content)
 
 
@@ -628,6 +644,49 @@ def topologies(release: Release) -> None:
             mark.unlink()
 
 
+def noise(release: Release) -> None:
+    """The folders and ledgers of four members with `RecordNoise`, one of which requires all sites; their program."""
+    with release.python(shutil.copy(HERE / "noise_program.py", release.home)) as process:
+        if process.wait():
+            raise SystemExit("the run with noise has failed")
+
+
+def incomes() -> str:
+    """A table with German numbers. Its first row alone does not show the decimal mark."""
+    draw = random.Random(4)
+    lines = ["income;town;label", "7.250;town0;yes"]
+    for number in range(1, 240):
+        thousands = draw.randint(1, 9)
+        label = "yes" if thousands + draw.gauss(0, 2) > 5 else "no"
+        lines.append(f"{thousands}.{draw.randrange(1000):03},50;town{number % 6};{label}")
+    return "\n".join(lines) + "\n"
+
+
+def results(release: Release) -> None:
+    """Finished hosts, of which one has its own name for a column; simulations on some ids; a search over seeds."""
+    files = {"table.csv": incomes(), "ann.csv": incomes().replace("income", "pay")}
+    for name, text in (files | {"course.toml": SPELT, "towns.toml": TOWNS}).items():
+        (release.home / name).write_text(text)
+    with release.node("first", "--course", "course.toml", *LISTENING) as first:
+        peers = ("--peers", address(first))
+        with (
+            release.node("ann", *peers, "--data.source", "ann.csv", "--column", "income=pay") as ann,
+            release.node("bob", *peers, "--data.source", "table.csv") as bob,
+        ):
+            for process in (ann, bob, first):
+                process.communicate()
+                if process.returncode:
+                    raise SystemExit("a host has failed")
+    release.play(
+        ("predict", "ann/runs/run", "ann.csv", "--to", "predictions.csv"),
+        ("simulate", "towns.toml", "--run", "best"),
+        ("simulate", "towns.toml", "--run", "killed", "--course.keep", "last", *STOPPED),
+    )
+    rewind(release.home / "runs/killed")
+    over = ("--over", "train.lr=0.001..1", "--over", "seed=1,2")
+    release.output("tune", "course.toml", *over, "--trials", "2", "--run", "search")
+
+
 def examples(release: Release) -> None:
     """The programs and course files in the release's own folder `examples/`."""
     others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
@@ -642,7 +701,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, ids, groups, loops, topologies, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, results, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.steps import StepLeader
 from tests.group.members import Hosts
 
@@ -39,3 +40,17 @@ async def test_the_leader_hears_of_work_that_takes_a_while(monkeypatch):
         return phases
 
     assert await Hosts(4, latency=LATENCY).run(program) == [["working"] * 4] * 4
+
+
+async def test_a_call_with_a_number_is_reported_once(monkeypatch):
+    tickets = []
+    tell = GroupCaller._tell
+    monkeypatch.setattr(GroupCaller, "_tell", lambda *given: tickets.append(given[2].status.ticket) or tell(*given))
+
+    async def program(group, number):
+        for step in range(3):
+            await group.average(step + number / 10)
+
+    await Hosts(4, latency=LATENCY).run(program)
+    of_calls = [ticket for ticket in tickets if ticket]
+    assert len(of_calls) == len(set(of_calls)) == 12

@@ -91,7 +91,7 @@ class CallStatus:
     """Whether it had to end the loop there instead, because too few members were left."""
     has_given: bool = False
     """Whether a leader has got its first weights for this start."""
-    widened: CallId | None = None
+    widened: CallId | None = field(default=None, compare=False)  # its end, as the sum begins, is not worth a report
     """The call with its single numbers as doubles, if the member would make that instead."""
     verdict: CallVerdict | None = None
     unnamed_before: int | None = None

@@ -10,7 +10,6 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.collector import collector_paused
 from p2pfl.moved import MovedFinder
 
 if TYPE_CHECKING:
@@ -161,8 +160,7 @@ if not TYPE_CHECKING:  # a type checker would conclude that every name exists
         elif home is None:
             raise AttributeError(f"module 'p2pfl' has no attribute {name!r}")
         else:
-            with collector_paused():
-                value = getattr(importlib.import_module(home), name)
+            value = getattr(importlib.import_module(home), name)
         globals()[name] = value  # the next access finds it without this function
         return value
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from p2pfl.collector import collector_paused
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread, fastest_loop
@@ -394,9 +393,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """Courses are built on the core, which therefore loads their back end by its name, as a plug-in."""
-    with collector_paused():
-        module = import_module("p2pfl.app.topologies.entry")
-    entry: ProcessEntry[Any] = module.CourseEntry(options)
+    entry: ProcessEntry[Any] = import_module("p2pfl.app.topologies.entry").CourseEntry(options)
     return entry
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl.collector import collector_paused
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.link.tcp.peer_addresses import check_advertised
 
@@ -27,8 +26,7 @@ class HostAddresses:
 
         `advertise`: the name of that option.
         """
-        with collector_paused():
-            from p2pfl.link.web.proxy import proxy_for  # noqa: PLC0415 - loads aiohttp
+        from p2pfl.link.web.proxy import proxy_for  # noqa: PLC0415 - loads aiohttp
 
         for address in (*self.listen, *self.advertise):
             parse_address(address)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CORE = (
-    ("atomic", "bounds", "capacity", "collector", "errors", "forks", "moved", "offload", "text"),
+    ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "text"),
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal"),

@@ -16,7 +16,6 @@ from typing import NoReturn
 import p2pfl
 from p2pfl.app.terminal.early_stop import exit_on_sigterm
 from p2pfl.app.terminal.exit_codes import EXIT_CODES, Exit, exit_of, leaving
-from p2pfl.collector import collector_paused
 from p2pfl.errors import P2pflError, UserError, require_posix
 
 __all__ = ["COMMANDS", "loading", "main", "run", "usage"]
@@ -219,10 +218,12 @@ def loading(module: str = "torch") -> Iterator[None]:
     it would find nothing, in a tenth of the time.
     """
     first = sys.modules.keys().isdisjoint((module, "torch"))  # else this runs within a program that has its own garbage
-    with collector_paused(), ExitStack() as undo:
+    with ExitStack() as undo:
         with suppress(ValueError):  # only the main thread has signals
             before = signal.signal(signal.SIGINT, lambda number, frame: os._exit(Exit.INTERRUPTED))
             undo.callback(signal.signal, signal.SIGINT, before)
+        gc.disable()
+        undo.callback(gc.enable)
         yield
         if first:
             gc.freeze()  # or the next collections would search all that was loaded

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.collector import collector_paused
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.addresses import HostAddresses
@@ -86,8 +85,7 @@ class GroupNetwork:
     @asynccontextmanager
     async def running(self, identity: Identity, name: str, tag: str, *, is_named: bool) -> AsyncIterator[Host]:
         """Run a host for the run with this tag. Raises ListenFailed."""
-        with collector_paused():
-            from p2pfl.host.host import open_host  # noqa: PLC0415 - loads aiohttp
+        from p2pfl.host.host import open_host  # noqa: PLC0415 - loads aiohttp
 
         host = open_host(identity, self.security, self.addresses, name=name)
         node = host.node

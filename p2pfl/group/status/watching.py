@@ -12,7 +12,6 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl.collector import collector_paused
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.group.status.board import GroupBoard
 from p2pfl.host.status.status_file import SAVE_SECONDS
@@ -38,8 +37,7 @@ async def watched(
     async with AsyncExitStack() as held:
         board.node.observe(board)
         if owns_port or options.metrics_listen:
-            with collector_paused():
-                from p2pfl.group.status.pages import serving  # noqa: PLC0415 - loads aiohttp and prometheus_client
+            from p2pfl.group.status.pages import serving  # noqa: PLC0415 - loads aiohttp and prometheus_client
 
             await held.enter_async_context(serving(board, options, owns_port=owns_port, is_proxied=is_proxied))
         board.script.on_charge = partial(_save, board)

@@ -7,14 +7,15 @@ shown. So it is safe to print in a terminal, a log, a table of `rich` or a sprea
 from __future__ import annotations
 
 import codecs
+import logging
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 __all__ = [
-    "cell", "decode_text", "joined", "json_line", "name_cell", "name_key", "one_line", "plain", "printable", "some",
-    "toml_value",
+    "cell", "decode_text", "joined", "json_line", "log_line", "name_cell", "name_key", "one_line", "plain", "printable",
+    "some", "toml_value",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -72,6 +73,18 @@ def plain(text: str) -> str:
     """
     line = one_line(text)
     return _MARKUP.sub(_disarmed, line) if "[" in line else line
+
+
+def log_line(log: logging.Logger, level: int, sentence: object) -> None:
+    """Log a line. A warning loses its own mark if every handler prints the level, which Python's default does not."""
+    formats: list[str] = []
+    logger = log if level == logging.WARNING else None
+    while logger is not None:
+        printing = (each for each in logger.handlers if not isinstance(each, logging.NullHandler))
+        formats += [getattr(each.formatter, "_fmt", None) or "" for each in printing]
+        logger = logger.parent if logger.propagate else None
+    is_marked = bool(formats) and all("levelname" in each for each in formats)
+    log.log(level, "%s", str(sentence).replace("WARNING: ", "", 1) if is_marked else sentence, stacklevel=2)
 
 
 def some(names: Sequence[str], most: int = 5) -> str:

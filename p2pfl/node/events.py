@@ -25,7 +25,7 @@ from p2pfl.errors import (
 )
 from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 from p2pfl.link.ways import shown
-from p2pfl.text import plain
+from p2pfl.text import log_line, plain
 
 __all__ = [
     "AggregationFailed", "BudgetSpent", "Bystander", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream",
@@ -422,7 +422,7 @@ class Observers:
         if self.logger is not None:
             self.logger.push(event)
         elif not isinstance(event, HandlerFailed):  # it is logged anyway, with its traceback
-            log.log(event.level, "%s", event)
+            log_line(log, event.level, event)
 
     def _may_tell(self) -> bool:
         """Whether another refusal may be reported now.

@@ -106,7 +106,7 @@ class SleeperCalls:
 
     async def close(self) -> None:
         """Say goodbye on all links, as `MemoryLink.close` does on one. The node keeps the counts of their traffic."""
-        goodbye = LinkClosed(f"{self.node.id} said goodbye", fault="goodbye")
+        goodbye = LinkClosed("the other end said goodbye", fault="goodbye")
         for link in self.links.values():
             link.say_goodbye(goodbye)
         if self._open:

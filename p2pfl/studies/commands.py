@@ -99,8 +99,8 @@ def submit_command(arguments: list[str]) -> int:
     """Run `p2pfl submit`."""
     options = parse(SubmitOptions, arguments, "p2pfl submit")
     require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them")
-    service, display = options.opened()
     tables = written_tables(options.course)
+    service, display = options.opened()
     seconds = 3600 * options.expires_hours
     job = service.job(service.submit(tables, options.data, seconds, at=options.at, study=options.study))
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])

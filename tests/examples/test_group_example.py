@@ -115,7 +115,7 @@ async def last_words(hosts, *, has_latecomer=False):
             assert len(absences) <= 1, errors
             unusual = [line for line in unusual if line not in absences]
         if has_latecomer and host is hosts[-1]:
-            unusual = [line for line in unusual if not line.startswith("WARNING: this member is not in")]
+            unusual = [line for line in unusual if not line.startswith("WARNING: the group computed")]
         assert not unusual, errors
     return first
 

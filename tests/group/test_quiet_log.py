@@ -18,7 +18,7 @@ from tests.group.members import Hosts, all_of, until
 pytestmark = pytest.mark.usefixtures("one_thread")
 
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
-ABSENCES = [str(SumDiscloses("absence", who)) for who in ("a site", "this site")]
+ABSENCES = [str(SumDiscloses("absence", who)).removeprefix("WARNING: ") for who in ("a site", "this site")]
 
 
 def log_of(*, is_member):

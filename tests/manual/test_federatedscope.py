@@ -12,9 +12,10 @@ from p2pfl.app.commands.main import main
 from tests.examples.test_examples import TELLING
 
 ROOT = Path(__file__).parents[2]
+PAGE = "docs/reference/federatedscope.md"
 ROWS = re.findall(
     r"^\| (?!\*\*|FederatedScope \|)(.+?) \| (.*) \|$",
-    (ROOT / "docs/reference/federatedscope.md").read_text("utf-8").replace("`… ", "`p2pfl simulate digits "),
+    (ROOT / PAGE).read_text("utf-8").partition("## Features")[2].replace("`… ", "`p2pfl simulate digits "),
     re.M,
 )
 COMMANDS = {feature: lines for feature, cell in ROWS if (lines := re.findall(r"`(p2pfl .*?)`", cell))}
@@ -44,3 +45,20 @@ def test_each_feature_has_a_command_a_tested_example_a_page_or_a_reason():
         examples = re.findall(r"`python examples/(\S+)`", cell)
         assert set(examples) <= set(TELLING)
         assert feature in COMMANDS or examples or "](" in cell or cell.startswith(("None", "No option")), feature
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["fedavg.yaml", "fedavg.YML"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "simulate {}", "simulate --cfg {}", "host {}", "node --course {}", "check {}", "fuzz {}", "tune {}", "audit {}",
+        "data show {}", "submit {} --data rows", "doctor --peers :1 --course {}", "simulate train.py --course {}",
+    ],
+)  # fmt: skip
+def test_a_yaml_file_points_to_the_page(line, file, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path(file).write_text("federate:\n  client_num: 5\n")
+    Path("train.py").touch()
+    assert main(line.format(file).split()) == 2
+    assert PAGE in capsys.readouterr().err

@@ -127,7 +127,7 @@ async def test_asks_of_a_link_that_is_cut_are_told_why() -> None:
         with pytest.raises(LinkTruncated, match="was cut"):
             await asking
         assert not a.peer("b").connected
-        with pytest.raises(LinkClosed, match="b is not linked: the link to b was cut"):
+        with pytest.raises(LinkClosed, match="b is not linked: the link was cut"):
             await a.peer("b").ask(Ping(1))
         await steps()
         assert far.cancelled == [1]

@@ -35,6 +35,7 @@ FORMATS = {  # releases have stored or send these words, so they cannot change a
     "host/status/prometheus.py:_longest_waits",  # the values of a label
     "rounds/server/end_reason.py:stored",
     "tables/vertical/parties.py:_said",  # the class that begins a peer's reason
+    "text.py:log_line",  # the prefix of a warning
 }
 NAMES = {  # these find an id, an option or a setting in any sentence, whatever its other words are
     "app/client/keyword_options.py:as_keywords",

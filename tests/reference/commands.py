@@ -21,8 +21,8 @@ from tests.reference.fields import cell, kind_of, titled
 
 _FORMS = {
     "flower": ["flower simulate", "flower host", "flower join"],
-    "simulate": ["simulate", "simulate SCRIPT.py"],
-    "node": ["node", "node SCRIPT.py"],
+    "simulate": ["simulate SCRIPT.py", "simulate"],
+    "node": ["node SCRIPT.py", "node"],
 }
 NAMES = [each for name in COMMANDS for each in _FORMS.get(name, [name])]
 SHARED: dict[str, tuple[type, str]] = {

@@ -491,7 +491,7 @@ def test_who_is_killed_is_gone_without_a_goodbye_and_what_is_restarted_is_somebo
     events = played_with(world, killed(world, 1, 20.05, 30.0, silently=silently))
     assert len(lives) == 2 and lives[0] is not lives[1]
     (reason,) = [event.reason for seconds, seat, event in events if seat == 0 and isinstance(event, PeerLost)][:1]
-    assert reason == ("nothing was heard for 5.0 s" if silently else "seat0000001 is gone without a goodbye")
+    assert reason == ("nothing was heard for 5.0 s" if silently else "the connection ended without a goodbye")
     (lost,) = [seconds for seconds, seat, event in events if seat == 0 and isinstance(event, PeerLost)][:1]
     assert 24 < lost < 25.2 if silently else lost == pytest.approx(20.1, abs=0.1)
     assert not [at for at in leads.answered if 20.2 < at < 30], "nobody answers for the dead"

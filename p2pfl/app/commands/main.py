@@ -22,43 +22,45 @@ __all__ = ["COMMANDS", "loading", "main", "run", "usage"]
 
 
 _GROUPS = {
-    "to begin with": {
-        "init [FOLDER] [--data FILE]": "write a course file that fits your data",
-        "init --policy": "write policy.toml: the rules for what may leave this site",
-        "simulate COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
-        "host [COURSE.toml]": "start the hub of a course, and show the others how to join",
-        "join INVITATION --data FILE": "take part in a course, with your own data",
+    "you bring a script, which uses p2pfl.Group": {
+        "simulate SCRIPT.py --nodes N": "run it as N sites on a simulated network",
+        "launch N SCRIPT.py [ARGUMENTS]": "run it as N real processes on this host",
+        "key FILE": "make a network key, to copy to each host",
+        "node SCRIPT.py --peers ...": "run the script as one site, on each host",
+        "view [RUN ...]": "show or compare stored runs in the browser",
+        "report RUN ...": "compare runs in a table, or with charts",
         "status [ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
-        "predict RUN DATA": "apply the model of a run to new data, as a CSV file",
+        "export RUN": "write a run's model for other programs",
     },
-    "results": {
-        "view [RUN ...]": "show a stored run in the browser, or compare several",
-        "report RUN ...": "compare runs: a table, or a page with charts",
-        "evaluate RUN [--data DATA]": "measure the model of a run on labelled data",
-        "export RUN": "write the model of a run as a file for other programs",
-        "runs [remove ...]": "list the runs of this folder, or remove old ones",
+    "p2pfl trains for you, from a course file": {
+        "init [FOLDER] [--data FILE]": "write a course file that fits your data",
+        "simulate COURSE.toml [OPTIONS]": "run a course in one process, on virtual time",
+        "host [COURSE.toml]": "start a course, and print its invitation",
+        "join INVITATION --data FILE": "take part in a course, with your own data",
+        "predict RUN DATA": "apply the model of a run to new data",
     },
-    "standing sites": {
+    "studies on standing sites": {
         "serve [INVITATION] --data N=FILE": "stay online, and answer the jobs of studies",
         "sites": "who is online, with which data",
         "submit COURSE.toml --data N": "give a course to the sites that offer these data",
         "jobs [show | approve | ...]": "list jobs; show, approve, refuse, cancel or fetch one",
         "publish N": "serve the present content of a data set's file",
     },
+    "stored runs": {
+        "evaluate RUN [--data DATA]": "measure the model of a run on labelled data",
+        "runs [remove ...]": "list the runs of this folder, or remove old ones",
+    },
     "sites and links": {
+        "init --policy": "write policy.toml: the rules for what may leave this site",
         "invite [--name SITE]": "print an invitation: for anyone, or for one site",
         "invite --list": "list the invitations and removals",
         "remove SITE": "put a site out of the course, at all nodes",
         "relay KEY": "connect nodes that are behind routers, without joining them",
         "doctor --peers ADDRESS ...": "test the links to other nodes, and explain problems",
-        "node [OPTIONS]": "run a node on this host (as python -m p2pfl.node)",
-        "key FILE": "make a network key",
+        "node [OPTIONS]": "run a node of a course (as python -m p2pfl.node)",
         "id FILE": "the peer id of an identity file; creates a missing file",
     },
-    "your own training code": {
-        "simulate SCRIPT.py --nodes N": "run a script with a Group as N members, on virtual time",
-        "launch N SCRIPT.py [ARGUMENTS]": "run it as N processes on this host; also with p2pfl.join",
-        "node SCRIPT.py --peers ...": "run it as one member, on each host",
+    "other training code": {
         "client --peers ADDRESS --fit F": "join a course with your own numpy function, without torch",
         "flower simulate APP": "run a whole Flower app in one process, without Ray",
         "flower host APP": "run its ServerApp, and show the others how to join",

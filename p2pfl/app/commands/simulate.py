@@ -73,13 +73,14 @@ _SHOWN_OF_FIRST = (ModelAgreed, IdsEncrypted, RowsMatched)
 """Events that are equal for all seats, and printed for seat 0 only or, with an elected leader, for the first."""
 _HELP = HelpPage(
     "course.name course.rounds topology.family topology.n data.source data.label partition.scheme model.name "
-    "train.epochs train.batch-size train.lr seed run resume live verbose json"
+    "train.epochs train.batch-size train.lr seed run resume live verbose json",
+    script_usage="p2pfl simulate SCRIPT.py --nodes N",
 )
 
 
 @dataclass(frozen=True, slots=True)
 class SimulateOptions(CourseOptions):
-    """Simulate a course in one process, on virtual time. For a script, see `p2pfl simulate SCRIPT.py --help`."""
+    """To simulate a script, see `p2pfl simulate SCRIPT.py --help`. The options below simulate a course file."""
 
     runs: Path = Path("runs")
     """Folder in which run folders are made."""

@@ -16,15 +16,16 @@ from p2pfl.app.course.identity import as_released, former_readings, is_local_sou
 from p2pfl.errors import ConfigError
 from p2pfl.text import decode_text
 
-__all__ = ["included", "is_course_file", "located", "read_tables", "written_tables"]
+__all__ = ["YAML", "included", "is_course_file", "located", "read_tables", "written_tables"]
 
+YAML = (".yaml", ".yml")  # taken for course files, so that users of FederatedScope get advice
 _DATED = re.compile(rb'=[^"\n]*(?:\d{4}|\d\d[-/. ]\w|[-/. ]\d\d)')  # a feature such as "day=2024-01-31"
 
 
 def is_course_file(name: str) -> bool:
     """Whether a name is that of a course file or run folder, and not of an algorithm or module."""
     example = name in included() and name not in ALGORITHMS
-    return example or name.endswith((".toml", ".json")) or (Path(name) / "course.json").exists()
+    return example or name.lower().endswith((".toml", ".json", *YAML)) or (Path(name) / "course.json").exists()
 
 
 def included() -> Mapping[str, Path]:
@@ -69,6 +70,9 @@ def read_tables(path: Path) -> dict[str, Any]:
         place = content[: error.start].count(b"\n") + 1
         raise ConfigError(f"{path} is not UTF-8 (line {place}); save it in that encoding") from error
     except (tomllib.TOMLDecodeError, msgspec.DecodeError) as error:
+        if path.suffix.lower() in YAML:
+            advice = "write one with `p2pfl init`; for FederatedScope's settings, see docs/reference/federatedscope.md"
+            raise ConfigError(f"{path} is YAML, but a course file is TOML; {advice}") from error
         raise ConfigError(f"{path} is not {'JSON' if path.suffix == '.json' else 'TOML'}: {error}") from error
 
 

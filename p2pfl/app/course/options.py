@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pfl.app.course.config import Config, check_config, read_config, with_given_rates, with_topology, written_tables
 from p2pfl.app.course.default_data import default_data_notes
+from p2pfl.app.course.files import YAML
 from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.permission import refuse_code_from_elsewhere
 from p2pfl.app.terminal.help import HelpPage
@@ -78,7 +79,7 @@ def _place_of_course(arguments: list[str]) -> int | None:
     named = (
         place
         for place, (before, each) in enumerate(pairwise(arguments), 1)
-        if each.lower().endswith(".toml") and not each.startswith("-") and before != "--topology.file"
+        if each.lower().endswith((".toml", *YAML)) and not each.startswith("-") and before != "--topology.file"
     )
     return next(named, None)
 

@@ -201,9 +201,9 @@ class LocalTrain:
 
 @dataclass(frozen=True, slots=True)
 class Joining(StartOptions):
-    """Run a node that asks a peer for the course. With --course FILE, every field of the file is an option too.
+    """To run your script as one site, see `python -m p2pfl.node SCRIPT.py --help`.
 
-    For a script of your own, see `python -m p2pfl.node SCRIPT.py --help`.
+    Without a script, the node asks a peer for the course. With --course FILE, every field of the file is an option too.
     """
 
     node: Flat[NodeOptions] = field(default_factory=NodeOptions)
@@ -228,6 +228,7 @@ NODE = Preset(
     HelpPage(
         "peers listen name data.source data.label course.rounds topology.n network-key policy dry-run verbose json",
         "python -m p2pfl.node [--course FILE]",
+        script_usage="python -m p2pfl.node SCRIPT.py --peers ADDRESS ...",
     ),
 )
 

@@ -22,7 +22,7 @@ from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.tables.vertical.matching import CategoriesRare, ColumnsRefused, ColumnsSelected, IdsDiffer
-from p2pfl.text import one_line
+from p2pfl.text import log_line, one_line
 
 __all__ = ["SHOWN", "NoteLog", "failure_lines", "round_lines", "start_lines"]
 
@@ -93,7 +93,7 @@ class NoteLog:
             named = f"{run}: {line}" if run else line
             if named not in self._lines:
                 self._lines.add(named)
-                log.warning("%s", one_line(named))
+                log_line(log, logging.WARNING, one_line(named))
 
     def notice(self, seat: int, event: Event, run: str = "") -> None:
         """Log the first event of each kind that the command line warns of. There may be a million more."""

@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.text import Text
 
 from p2pfl.errors import ConfigError
-from p2pfl.text import json_line, printable
+from p2pfl.text import json_line, log_line, printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -149,7 +149,7 @@ class LoggedDisplay(Display):
 
     def line(self, text: str) -> None:
         level = logging.WARNING if text.startswith("WARNING") else logging.INFO
-        logging.getLogger("p2pfl.events").log(level, "%s", printable(text))
+        log_line(logging.getLogger("p2pfl.events"), level, printable(text))
 
 
 def plain_console(*, stderr: bool = False) -> Console:

@@ -33,13 +33,16 @@ class HelpPage:
     """The description; by default the docstring of the options."""
     note: str = ""
     """A paragraph after the options, such as the origin of their defaults."""
+    script_usage: str = ""
+    """The form of the command that runs a script. It comes first."""
 
     def text(self, kind: type, options: Sequence[Option], program: str, topic: str) -> str:
         """The help on `topic`: a table, an option, `all`, or nothing."""
         arguments = [each for each in options if "positional" in each.marks]
         named = {each.name: each for each in reversed(options) if each not in arguments}
         options = [each for each in options if named.get(each.name) is each and "unrecognized" not in each.marks]
-        parts = [" ".join(["usage:", self.usage or program, *map(_in_usage, arguments), "[OPTIONS]"])]
+        start = f"usage: {self.script_usage} [OPTIONS]\n   or:" if self.script_usage else "usage:"
+        parts = [" ".join([start, self.usage or program, *map(_in_usage, arguments), "[OPTIONS]"])]
         about = [_filled(each) for each in (self.about or inspect.getdoc(kind) or "").split("\n\n")]
         about += [_listed("arguments:", arguments)] * bool(arguments)
         chosen = [each for each in options if topic == _table(each) or f".{topic}." in f".{each.name[2:]}."]

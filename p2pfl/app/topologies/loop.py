@@ -117,7 +117,10 @@ class CourseLoop:
         )
         self._seat.start(partial(self._seat.run_course, code))
         if self._course.ignores_weights and not self._course.scales_changes:
-            self._program.warn("this course cannot weight its sites; set course.weights to 'equal' to accept that")
+            self._program.warn(
+                "this course cannot weight its sites, so it ignores the weight in round.average. To accept that, set "
+                "course.weights to 'equal'"
+            )
 
     async def _fit(
         self, weights: dict[str, Floats], round: int, correction: Correction | None = None
@@ -177,7 +180,7 @@ class CourseLoop:
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
                 is_masked = self._course.is_masked
-                cause = "an agreement would show what the masks hide" if is_masked else "course.finish is 'own'"
+                cause = "agreeing on one would show what the masks hide" if is_masked else "course.finish is 'own'"
                 self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
         return self._final
 
@@ -311,7 +314,9 @@ class CourseLoop:
             self._program.left_after = self.common.rounds
         elif self.common.rounds < self._settings.count and not self._has_finished:
             cause = "the course has ended" if self._home.facts.end is None else "a site has ended the loop"
-            self._program.warn(f"{cause}, after {self.common.rounds} of {self._settings.count} rounds at this site")
+            self._program.warn(
+                f"this site stops after {self.common.rounds} of {self._settings.count} rounds, as {cause}"
+            )
 
     async def tell_if_behind(self) -> None:
         """Call it when the course is over. `break` could not wait for its final model."""
@@ -323,5 +328,5 @@ class CourseLoop:
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         model = "its model is loaded" if is_in_place else "its model is in `rounds.state`, not in your pytree"
-        cure = "; pass another name in run= to begin anew" * self._home.facts.has_left
-        self._program.warn(f"the run has finished after {self._end} rounds, so this site gets none and {model}{cure}")
+        cure = "; pass another name in run= to begin a new run" * self._home.facts.has_left
+        self._program.warn(f"the run has finished after {self._end} rounds, so the loop is skipped and {model}{cure}")

@@ -168,7 +168,7 @@ class CourseProgram:
         results = self.seat.results
         if (outcome := results.at(place, call)) is not None and outcome.call.widened == call.widened:
             if place.stage is ScriptStage.AFTER:
-                self.warn(f"{call} gives its stored result from before this start, without the present values")
+                self.warn(f"{call} returns its stored result from before the restart, ignoring the new values")
             return outcome, False
         outcome = await self._asked(call, addend)
         if outcome.unnamed_before is not None:
@@ -197,12 +197,12 @@ class CourseProgram:
             raise TooFewMembers(f"{call} has no result, since {failure}; start the missing nodes, and this one again")
         lack = f"{call} has no result in round {place.round + 1}, since {failure}"
         if (earlier := self.seat.results.latest(place, call)) is not None and earlier.call.widened == call.widened:
-            self.warn(f"{lack}; it gives that of round {earlier.place.round + 1}")
+            self.warn(f"{lack}. The call returns the result of round {earlier.place.round + 1}")
             return earlier
         return self._own_value(call, addend, lack)
 
     def _own_value(self, call: PooledCall, addend: TreeAddend, lack: str) -> CallOutcome:
-        self.warn(f"{lack}; it gives this site's own value")
+        self.warn(f"{lack}. The call returns this site's own value")
         return CallOutcome(self.place, call, ids=(self._node.id,), content=call.layout.joined(addend.content).tobytes())
 
     async def _asked(self, call: PooledCall, addend: TreeAddend) -> CallOutcome:

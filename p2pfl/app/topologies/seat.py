@@ -96,7 +96,7 @@ class ScriptSeat:
             self.policy.check(terms_of(self.course.config()), SiteFacts(trains=trains, own_course=True, own_code=True))
             if unused := self.course.unused():
                 self.policy.warn(
-                    f"the script has the model, the data and the training, so {joined(unused)} is not used"
+                    f"{joined(unused)} is not used, because the script has the model, data and training; leave that out"
                 )
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)

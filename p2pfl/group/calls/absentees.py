@@ -61,8 +61,8 @@ class HostNotAwaited(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member goes on without {self.host}, which is linked, but late or failing; if the members "
-            "pass the same values as to a sum with it, the difference shows its value"
+            f"WARNING: this site goes on without {self.host}, which is linked, but late or failing. If the sites pass "
+            "the same values as to a sum that included that host, the difference of the two sums shows its value"
         )
 
 

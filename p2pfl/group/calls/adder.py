@@ -75,8 +75,8 @@ class SumNotRepeated(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.call} gives its result from before the restart, because other members make it now, and "
-            f"the difference would show their values; for a new sum, {self.cure}"
+            f"WARNING: {self.call} returns its result from before the restart, because a different set of sites makes "
+            f"the call now, and comparing two results would show their values. For a new sum, {self.cure}"
         )
 
 

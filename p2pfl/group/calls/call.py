@@ -46,8 +46,8 @@ class WeightDominates(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member has up to {self.share:.0%} of the weight of the mean, which is therefore nearly "
-            "its own value; pass a weight nearer to the others'"
+            f"WARNING: this site has up to {self.share:.0%} of the weight of the mean, so the mean nearly reveals this "
+            "site's value despite secure aggregation. Pass a weight nearer to those of the other sites"
         )
 
 

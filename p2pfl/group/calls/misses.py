@@ -22,16 +22,16 @@ ScriptStanding = Literal["starting", "joining", "taking part", "staying out"]
 
 _PATIENCE = "pass patience=SECONDS to Group"
 _WORDS: dict[MissReason, str] = {
-    "late": "its script took far longer than the others expected; they learn its pace from its next call, and to make "
-    f"them wait from the start, {_PATIENCE}",
-    "cut off": "it lost its link to the leader; check its network and that nothing blocks its event loop, and to make "
+    "late": "its script took far longer than the others expected. They adapt to its speed after its next call. To "
+    f"make them wait from the start, {_PATIENCE}",
+    "cut off": "it lost its link to the leader. Check its network, and that nothing blocks its event loop. To make "
     f"the others wait, {_PATIENCE}",
     "not running": f"it was not running, or still starting; to make the others wait for a restart, {_PATIENCE}",
     "catching up": f"it was still catching up with the group; to make the others wait for that, {_PATIENCE}",
     "cancelled": "its script has cancelled the call; give the call a longer timeout",
     "policy": "its policy asks for a sum of more members; start more members, or lower min_cohort in the policy",
-    "spent": "the same update was in a sum that was lost, and must not enter another; the next one counts again",
-    "failed": "it has failed or not answered within the sum; the leader's log names the cause",
+    "spent": "its update was in a masked sum that failed, and a second sum could reveal it. Its next update counts",
+    "failed": "it failed or stopped answering during the aggregation. The leader's log names the cause",
 }
 
 
@@ -44,7 +44,7 @@ class MeanMissed(Trouble):
     reason: MissReason
 
     def __str__(self) -> str:
-        return f"WARNING: this member is not in {self.missed}, because {_WORDS[self.reason]}"
+        return f"WARNING: the group computed {self.missed} without this site, because {_WORDS[self.reason]}"
 
 
 class MissWatch:

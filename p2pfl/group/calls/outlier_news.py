@@ -57,11 +57,11 @@ class OutlierInMean(Request[StateVersion], tag="group/outlier", reveals=Reveals.
 
 def own_excess_words(excess: Excess) -> str:
     """Describe the excess at this member, with its likely causes."""
-    found = f"the change of this member's {excess.part} is about {excess.ratio:.3g} times as long as the others'"
+    found = f"the change of this site's {excess.part} is about {excess.ratio:.3g} times as large as at the other sites"
     if excess.part == "weight":
-        found = "this member's weight is over a thousand times that of all others together"
+        found = "this site's weight is over a thousand times that of all others together"
     elif excess.part == "numbers":
-        found = "this member's model has numbers that are not finite, or too large to add"
+        found = "this site's model has numbers that are not finite, or too large to add"
     return f"{found}; check {_CAUSES[excess.part]}"
 
 
@@ -98,9 +98,9 @@ class OtherIsOutlier(Trouble):
     is_model_kept: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
-        found = f"the mean has changed the {self.part} far more than this member has, or than usual"
+        found = f"the mean has changed the {self.part} far more than this site's training did, or than it usually does"
         if self.part == "weight":
-            found = "other members have thousands of times this member's weight"
+            found = "other sites have thousands of times this site's weight"
         return f"WARNING: in round {self.round + 1}, {found}; check {_CAUSES[self.part]} at each site{_cure(self)}"
 
 
@@ -113,8 +113,8 @@ class RoundSatOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member sits out round {self.round + 1} and loads the others' mean, and does so in each "
-            f"round while that is needed: {own_excess_words(self.excess)}"
+            f"WARNING: this site sits out round {self.round + 1}, and each later round in which it is an outlier, and "
+            f"loads the mean of the other sites, because {own_excess_words(self.excess)}"
         )
 
 
@@ -127,8 +127,8 @@ class HostSitsOut(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.host} sits out round {self.round + 1}, because its change or its weight is far larger "
-            "than the others'; its own warning names the cause, and it counts again once that is mended"
+            f"WARNING: {self.host} sits out round {self.round + 1}, because its update or its weight is far larger "
+            "than at the other sites. That site's log names the cause, and it is counted again once that is fixed"
         )
 
 

@@ -19,7 +19,7 @@ __all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUns
 
 _SLOW_SECONDS = 2.0  # a shorter save is always made
 _PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
-_SCHEDULE = "a scheduler in it is off by as much, unless you step it by round.number"
+_SCHEDULE = "a scheduler in the local state is off by the same number of rounds, unless you step it by round.number"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +64,8 @@ class SettingReplaced(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the script now gives {self.name} as {self.given:g}, but local has restored {self.restored:g}; "
-            "to change it, set it in param_groups within the loop, and a scheduler's base_lrs too"
+            f"WARNING: the script now sets {self.name} to {self.given:g}, but the saved local state has restored "
+            f"{self.restored:g}. To change it, set it within the loop in param_groups, and in a scheduler's base_lrs"
         )
 
 
@@ -108,7 +108,7 @@ class LocalState:
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
         if place.home is None:
-            self._tell(LocalStateUnsaved("local is not saved, since this Group has no folder; pass folder= to keep it"))
+            self._tell(LocalStateUnsaved("the local state is not saved, since this Group has no folder; pass folder="))
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
         self._first_settings = given = self._objects.settings()
@@ -194,7 +194,7 @@ class LocalState:
             return
         distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
         sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"
-        self._tell(LocalStateBehind(lacking, f"{sentence}, and goes on from there; {_SCHEDULE}"))
+        self._tell(LocalStateBehind(lacking, f"{sentence}, and is used as it is; {_SCHEDULE}"))
 
     def _tell_of_missing(self, files: LocalFiles, rounds: int) -> None:
         sentence = (
@@ -222,8 +222,8 @@ class LocalState:
             self._has_told_of_slowness = True
             seconds = self._last_save_seconds
             sentence = (
-                f"saving local takes {seconds:.0f} s, so it is saved only about every {(_PAUSE + 1) * seconds:.0f} s "
-                "and at the end; to save it after each round, put the folder on a faster disk, or train longer rounds"
+                f"saving the local state takes {seconds:.0f} s, so it is saved only at the end and about every "
+                f"{(_PAUSE + 1) * seconds:.0f} s. To save it after each round, use a faster disk or longer rounds"
             )
             self._tell(LocalStateUnsaved(sentence))
 

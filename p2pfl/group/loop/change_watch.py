@@ -44,8 +44,8 @@ class ChangeDropped(Trouble):
         if self.is_after_mean:
             return (
                 f"WARNING: {self.name} was changed after the mean of round {number}, and the global model replaces "
-                "that change; to keep it, make it at the top of the next round or after the loop, or in a new run name "
-                "its layer in local="
+                "that change. To keep the change, make it at the top of the next round or after the loop. To keep the "
+                "layer at this site, name it in local= and begin a new run"
             )
         return (
             f"WARNING: the loop was left in round {number} before its mean, so the global model has replaced the "
@@ -61,8 +61,9 @@ class FrozenChanged(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member has changed {self.names}, but a frozen parameter is neither shared nor saved; in a "
-            "new run, pass model.state_dict() in place of the model to share it, or name its layer in local= to keep it"
+            f"WARNING: this site has changed {self.names}, but a frozen parameter is neither shared nor saved. In a "
+            "new run, pass model.state_dict() in place of the model to share it, or name its layer in local= to save "
+            "it"
         )
 
 

@@ -63,8 +63,8 @@ class RunGrown(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: a host was added, so group.size is now {self.size}; if the script has divided its data by "
-            f"{self.before}, start it again"
+            f"WARNING: a host was added, so group.size is now {self.size}. If the script has divided its data by "
+            f"{self.before}, restart it, so that it divides them by the new size"
         )
 
 

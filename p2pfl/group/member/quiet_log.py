@@ -23,6 +23,7 @@ from p2pfl.node.naming import called, without_ids
 from p2pfl.node.node import Node
 from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
+from p2pfl.text import log_line
 
 __all__ = ["QuietLog"]
 
@@ -93,7 +94,7 @@ class QuietLog(Observer):
 
     def _log(self, level: int, event: Event) -> None:
         if log.isEnabledFor(level):
-            log.log(level, "%s", without_ids(event, self._node.members))
+            log_line(log, level, without_ids(event, self._node.members))
         elif isinstance(event, ModelShared) and self._is_terminal and not log.hasHandlers():
             sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
 

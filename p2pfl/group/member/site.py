@@ -215,7 +215,9 @@ async def _listen(site: GroupSite, network: GroupNetwork, stored: Mapping[str, s
     listed.sort(key=lambda address: stored.get(address) != node.id)
     fewest = FEWEST_MASKED if is_masked else FEWEST_MASKED - 1
     if failure := await listen_as_listed(node, listed, fewest, has_certificate=network.security.has_certificate):
-        log.warning("this member only dials, since its port in peers is not free: %s", failure)
+        log.warning(
+            "this site only dials and accepts no connections, because its port in peers is not free: %s", failure
+        )
     node.dialler.hurry()
 
 

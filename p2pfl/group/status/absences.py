@@ -29,7 +29,7 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     "outside": AbsenceWords(
         "has not joined",
         "it is linked, but has not joined this run",
-        "give all hosts the same run and gone, and check their clocks",
+        "give all hosts the same run= and gone= in Group, and check their clocks",
     ),
     "elsewhere": AbsenceWords(
         "another run",
@@ -37,7 +37,7 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
         "give all hosts the same run and release",
     ),
     "settings": AbsenceWords(
-        "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked and run"
+        "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked= and run="
     ),
     "tree": AbsenceWords(
         "its pytree is refused",
@@ -49,7 +49,7 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     "idle": AbsenceWords(
         "makes no call",
         "it is linked, but its program has not made its call in time",
-        "if it is only slower now, it counts again after that call, and otherwise see whether it hangs",
+        "check whether its script hangs; a site that is only slow is counted again after its next call",
     ),
 }
 

@@ -31,8 +31,8 @@ class RunJoined(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.run} was at {self.point} already, and this member gets its results; to begin a new "
-            "run, pass another name in run="
+            f"WARNING: {self.run} was at {self.point} already when this site joined, so this site gets the run's "
+            "existing results. To begin a new run, pass another name in run="
         )
 
 
@@ -48,14 +48,15 @@ class RunFinished(Trouble):
 
     def __str__(self) -> str:
         model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your pytree"
-        cure = f"pass a count above {self.count} to go on, or another name in run= to begin anew"
+        cure = f"pass a count above {self.count} to train further, or another name in run= to begin a new run"
         if self.rounds >= self.count:
             return (
-                f"WARNING: {self.run} has finished after {self.rounds} rounds, so no round follows and {model}; {cure}"
+                f"WARNING: {self.run} has finished after {self.rounds} rounds, so the loop is skipped and {model}; "
+                f"{cure}"
             )
         return (
             f"WARNING: {self.run} was stopped after {self.rounds} of {self.count} rounds as far as this host knows, so "
-            f"no round follows and {model}; if other hosts have gone on without it, start them too; otherwise {cure}"
+            f"the loop is skipped and {model}. If other hosts ran more rounds, start them too; otherwise {cure}"
         )
 
 
@@ -81,8 +82,8 @@ class OldResult(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: {self.call} gives the earlier result of step {self.step}, without the present values, because "
-            "the other members do not make this call now"
+            f"WARNING: {self.call} returns the earlier result of step {self.step} and ignores the values passed now, "
+            "because the other sites are not making this call. For a new result, make the call at all sites"
         )
 
 
@@ -97,8 +98,8 @@ class RoundsAbandoned(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the rounds end after {self.rounds} of {self.count}, because too few members are left for a "
-            f"mean: {self.cause}; the run is unfinished, and the model has its last weights; to go on, {self.cure}"
+            f"WARNING: training ends after {self.rounds} of {self.count} rounds, because too few sites are left to "
+            f"average: {self.cause}. The model has the last weights of the unfinished run. To resume, {self.cure}"
         )
 
 
@@ -110,7 +111,8 @@ class MeanLost(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the mean of round {self.round + 1} is lost; if the loop goes on, this member repeats that round"
+            f"WARNING: the mean of round {self.round + 1} is lost, because secure aggregation failed while the masks "
+            "were being removed. If the loop goes on, this site repeats that round"
         )
 
 
@@ -137,17 +139,18 @@ class WeightsDiscarded(Trouble):
     def __str__(self) -> str:
         if self.is_resuming:
             return (
-                "WARNING: the run's latest weights replace those with which this member has restarted; that is right "
-                "if you resume from a checkpoint; to train from other weights, pass another name in run="
+                "WARNING: the run's latest weights replace those with which this site has restarted. That is expected "
+                "if you resume from a checkpoint. To train from other weights, pass another name in run="
             )
         if self.buffers:
             return (
-                f"WARNING: this member's first weights differ from the run's, and are replaced, with {self.buffers}; "
-                f"{SEED_OR_KEEP}; do that before a new run, whose mean could show this site's values"
+                "WARNING: this site's first weights differ from the run's, so the global model replaces them, "
+                f"including {self.buffers}; {SEED_OR_KEEP}. Do that before a new run, whose mean could show this "
+                "site's values"
             )
         return (
-            "WARNING: this member's first weights differ from the run's, and are replaced, which is harmless if they "
-            "were random; to start from a checkpoint or a seed, use it on every host, in a new run"
+            "WARNING: this site's first weights differ from the run's, so the global model replaces them. That is "
+            "harmless if they were random. To start from a checkpoint or a seed, use it on every host, in a new run"
         )
 
 
@@ -176,8 +179,8 @@ class BuffersAveraged(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the members differ in {self.names}, so all begin with the mean; to keep such a buffer at its "
-            f"site, {_KEEP}, and begin a new run"
+            f"WARNING: the sites differ in {self.names} before training, so every site begins with the mean of their "
+            f"values. To keep such a buffer at its site, {_KEEP}, and begin a new run"
         )
 
 
@@ -189,8 +192,8 @@ class BuffersShown(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the members differ in {self.names}, which cannot be averaged, so all get this member's values "
-            f"without a mask; {SEED_OR_KEEP}, and begin a new run"
+            f"WARNING: the sites differ in {self.names}, which cannot be averaged, so every site receives this site's "
+            f"values without a mask; {SEED_OR_KEEP}, and begin a new run"
         )
 
 
@@ -228,8 +231,8 @@ class ZeroUpdate(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member's update of round {self.round + 1} is exactly zero; check that the optimizer has "
-            "this model's parameters and a learning rate above 0, or pass weight=0 to add nothing"
+            f"WARNING: this site's update of round {self.round + 1} is exactly zero. Check that the optimizer has this "
+            "model's parameters and a learning rate above 0. To skip a round on purpose, pass weight=0"
         )
 
 

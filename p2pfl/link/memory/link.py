@@ -217,7 +217,7 @@ class MemoryLink:
 
     async def close(self) -> None:
         """Say goodbye after the queued packets; see Link."""
-        self.say_goodbye(LinkClosed(f"{shown_id(self.local)} said goodbye", fault="goodbye"))
+        self.say_goodbye(LinkClosed("the other end said goodbye", fault="goodbye"))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_SECONDS):
@@ -236,7 +236,7 @@ class MemoryLink:
     def cut(self, reason: str = "") -> None:
         """Break the link. Packets on their way are lost, and both ends get LinkTruncated with the reason."""
         for end in (self, self.peer) if hasattr(self, "peer") else ():
-            end.abort(LinkTruncated(f"the link to {shown_id(end.remote)} was cut{reason and ': '}{reason}"))
+            end.abort(LinkTruncated(f"the link was cut{reason and ': '}{reason}"))
 
     def die(self, *, silently: bool, tells_receiver: bool = False) -> None:
         """End this end, because its process is gone; see MemoryNetwork.kill."""
@@ -245,7 +245,7 @@ class MemoryLink:
         if self._error is None:
             self._end(LinkTruncated("this node was killed"))
             if not silently:
-                self._put(LinkTruncated(f"{shown_id(self.local)} is gone without a goodbye"), 0)
+                self._put(LinkTruncated("the connection ended without a goodbye"), 0)
 
     def release(self) -> None:
         """Deliver the packets that a partition has delayed."""
@@ -345,7 +345,7 @@ class MemoryLink:
                 self.abort(error)
         else:
             if isinstance(item, LinkClosed) and not self._closing:
-                self.say_goodbye(LinkClosed(f"{shown_id(self.local)} answered the goodbye"))
+                self.say_goodbye(LinkClosed("the other end answered the goodbye"))
             self._end(item)
 
     def _end(self, error: LinkError) -> None:

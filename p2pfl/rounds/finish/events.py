@@ -30,8 +30,8 @@ class AgreedInPart(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this final model is the mean of only {self.members} of {self.seats} nodes; the others may have "
-            "ended with another one, so compare the hashes"
+            f"WARNING: this final model is the mean of only {self.members} of {self.seats} nodes. The missing nodes "
+            "may have ended with a different model, so compare the hashes of the final models"
         )
 
 

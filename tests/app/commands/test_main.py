@@ -26,10 +26,19 @@ def test_without_a_command_it_lists_them(capsys: pytest.CaptureFixture[str]) -> 
     said = capsys.readouterr().out
     assert all(f"\n  {name} " in said for name in COMMANDS)
     assert said.count(EXIT_CODES) == 3
-    first, *others = said.partition("\n\nCOURSE.toml")[0].split("\n\n")[1:]
-    most_needed = dict.fromkeys(line.split()[0] for line in first.splitlines()[1:])
-    assert list(most_needed) == ["init", "simulate", "host", "join", "status", "predict"]
-    assert len(others) > 2
+    screen = "\n".join(said.splitlines()[:24]).split("\n\n")[1:]
+    script, course, studies = ([line.split()[0] for line in part.splitlines()[1:]] for part in screen)
+    assert script == ["simulate", "launch", "key", "node", "view", "report", "status", "export"]
+    assert course == ["init", "simulate", "host", "join", "predict"]
+    assert studies[0] == "serve"
+
+
+@pytest.mark.parametrize("name", ["simulate", "node"])
+def test_help_names_the_script_first(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main([name, "--help"])
+    script, course, *_ = capsys.readouterr().out.splitlines()
+    assert f"{name} SCRIPT.py" in script and "course" in course.lower()
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_a_failure_is_logged_and_each_kind_of_event_once(caplog: pytest.LogCaptu
 def test_a_warning_of_a_sweep_names_its_run(caplog: pytest.LogCaptureFixture) -> None:
     settings = {"data.standardise": False, "train.lr": 10.0}
     p2pfl.sweep(algorithms=["fedavg"], seeds=[4], data=(X + 300, Y), rounds=1, settings=settings)
-    assert "fedavg, seed 4: WARNING: training diverges" in caplog.text
+    assert "fedavg, seed 4: training diverges" in caplog.text
 
 
 def test_a_run_that_has_diverged_says_so(caplog: pytest.LogCaptureFixture) -> None:
@@ -92,6 +92,6 @@ def test_a_site_that_is_nearly_the_whole_secure_sum_is_named(
     events: list[Event] = []
     p2pfl.simulate("course.toml", told=lambda seconds, seat, event: events.append(event))
     (warning,) = (f"seat 3: {event}" for event in events if isinstance(event, SumDominated))
-    assert caplog.messages.count(warning) == 1
+    assert caplog.messages.count(warning.replace("WARNING: ", "")) == 1
     assert main(["simulate", "course.toml", "--compare-alone", "never"]) == 0
     assert capsys.readouterr().out.count(warning) == 1

@@ -189,6 +189,7 @@ def test_an_outage_is_a_real_kill(tmp_path, caplog):
     assert [(site.restarts, site.counted) for site in outcome.sites] == [(0, 3), (1, 3), (0, 3), (0, 3)]
     assert outcome.sites[1].training_seconds == pytest.approx(350, abs=3) and 500 < outcome.virtual_seconds < 520
     assert caplog.text.count("site-1 is back") == 1
+    assert "site-1 is gone: the connection ended" in caplog.text
 
 
 def test_a_stall_says_who_waits(tmp_path, monkeypatch):

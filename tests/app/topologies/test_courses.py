@@ -192,7 +192,7 @@ def test_a_masked_call_of_two_sites_has_no_result_and_says_what_it_gives(caplog)
         return group.average(float(group.index), group.index < 2 or round.number == 1), group.counted
 
     assert run(counting, STAR, arguments=[3, during]).results[1][1] == {0: (1, False), 1: (1.5, True), 2: (1.5, False)}
-    assert "own value" in caplog.text and "that of round 2" in caplog.text
+    assert "own value" in caplog.text and "the result of round 2" in caplog.text
 
 
 def test_only_masked_values_leave_a_site(tmp_path):

@@ -280,7 +280,7 @@ async def test_a_link_that_is_cut_after_one_end_has_gone_loses_what_is_under_way
     near.send(Packet(b"lost"))
     near.abort(LinkTruncated("crashed"))
     near.cut("a digger")
-    assert str(await inbox.closed()) == "the link to alice was cut: a digger"
+    assert str(await inbox.closed()) == "the link was cut: a digger"
     assert not inbox.packets
     near.cut("again")
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from p2pfl.app.runs.rehearsals import SimulatedSite
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
 from p2pfl.host.launched import coordinator_name, site_name
+from p2pfl.text import log_line
 
 __all__ = ["CourseRun", "GroupRecord", "SiteRecord", "node_name"]
 
@@ -181,7 +182,8 @@ class GroupRecord:
 
     def note_warning(self, site: SiteRecord, level: int, text: str) -> None:
         if not self.is_baseline and self.is_news(text, asyncio.get_running_loop().time()):
-            logging.getLogger("p2pfl.events").log(level, "[%s] %s", site.index if site.index >= 0 else site.name, text)
+            label = site.index if site.index >= 0 else site.name
+            log_line(logging.getLogger("p2pfl.events"), level, f"[{label}] {text}")
 
     def is_news(self, warning: str, now: float) -> bool:
         """False if another member has just given a warning in the same words."""

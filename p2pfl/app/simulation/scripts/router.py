@@ -96,7 +96,7 @@ class LetterRouter:
     def detach(self, site: SiteRecord) -> None:
         """End the links of a process, as its operating system would."""
         for key in [key for key, link in self._links.items() if site in link.directions]:
-            self.route(site, LinkEnding(key, LinkTruncated(f"{site.name} is gone without a goodbye")))
+            self.route(site, LinkEnding(key, LinkTruncated("the connection ended without a goodbye")))
         self.hosts -= {site.name}
         del self._mail[site]
         self._wire.forget(site.name)
@@ -139,8 +139,8 @@ class LetterRouter:
     def _cut(self, key: LinkKey, reason: str) -> None:
         if (link := self._links.pop(key, None)) is not None:
             self._note_use(link)
-            for site, direction in link.directions.items():
-                error = LinkTruncated(f"the link to {site.name} was cut: {reason}")
+            for direction in link.directions.values():
+                error = LinkTruncated(f"the link was cut: {reason}")
                 self._mail[direction.receiver].add(max(self._clock(), direction.opens_at), LinkEnding(key, error))
 
     def _note_use(self, link: _RoutedLink) -> None:

@@ -133,9 +133,12 @@ def four_sites(home: Path, site: str, *servers: str) -> None:
     with ExitStack() as started:
         for terminal in terminals:
             shutil.copy(home / "network.key", terminal.folder)
+            (terminal.folder / "star.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
         for terminal in terminals[:4]:
             shutil.copy(ROOT / "examples/train.py", terminal.folder)
         processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
+        for server in terminals[4:]:
+            server.see("round")  # or the sites would wait for one that has failed
         ends = {terminal.see(r"model \w{16}  test accuracy \S+\n") for terminal in terminals[:4]}
         assert all(process.wait(SECONDS) == 0 for process in processes)
     assert len(ends) == 1, ends

@@ -33,7 +33,7 @@ def prepare(
 
     `like`: the columns and classes that the other hosts have, and this host needs, too. `blank`: this host has no data.
     `data`: examples in memory, instead of those of `data.source`: everything that a function there may return (see
-    docs/reference/data.md). With `partition.scheme = "own"`, a dict from seats to such examples.
+    docs/how-to/data.md). With `partition.scheme = "own"`, a dict from seats to such examples.
 
     Raises UserError if the configuration cannot work.
     """

@@ -240,13 +240,13 @@ async def test_a_vote_does_not_share_its_message_with_a_bulk() -> None:
 
 @pytest.mark.slow
 async def test_a_packet_of_small_tensors_gets_its_share_beside_bulks() -> None:
-    """A quarter of the line would take 4 s, and one ordinary record in each turn 22 s."""
+    """A quarter of the line takes 4 s, and the wait for a turn 2 s. One ordinary record in each turn took 22 s."""
     async with linked(Line(2e6)) as (near, inbox):
         for model in [pattern(20_000_000)] * 3:
             near.send(Packet(b"model", (model,)))
         await asyncio.sleep(5)
         near.send(Packet(b"small", (pattern(100_000),) * 20))
-        await asyncio.sleep(6)
+        await asyncio.sleep(7)
         assert [packet.head for packet in inbox.packets] == [b"small"]
 
 

@@ -47,9 +47,9 @@ def _either(kind: type, with_arrays: Callable[..., object], usual: Callable[...,
 
 
 def _usual_equal(message: Any, other: object) -> object:
+    names = [field.name for field in dataclasses.fields(message) if field.compare]
     if type(other) is not type(message):
         return NotImplemented
-    names = [field.name for field in dataclasses.fields(message) if field.compare]
     return [getattr(message, name) for name in names] == [getattr(other, name) for name in names]
 
 

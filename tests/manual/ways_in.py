@@ -133,7 +133,7 @@ def four_sites(home: Path, site: str, *servers: str) -> None:
     with ExitStack() as started:
         for terminal in terminals:
             shutil.copy(home / "network.key", terminal.folder)
-            (terminal.folder / "star.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
+            (terminal.folder / "job.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
         for terminal in terminals[:4]:
             shutil.copy(ROOT / "examples/train.py", terminal.folder)
         processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]

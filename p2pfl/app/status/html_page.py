@@ -10,6 +10,7 @@ from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING
 from p2pfl.app.status.comparison import comparison_of
 from p2pfl.app.status.svg_charts import ChartLine, chart, key
+from p2pfl.group.status.pooled import MEAN
 from p2pfl.host.status.page import common_style
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
@@ -104,5 +105,6 @@ def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:
     for name, x in wanted:
         lines = [ChartLine(result.name, result.points(name, _X[x]), place) for place, result in enumerate(results)]
         if any(line.points for line in lines):
-            made.append((f"{name} by {x}", chart(name, x, lines)))
+            title = "sites in the mean" if name == MEAN else name
+            made.append((f"{title} by {x}", chart(title, x, lines)))
     return made

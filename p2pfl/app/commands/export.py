@@ -25,8 +25,8 @@ __all__ = ["export_command"]
 
 _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 _NOT_SHARED = (
-    "Layers in local= and the second names of tied tensors are not in it; if the model has any, load those layers "
-    "first, and then this file with strict=False."
+    "If the model has tied tensors or layers in local=, load this file with strict=False. Load the local layers "
+    "first, since the file lacks them."
 )
 
 

@@ -20,7 +20,10 @@ __all__ = ["document", "grid", "page", "simulation_section"]
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
     "virtual seconds": lambda row: row.get("virtual_seconds"),
-    "MB sent": lambda row: row["bytes"] / 1e6 if "bytes" in row else None,
+    "MB sent": lambda row: row["bytes"] / 1e6 if "bytes" in row and "virtual_seconds" in row else None,
+    "MB to and from one host": lambda row: (
+        row["bytes"] / 1e6 if "bytes" in row and "virtual_seconds" not in row else None
+    ),
 }
 
 _STYLE = """
@@ -40,6 +43,7 @@ def page(
     notes = "".join(simulation_section(note.title, note.lines) for note in compared.notes)
     main = f'{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
     footnote = "The symbol before the name of a run shows its line in all charts."
+    footnote += " In the table, a simulation counts the MB of all nodes, and a run on hosts those of one node."
     if any(result.is_baseline for result in results):
         title = compared.title
     return document(title, (compared.about, compared.sentence, compared.detail), main, footnote)

@@ -82,6 +82,8 @@ def given_options(
         advice = _advice(unknown[0], named, program)
         if has_script:
             advice = f"the script's own options come last, after --, as in `-- {unknown[0]}`; or else {advice}"
+        elif page is not None and page.script_usage and any(word.endswith(".py") for word in unknown):
+            advice = f"put the script first, as in `{page.script_usage}`"
         raise ConfigError(f"unrecognized options: {', '.join(unknown)}; {advice}")
     for each in options:
         require(each.path in given or each.default is not MISSING, f"{each.name} is missing; see {program} --help")

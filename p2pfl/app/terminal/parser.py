@@ -79,15 +79,19 @@ def given_options(
     if second is not None:
         given[second.path] = tuple(unknown)
     elif unknown:
-        advice = _advice(unknown[0], named, program)
+        advice = _script_advice(unknown[0], page) or _advice(unknown[0], named, program)
         if has_script:
             advice = f"the script's own options come last, after --, as in `-- {unknown[0]}`; or else {advice}"
-        elif page is not None and page.script_usage and any(word.endswith(".py") for word in unknown):
-            advice = f"put the script first, as in `{page.script_usage}`"
         raise ConfigError(f"unrecognized options: {', '.join(unknown)}; {advice}")
     for each in options:
         require(each.path in given or each.default is not MISSING, f"{each.name} is missing; see {program} --help")
     return given
+
+
+def _script_advice(word: str, page: HelpPage | None) -> str:
+    if page is None or not page.script_usage or not word.endswith(".py"):
+        return ""
+    return f"put the script first, as in `{page.script_usage}`"
 
 
 def _names(option: Option) -> tuple[str, ...]:

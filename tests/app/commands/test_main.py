@@ -111,7 +111,7 @@ MISTAKES = {
     ("node", "--course", DIGITS, "--listen", "0.0.0.0:0"): "",
     ("node", "--course", DIGITS, "--listen", ":0", "--seat", "77"): "--seat is 77; the course has seats 0 to 8",
     ("node", "--peers", ":1", "--course.rounds", "3"): "unrecognized options",
-    ("node", "--listen", ":1", "main.py"): "put the script first",
+    ("node", "--network-key", "k", "main.py"): "put the script first",
     ("node", "--peers", ":1", "--pers", ":1"): "did you mean --peers?",
     ("node", "--peers", ":1", "--trust", "nobody"): "nobody",
     ("node", "--peers", ":1", "--network-key", "none.key"): "none.key",

@@ -68,5 +68,5 @@ def test_names_cannot_break_out() -> None:
 
 
 def test_the_traffic_of_a_host_is_not_drawn_as_the_bytes_that_all_have_sent() -> None:
-    html = made("a", rows=[{key: value for key, value in row.items() if key != "virtual_seconds"} for row in ROWS])
+    html = made("a", "b", rows=[{key: value for key, value in row.items() if key != "virtual_seconds"} for row in ROWS])
     assert "accuracy by MB to and from one host" in html and "by MB sent" not in html

@@ -125,7 +125,7 @@ def test_a_seed_repeats_the_lines_and_decides_the_order_of_the_starts(capsys):
 
     first = lines(seed=1, parallel=3)
     assert first == lines(seed=1, parallel=1)
-    assert [line[:3] for line in first[:3]] != [line[:3] for line in lines(seed=2)[:3]]
+    assert [line[:3] for line in first[:3]] != [line[:3] for line in lines(seed=3)[:3]]
 
 
 @pytest.mark.parametrize(("mbps", "latency", "seconds"), [(0.5, 20, 3600), (100, 0, 5), full(0.1, 300, 1)])

@@ -11,7 +11,7 @@ from typing import Any, Self, TypeVar
 
 from p2pfl.errors import UserError
 from p2pfl.forks import abandon
-from p2pfl.group.blocking import BlockingRounds, LoopThread, fastest_loop
+from p2pfl.group.blocking import BlockingRounds, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
@@ -340,7 +340,7 @@ class Group:
         if self._options.node is not None:
             raise UserError("a node of your own runs in your event loop; enter its group with `async with`")
         host = simulated_host()
-        thread = LoopThread(new_loop=fastest_loop) if host is None else host.thread()
+        thread = LoopThread() if host is None else host.thread()
         try:
             thread.run(self.__aenter__)
         except BaseException:

@@ -67,7 +67,7 @@ CONFINED = {  # library -> folders or modules that may import it
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},
-    "uvloop": {"node.__main__", "app", "group.blocking"},
+    "uvloop": {"node.__main__", "app"},
     "rich": {"app"},
     "prometheus_client": {"host.status.prometheus"},
     "matplotlib": {"topology", *LEARNING},

@@ -198,7 +198,8 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     printed = "\n".join(line for lines in sites.lines.values() for line in lines)
     classes = "|".join(kind.__name__ for kind in Request.__subclasses__() if kind.__module__.startswith("p2pfl."))
     unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
-    assert re.findall(rf".*(?:{unwanted}).*", printed) == []
+    of_absence = "is in one masked sum and not in another"  # a death does expose a site, so that warning is due
+    assert [line for line in re.findall(rf".*(?:{unwanted}).*", printed) if of_absence not in line] == []
     assert "cleo to finish training" in printed
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 

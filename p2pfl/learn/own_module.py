@@ -22,7 +22,7 @@ from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.own_weights import Shapes, add_change, check_shapes
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import HALF_TYPES, Constants, ModelTensor, exchanged, freeze_quantized, tensors_of
-from p2pfl.modules.buffers import is_blank
+from p2pfl.modules.buffers import is_replaced
 from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.names import named_tensors
 from p2pfl.modules.shards import is_sharded, local_part, region_of, slices_of, whole_of, write_part
@@ -32,7 +32,6 @@ __all__ = ["OwnModule", "part_for"]
 log = logging.getLogger("p2pfl.app")
 
 _SIGNIFICANT_BITS = {torch.bfloat16: 8, torch.float16: 11}
-_ROUNDED = 2**-8  # the relative error of bfloat16, in which a site may keep or get a buffer
 _FREEZE_LATER = "leave it trainable in the course's model and until you have joined, and freeze it within the rounds"
 
 
@@ -138,9 +137,8 @@ class OwnModule:
         found = []
         for name, tensor in self.tensors().items():
             if name in weights and not self._slots[name].is_parameter and not is_sharded(tensor):
-                own = tensor.detach().cpu().float().flatten()
-                given = torch.from_numpy(weights[name]).flatten()
-                if not is_blank(own.numpy()) and (own - given).norm() > _ROUNDED * own.norm():
+                own = tensor.detach().cpu().float().numpy()
+                if is_replaced(own, weights[name]):
                     found.append(name)
         return found
 

@@ -7,13 +7,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["KEEP_LOCAL", "is_blank", "survives_mean"]
+__all__ = ["KEEP_LOCAL", "is_blank", "is_replaced", "survives_mean"]
 
 KEEP_LOCAL = "register it with persistent=False"
 """The way to keep a module's buffer at its site."""
 
 _FEWEST_RANDOM = 8  # entries; shorter buffers cancel out by chance
 _MASKED = -1000  # masks for attention add -10,000 or less
+_ROUNDED = 2**-8  # the relative error of bfloat16, in which a site may keep or get a buffer
 _SHORTER = 0.8  # the mean of two random vectors has 0.71 of their length, and that of more has less
 _UNRELATED = 0.5  # a cosine; random vectors have about 0, and the same statistic of two sites nearly 1
 
@@ -21,6 +22,12 @@ _UNRELATED = 0.5  # a cosine; random vectors have about 0, and the same statisti
 def is_blank(values: npt.NDArray[Any]) -> bool:
     """Whether a buffer has only zeros or only ones, as in a new normalisation layer."""
     return not values.any() or bool((values == 1).all())
+
+
+def is_replaced(own: npt.NDArray[Any], given: npt.NDArray[Any]) -> bool:
+    """Whether loading `given` would lose the values that a site has filled a buffer with."""
+    own = own.astype(np.float64).ravel()
+    return not is_blank(own) and bool(np.linalg.norm(own - given.ravel()) > _ROUNDED * np.linalg.norm(own))
 
 
 def survives_mean(own: npt.NDArray[Any], mean: npt.NDArray[Any], share: float) -> bool:

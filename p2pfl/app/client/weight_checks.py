@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from typing import Protocol
 
-from p2pfl.app.client.own_model import OwnModel
 from p2pfl.learn.arrays import Floats
 from p2pfl.modules.buffers import KEEP_LOCAL
 from p2pfl.modules.variances import VarianceWatch
@@ -16,10 +16,15 @@ __all__ = ["WeightChecks"]
 log = logging.getLogger("p2pfl.app")
 
 
+class _WithBuffers(Protocol):
+    def other_buffers(self, weights: Mapping[str, Floats]) -> list[str]:
+        """The names of the buffers that the script has filled with other values than these."""
+
+
 class WeightChecks:
     """Warns once of each mistake."""
 
-    def __init__(self, model: OwnModel) -> None:
+    def __init__(self, model: _WithBuffers) -> None:
         self._model = model
         self._variances: VarianceWatch | None = None  # from the first training on
 

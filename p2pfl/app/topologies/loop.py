@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from safetensors.numpy import load_file
 
+from p2pfl.app.client.weight_checks import WeightChecks
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.runs.script_folders import COURSE_RUN
@@ -62,9 +63,10 @@ class CourseLoop:
         self.node = program.seat.node
         self.noise = program.noise
         self.form: FlatTree[Any]
-        self.common: _SiteModel  # once it is open, like the next two
+        self.common: _SiteModel  # once it is open, like the next three
         self._model: SharedModel
         self._vector: CourseVector
+        self._checks: WeightChecks
         self._program = program
         self._seat = program.seat
         self._course = program.seat.course
@@ -102,6 +104,7 @@ class CourseLoop:
         self.form = form
         self.common = first = _SiteModel(form.layout.joined(addend.content), 0)
         self._vector = vector = await offload(form.layout.numel, CourseVector, form.layout, first.content, terms)
+        self._checks = WeightChecks(vector)
         self._program.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
         rounds = await self._seat.planned()
         cure = "keep that, or give all sites another name in run="
@@ -127,6 +130,7 @@ class CourseLoop:
     ) -> tuple[dict[str, Floats], int, dict[str, float], float]:
         """The course's training function."""
         start = await self._site_model(weights, round)
+        self._checks.check_given(weights, round)
         asked = _AskedTraining(start, weights, correction, asyncio.get_running_loop().create_future())
         self._asked.append(asked)
         self.node.notify_change()
@@ -177,6 +181,7 @@ class CourseLoop:
         if self._final is None:
             weights = await asyncio.to_thread(load_file, self._home.path / COURSE_RUN / "model.safetensors")
             self._final = await self._site_model(weights, min(self._end, self._reached or self._end))
+            self._checks.check_variances(weights)
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
                 is_masked = self._course.is_masked
@@ -279,6 +284,7 @@ class CourseLoop:
         if weight:
             write = partial(self._vector.write, is_masked=self._course.is_masked)
             await offload(numel, write, addend.content, asked.weights, weight / (mean or weight))
+            self._checks.note_update(asked.weights)
         if asked.answer.done():
             return False
         asked.answer.set_result((int(weight), steps))

@@ -12,6 +12,7 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.own_weights import add_change, check_shapes
+from p2pfl.modules.buffers import is_replaced
 from p2pfl.modules.meanings import meanings_difference
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, stored, values_of
 from p2pfl.sums.vectors import Vector
@@ -40,6 +41,11 @@ class CourseVector:
         self.layout = ArrayLayout.of({leaf.name: leaf.shape for leaf in leaves})
         require(len(self.layout.entries) == len(leaves), "two leaves of the model have one name; use keys without dots")
         check_layout(self.layout.entries, len(self._trained))
+        buffers = {leaf.name for leaf in leaves if leaf.dtype in FLOATS} - self._trained
+        self._first_buffers = {leaf.name: values.copy() for leaf, values in self._sent(content) if leaf.name in buffers}
+
+    def other_buffers(self, weights: Mapping[str, Floats]) -> list[str]:
+        return [name for name, own in self._first_buffers.items() if is_replaced(own, weights[name])]
 
     def first(self, content: Vector) -> FirstModel:
         params = np.empty(self.layout.numel, np.float32)

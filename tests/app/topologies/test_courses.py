@@ -217,6 +217,33 @@ def test_buffers_half_weights_and_masks_of_attention_survive_the_vector_of_a_cou
     assert run(function, STAR).results == [(5, 8, [0, -np.inf])] * 4
 
 
+@BOTH
+def test_only_a_site_whose_buffer_the_first_site_replaces_is_warned(topology, caplog):
+    def function():
+        model = torch.nn.BatchNorm1d(1)
+        with p2pfl.Group() as group:
+            model.register_buffer("scale", torch.tensor([5.0 if group.index == 2 else 3.0]))
+            for round in group.rounds(model, 1):
+                round.average()
+        return model.scale.item()
+
+    assert run(function, topology, 3).results == pytest.approx([3] * 3)
+    assert caplog.text.count("other values of") == caplog.text.count("other values of scale than") == 1
+
+
+@pytest.mark.parametrize("rounds", [2, 3])
+def test_each_site_is_warned_of_a_variance_that_momentum_makes_negative(rounds, caplog):
+    def function():
+        model = {"varying": np.ones(1, np.float32)}
+        with p2pfl.Group() as group:
+            for round in group.rounds(model, rounds):
+                model["varying"][:] = 0.01
+                round.average()
+
+    run(function, {"course.name": "fedavgm", "unmasked": True}, 2)
+    assert caplog.text.count("has made varying negative") == 2
+
+
 @pytest.mark.parametrize("settings", [{}, STAR], ids=["peers", "star"])
 def test_two_sites_work_unmasked(settings):
     assert run(counting, {**settings, "unmasked": True}, 2).results[0][0] == 3

@@ -15,7 +15,7 @@ from functools import lru_cache
 
 __all__ = [
     "cell", "decode_text", "joined", "json_line", "log_line", "name_cell", "name_key", "one_line", "plain", "printable",
-    "some", "toml_value",
+    "some", "toml_value", "with_pronoun",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -75,16 +75,22 @@ def plain(text: str) -> str:
     return _MARKUP.sub(_disarmed, line) if "[" in line else line
 
 
-def log_line(log: logging.Logger, level: int, sentence: object) -> None:
-    """Log a line. A warning loses its own mark if every handler prints the level, which Python's default does not."""
-    formats: list[str] = []
+def log_line(log: logging.Logger, level: int, sentence: object, **extra: object) -> None:
+    """Log a line. A warning keeps its own mark only if a plain stream would show no level, as Python's default does."""
+    handlers: list[logging.Handler] = []
     logger = log if level == logging.WARNING else None
     while logger is not None:
-        printing = (each for each in logger.handlers if not isinstance(each, logging.NullHandler))
-        formats += [getattr(each.formatter, "_fmt", None) or "" for each in printing]
+        handlers += logger.handlers
         logger = logger.parent if logger.propagate else None
-    is_marked = bool(formats) and all("levelname" in each for each in formats)
-    log.log(level, "%s", str(sentence).replace("WARNING: ", "", 1) if is_marked else sentence, stacklevel=2)
+    formats = (each.formatter or logging.Formatter() for each in handlers if isinstance(each, logging.StreamHandler))
+    is_bare = any(type(each) is logging.Formatter and "levelname" not in (each._fmt or "") for each in formats)
+    line = sentence if is_bare or not handlers else str(sentence).replace("WARNING: ", "", 1)
+    log.log(level, "%s", line, extra=extra, stacklevel=2)
+
+
+def with_pronoun(name: str, reason: str) -> str:
+    """A reason for a sentence that has named its peer already: "bob (0123456789) is late" becomes "it is late"."""
+    return re.sub(rf"^{re.escape(name)}(?: \(\w{{1,10}}\))? (?=(?:is|has|was|failed|broke) )", "it ", reason)
 
 
 def some(names: Sequence[str], most: int = 5) -> str:

@@ -25,7 +25,7 @@ from p2pfl.errors import (
 )
 from p2pfl.link.tcp.admission import LINES_PER_SECOND, TokenBucket
 from p2pfl.link.ways import shown
-from p2pfl.text import log_line, plain
+from p2pfl.text import log_line, plain, with_pronoun
 
 __all__ = [
     "AggregationFailed", "BudgetSpent", "Bystander", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream",
@@ -311,7 +311,7 @@ class UpdateMissing(Trouble):
         return cls(round, peer, str(error) or "no answer in time", _cause(error), is_spent=is_spent)
 
     def __str__(self) -> str:
-        return f"round {self.round} goes on without {self.peer}: {self.reason}"
+        return f"round {self.round} goes on without {self.peer}: {with_pronoun(self.peer, self.reason)}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from p2pfl.errors import ComputeError, LinkTruncated, RemoteError, RemoteProtoco
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node import events
 from p2pfl.node.events import EventStream, Listening, PeerJoined, RoundEnded, Waiting
+from p2pfl.rounds.server.exclusion import ClientExcluded
 from tests.node.kit import make
 
 PEER = "0123456789abcdef"
@@ -170,3 +171,16 @@ async def test_a_second_reader_of_a_stream_is_told_to_have_its_own() -> None:
         await anext(stream)
     stream.push(Waiting("", 1))
     assert await first == Waiting("", 1)
+
+
+@pytest.mark.parametrize(
+    ("reason", "shown"),
+    [
+        ("a (0123456789) is not linked", "it is not linked"),
+        ("a failed to train", "it failed to train"),
+        ("a tensor is missing", "a tensor is missing"),
+    ],
+)
+def test_a_missing_peer_is_named_once(reason: str, shown: str) -> None:
+    for event in (events.UpdateMissing(3, "a", reason, "lost"), ClientExcluded(3, "a", 1, reason)):
+        assert str(event).endswith(f": {shown}") and event.reason == reason

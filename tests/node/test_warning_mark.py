@@ -3,6 +3,7 @@
 import logging
 
 import pytest
+from rich.logging import RichHandler
 
 from p2pfl.text import log_line
 
@@ -26,3 +27,9 @@ def test_a_warning_is_marked_once(formats, last_line, monkeypatch, capsys):
     monkeypatch.setattr(logging.getLogger("p2pfl"), "propagate", False)
     log_line(logging.getLogger("p2pfl.events"), logging.WARNING, "[2] WARNING: 5% are late")
     assert capsys.readouterr().err.splitlines()[-1] == last_line
+
+
+def test_a_handler_may_show_the_level_itself(monkeypatch, capsys):
+    monkeypatch.setattr(logging.getLogger("p2pfl"), "handlers", [RichHandler()])
+    log_line(logging.getLogger("p2pfl.events"), logging.WARNING, "WARNING: late")
+    assert capsys.readouterr().out.count("WARNING") == 1

@@ -49,6 +49,7 @@ REPEATS = {  # these leave out a sentence that was said already
     "app/host/joining/policy_check.py:has_warned",
     "app/site/terms_page.py:_readers",
     "node/outages.py:is_new_cause",
+    "text.py:with_pronoun",  # only a name; in other wordings, it is shown twice
 }
 SEARCHES = {
     "startswith", "endswith", "partition", "rpartition", "split", "rsplit", "replace", "removeprefix", "removesuffix",

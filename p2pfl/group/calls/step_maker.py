@@ -64,7 +64,7 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.plain import plain_result, unequal_infinities
 from p2pfl.sums.trees.values import TreeAddend, unequal_infinity
 from p2pfl.sums.vectors import Vector, hash_of, words_schema
-from p2pfl.text import plain, some
+from p2pfl.text import plain, some, with_pronoun
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes
 from p2pfl.wire.transfer import LARGE_PACKET
@@ -494,7 +494,7 @@ class StepMaker:
                 await take(peer, await reply if isinstance(reply, Awaitable) else reply)
             except (P2pflError, ValueError) as error:
                 errors.append(error)
-                self._failures[peer.id] = f"{peer.name}: {error}"
+                self._failures[peer.id] = f"{peer.name}: {with_pronoun(peer.name, str(error))}"
 
         idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))
         watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
@@ -514,7 +514,7 @@ class StepMaker:
         for peer in sorted(watch.waiting(replies), key=lambda peer: peer.id):
             self._failures[peer.id] = f"{peer.name}: no answer in time"
         for peer, error in replies.failed.items():
-            self._failures[peer.id] = f"{peer.name}: {error}"
+            self._failures[peer.id] = f"{peer.name}: {with_pronoun(peer.name, str(error))}"
         return [*errors, *replies.failed.values()]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble
+from p2pfl.text import with_pronoun
 
 __all__ = ["Attendance", "ClientExcluded", "ClientReadmitted"]
 
@@ -22,7 +23,8 @@ class ClientExcluded(Trouble):
 
     def __str__(self) -> str:
         rounds = f"{self.rounds} round{'s' * (self.rounds > 1)}"
-        return f"{self.peer} is excluded for {rounds} after round {self.round}; last failure: {self.reason}"
+        reason = with_pronoun(self.peer, self.reason)
+        return f"{self.peer} is excluded for {rounds} after round {self.round}; last failure: {reason}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
 from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
-from p2pfl.text import one_line, printable
+from p2pfl.text import log_line, one_line, printable
 
 __all__ = ["JsonLines", "LogOptions", "NodeLog", "StderrLog", "TextLines"]
 
@@ -144,7 +144,7 @@ class NodeLog(Observer):
             return
         level = event.level if self._outages.tells(event) else logging.DEBUG
         if self._log.isEnabledFor(level):
-            self._log.log(level, "%s", self._line(event), extra={"event": type(event).__name__})
+            log_line(self._log, level, self._line(event), event=type(event).__name__)
 
     def _line(self, event: Event) -> str:
         if isinstance(event, Waiting):

@@ -20,6 +20,7 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.events import PeerJoined, PeerMisbehaved, RoundStarted, UpdateMissing, Waiting
 from p2pfl.node.waiting import Patience
 from p2pfl.rounds.durable import NotDurable, RoundCommitted
+from p2pfl.rounds.finish.events import NotAgreed
 from tests.node.kit import make
 
 log = logging.getLogger("p2pfl.tests")
@@ -183,3 +184,11 @@ def test_a_full_disk_is_told_once_and_again_when_it_changes():
     assert told("full", "full", "failing", "failing", "full") == [True, False, True, False, True]
     assert patience.tells(RoundCommitted(1, None)) and patience.tells(RoundCommitted(2, None))
     assert told("full", "full", "", "") == [True, False, True, True]
+
+
+async def test_in_json_the_message_does_not_repeat_the_level(capsys: pytest.CaptureFixture[str]) -> None:
+    async with make(MemoryNetwork(), "a") as node:
+        with StderrLog(JSON) as lines:
+            lines.follow(node)
+            node.emit(event := NotAgreed("late"))
+    assert [f"{row['level'].upper()}: {row['message']}" for row in rows(capsys)] == [str(event)]

@@ -20,7 +20,7 @@ from p2pfl.app.terminal.words import command_line
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.capacity import gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.forks import handle_signals
 from p2pfl.group.places.variables import TopologyChoice
 from p2pfl.host.launched import Launched
@@ -50,6 +50,13 @@ def launch_command(arguments: list[str]) -> int:
     options: LaunchOptions = with_values(LaunchOptions, given | {("course_settings",): settings})
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
+    if options.course:
+        from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - --help needs none of it
+
+        try:
+            check_file(options.course, settings)
+        except ConfigError as error:  # keeps the released exit code, that of a failed script
+            raise CourseError(str(error)) from error
     folder = _group_folder(options)
     hosts = _free_addresses(options.nodes)
     own_arguments = options.arguments[1:] if options.arguments[:1] == ("--",) else options.arguments

@@ -31,5 +31,9 @@ def node_script_command(arguments: list[str]) -> NoReturn:
     given, settings = with_course_settings(ScriptHostOptions, arguments, "python -m p2pfl.node")
     options: ScriptHostOptions = with_values(ScriptHostOptions, given | {("course_settings",): settings})
     require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
+    if options.course:
+        from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - --help needs none of it
+
+        check_file(options.course.expanduser(), settings)
     command = [sys.executable, str(options.script), *options.arguments]
     os.execve(sys.executable, command, {**os.environ, **options.environment})

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.building.script_tables import check_file
 from p2pfl.app.terminal.labelled_output import LabelledOutput
 
 TELLING = """
@@ -34,9 +35,9 @@ sys.exit(7)
 @pytest.mark.smoke
 def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").write_text(TELLING)
-    assert main(["launch", "--course", "c.toml", "2", str(script), "--data", "{rank}.csv"]) == 0
+    assert main(["launch", "--course", "digits", "2", str(script), "--data", "{rank}.csv"]) == 0
     lines = sorted(capsys.readouterr().out.splitlines())
-    assert lines == ["[0] 0 2 --data 0.csv c.toml 0", "[1] 1 2 --data 1.csv c.toml 1"]
+    assert lines == ["[0] 0 2 --data 0.csv digits 0", "[1] 1 2 --data 1.csv digits 1"]
 
 
 @pytest.mark.slow
@@ -65,3 +66,22 @@ def test_the_same_traceback_is_shown_once(capsys: pytest.CaptureFixture[str]) ->
     lines = capsys.readouterr().out.splitlines()
     assert lines[1:] == ["[1]   File a", "[1] KeyError: 1", "[1] more", lines[4], "[0] more"]
     assert lines[4].startswith("[0] ") and lines[4].endswith("[1]: KeyError: 0")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "code"), [("launch --course {} 2 train.py", 1), ("node train.py --course {}", 2)])
+def test_a_bad_course_file_is_named_before_the_script_starts(line, code, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "execve", lambda *_: pytest.fail("the script starts"))
+    Path("train.py").touch()
+    Path("a.yaml").write_text("federate:")
+    Path("a.toml").write_text("course.roundz = 3")
+    for file, word in {"a.yaml": "federatedscope.md", "a.toml": "course.roundz", "none.toml": "none.toml"}.items():
+        assert main(line.format(file).split()) == code
+        assert word in capsys.readouterr().err
+
+
+def test_code_in_a_course_file_is_left_to_the_script(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("a.toml").write_text('course.name = "beside_the_script:ALGORITHM"')
+    check_file(Path("a.toml"), {})

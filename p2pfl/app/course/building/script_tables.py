@@ -19,7 +19,7 @@ from p2pfl.rounds.common_settings import value_at
 from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load
 
-__all__ = ["USED_TABLES", "Tables", "chosen_tables", "graph_config", "sites_of", "with_sites"]
+__all__ = ["USED_TABLES", "Tables", "check_file", "chosen_tables", "graph_config", "sites_of", "with_sites"]
 
 Tables = dict[str, Any]
 
@@ -49,6 +49,14 @@ def chosen_tables(file: Path | None, settings: Mapping[str, Any]) -> Tables:
     except NeedsPermission as error:  # the commands of a script have no --code
         remedy = "if you trust this, copy the course file into the working folder"
         raise NeedsPermission(error.problem, remedy=remedy) from None
+
+
+def check_file(file: Path, settings: Mapping[str, Any]) -> None:
+    """Raise ConfigError before a script starts, which would show the mistake at the end of a traceback."""
+    written = with_settings(read_tables(located(file)[1]), settings)
+    if not any(code_at_once(written)):  # only the script may be able, and allowed, to import that code
+        with suppress(NeedsPermission):
+            chosen_tables(file, settings)
 
 
 def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:

@@ -75,7 +75,8 @@ def report_command(arguments: list[str]) -> int:
         _describe(options, results)
         return 0
     goal = goal_for(results, Goal(options.metric, options.best, target=options.target))
-    if options.metric or not all(result.verdict for result in results):  # a peer that never led has only its verdict
+    is_judged = all(result.verdict or "verdict" in result.report for result in results)
+    if options.metric or not is_judged:  # a peer that never led has only its verdict
         check_metric(goal.by, results)
     if note := unranked_note(results, goal):
         sys.stderr.write(f"note: {one_line(note)}\n")
@@ -244,7 +245,7 @@ def _row(one: Summary, reached: str) -> dict[str, str]:
         "MB": _number(None if one.bytes is None else one.bytes / 1e6, 2),
         "virtual s": _number(one.virtual_seconds, 2),
         "real s": _number(one.seconds, 2),
-        "GFLOP": _number(None if one.train_flops is None else one.train_flops / 1e9, 2),
+        "GFLOP": _number(one.train_flops / 1e9 if one.train_flops else None, 2),
         **{name: _number(one.spread.get(name)) for name in _SHOWN},
     }
 

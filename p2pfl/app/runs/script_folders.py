@@ -25,6 +25,7 @@ __all__ = [
     "member_folder",
     "members_in",
     "read_rehearsal",
+    "run_title",
     "scripts_in",
 ]
 
@@ -43,6 +44,11 @@ def course_home(member: Path, run: str) -> Path:
 
 def is_course_run(path: Path) -> bool:
     return path.name == COURSE_RUN and path.absolute().parent.parent.name == _COURSES
+
+
+def run_title(folder: Path) -> str:
+    """The name of the run in a run folder; empty if `course_home` could not use the name that a script gave."""
+    return re.sub(r"^_.*", "", folder.absolute().parent.name) if is_course_run(folder) else folder.name
 
 
 def course_runs(path: Path) -> list[Path]:

@@ -11,6 +11,7 @@ from contextlib import suppress
 import msgspec
 
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.script_folders import run_title
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
 from p2pfl.app.status.curve import MetricCurve, expected_metric
@@ -190,7 +191,7 @@ class StatusBoard:
         return NodeStatus(
             time=time.time(),
             utc_offset_seconds=time.localtime().tm_gmtoff,
-            run="" if self.folder is None else self.folder.path.name,
+            run="" if self.folder is None else run_title(self.folder.path),
             name=node.name if node.seat is None else tracker.name(node.seat),
             id=node.id,
             seat=node.seat,

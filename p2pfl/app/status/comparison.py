@@ -15,7 +15,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
-from p2pfl.host.status.words import as_sentence, counted, number, short
+from p2pfl.host.status.words import as_sentence, counted, listed, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
@@ -258,9 +258,10 @@ def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
     ours, theirs = first.reached.megabytes, second.reached.megabytes
     more = round(100 * (ours / theirs - 1)) if ours and theirs else 0
     traffic = f"sends {abs(more):,}\N{NO-BREAK SPACE}% {'more' if more > 0 else 'less'} for it"
-    if not lead:
-        return f"{name} and {other} get to {goal} in round {first.reached.round}" + f"; {name} {traffic}" * bool(more)
     than = f" than {other}" * (len(runs) > 2)
+    if not lead:
+        tied = listed([run.name for run in runs if run.reached and run.reached.round == first.reached.round])
+        return f"{tied} get to {goal} in round {first.reached.round}" + f"; {name} {traffic}{than}" * bool(more)
     return f"{name} gets to {goal} in {counted(lead, 'fewer round')}{than}" + f", and {traffic}" * bool(more)
 
 

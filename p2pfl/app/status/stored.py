@@ -13,7 +13,7 @@ from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import shown_result
-from p2pfl.app.runs.script_folders import is_of_script
+from p2pfl.app.runs.script_folders import is_of_script, run_title
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import common_hash, verdict_value
 from p2pfl.app.site.readers import who_can_read
@@ -68,7 +68,7 @@ def to_compare(results: Sequence[Result]) -> list[Result]:
 
 def stored_status(folder: Path) -> NodeStatus:
     """The status of the run in a folder. Raises ConfigError if it is no run folder."""
-    return status_of(Result.read(folder, folder.resolve().name, may_be_empty=True))
+    return status_of(Result.read(folder, run_title(folder.resolve()), may_be_empty=True))
 
 
 def status_of(result: Result) -> NodeStatus:

@@ -108,7 +108,10 @@ def _of_course(folder: Path, name: str) -> Result:
     for row in rows_of_history(reader.history.numbers()):
         row["metrics"].pop(MEAN, None)
         rows[row["round"]] = {**rows.get(row["round"], {}), **row}
-    return dataclasses.replace(result, rows=[rows[round] for round in sorted(rows)])
+    report = {**result.report}
+    if len(result.verdict) == 1:  # without a warning, it says only that p2pfl has no rows to measure the model on
+        report["verdict"] = {}
+    return dataclasses.replace(result, report=report, rows=[rows[round] for round in sorted(rows)])
 
 
 def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeStatus:

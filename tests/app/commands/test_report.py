@@ -143,3 +143,12 @@ def test_the_commands_on_the_page_about_simulation_compare_two_runs(
     assert [cell.strip() for cell in rows["course"]] == ["fedprox", "scaffold"]
     assert all(name in rows for name in ("best", "reaches 0.9", "MB", "bottom10"))
     assert (tmp_path / "compare.html").is_file()
+
+
+def test_a_script_has_no_empty_verdict_and_no_flops(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = leave(tmp_path / "courses/first/course", 0.5)
+    Path(run, "report.json").write_text('{"train_flops": 0, "verdict": {"lines": ["none, because"]}}')
+    assert main(["report", run, leave(tmp_path / "b", 0.5), "--html", "-"]) == 0
+    assert re.findall("GFLOP|none, because", capsys.readouterr().out) == []
+    Path(run, "metrics.jsonl").write_text('{"round": 1, "participants": 2, "metrics": {}}')
+    assert main(["report", run]) == 0, "a script need not pool a number"

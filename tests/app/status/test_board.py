@@ -13,6 +13,7 @@ import pytest
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.runs.script_folders import COURSE_RUN, course_home
 from p2pfl.app.status.board import StatusBoard
 from p2pfl.app.status.curve import MetricCurve
 from p2pfl.app.status.facts import CourseFacts
@@ -189,3 +190,12 @@ def test_the_chart_of_a_regression_shows_its_error_from_the_start(tmp_path: Path
     assert server.status().curve_title.startswith("RMSE")
     server.tracker.curve = MetricCurve()  # as before the first value
     assert {board.status().metric for board in (server, client)} <= {"rmse", "train_loss"}
+
+
+@pytest.mark.parametrize("run", ["first", ""])
+async def test_the_course_of_a_script_has_the_name_of_its_run(run: str, tmp_path: Path) -> None:
+    tables = to_mapping(from_mapping(tables_of("d2")))
+    with RunFolder(course_home(tmp_path, run), tables, COURSE_RUN) as folder:
+        async with hub(MemoryNetwork()) as node:
+            (board := StatusBoard(node)).begin(CourseFacts(tables=tables, view="gossip"), folder)
+            assert board.status().run == run

@@ -69,3 +69,9 @@ def test_the_traffic_of_a_host_is_not_compared_with_that_of_a_simulation(tmp_pat
     (runs[0] / "metrics.jsonl").write_text(json.dumps(row))
     found = comparison_of(read_all(runs), Goal())
     assert "sends" not in found.sentence and not any("MB" in column.title for column in found.columns)
+
+
+def test_all_runs_of_a_tie_are_named(tmp_path: Path) -> None:
+    runs = [write_run(tmp_path / name, [0.9], megabytes=size) for size, name in enumerate("abc", 1)]
+    found = comparison_of(read_all([*runs, write_run(tmp_path / "late", [0.1, 0.9])]), Goal())
+    assert found.sentence == "a, b and c get to 0.9 in round 1; a sends 50\xa0% less for it than b"

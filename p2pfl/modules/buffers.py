@@ -27,7 +27,9 @@ def is_blank(values: npt.NDArray[Any]) -> bool:
 def is_replaced(own: npt.NDArray[Any], given: npt.NDArray[Any]) -> bool:
     """Whether loading `given` would lose the values that a site has filled a buffer with."""
     own = own.astype(np.float64).ravel()
-    return not is_blank(own) and bool(np.linalg.norm(own - given.ravel()) > _ROUNDED * np.linalg.norm(own))
+    if is_blank(own) or not np.isfinite(own).all():  # a mask for attention has no length
+        return False
+    return bool(np.linalg.norm(own - given.ravel()) > _ROUNDED * np.linalg.norm(own))
 
 
 def survives_mean(own: npt.NDArray[Any], mean: npt.NDArray[Any], share: float) -> bool:

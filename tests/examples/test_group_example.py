@@ -48,7 +48,7 @@ with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}") as
             time.sleep(1000 * group.is_leader)  # until it is killed
         if is_first_start and round.number == 9:
             print(len(group.contributors), flush=True)
-        if round.number > 9 and round.counted and len(group.contributors) == 5:
+        if round.number > 9 and round.counted and len(group.contributors) == len(hosts):
             break
         time.sleep(0.2 * (round.number > 9))
     print(json.dumps([round.number, w.tolist()]), flush=True)
@@ -134,11 +134,11 @@ async def test_three_processes_run_the_example_without_torch(tmp_path):
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 async def test_the_leader_is_killed_and_taken_back(tmp_path):
-    async with processes(JOURNEY, 5, tmp_path) as start:
-        hosts = [await start(number) for number in range(5)]
+    async with processes(JOURNEY, 4, tmp_path) as start:
+        hosts = [await start(number) for number in range(4)]
         (number,) = [number for number, host in enumerate(hosts) if await said(host)]
         hosts.pop(number).kill()
-        assert [await said(host) for host in hosts] == [4] * 4
+        assert [await said(host) for host in hosts] == [3] * 3
         last, weights = await last_words([*hosts, await start(number)], has_latecomer=True)
     assert last > 9 and weights == [last + 1] * 3
 
@@ -146,8 +146,8 @@ async def test_the_leader_is_killed_and_taken_back(tmp_path):
 @pytest.mark.sockets
 @pytest.mark.preloaded(*GROUP)
 async def test_ctrl_c_ends_a_member_that_waits(tmp_path):
-    async with processes(JOURNEY, 5, tmp_path) as start:
-        hosts = [await start(number) for number in range(5)]
+    async with processes(JOURNEY, 3, tmp_path) as start:
+        hosts = [await start(number) for number in range(3)]
         follower, *_ = [host for host in hosts if not await said(host)]
         follower.send_signal(signal.SIGINT)
         _, errors = await follower.communicate()

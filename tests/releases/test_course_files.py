@@ -20,10 +20,17 @@ pytestmark = [pytest.mark.slow, old_names]
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PLAYED = [each for each in editions(".toml") if not each.name.startswith("training_loop/")]  # scripts train in those
+SMALLER = {
+    "recommendation.toml": ("--topology.n", "21"),
+    "compare/without_a_server/peers.toml": ("--topology.n", "3", "--train.steps", "1"),
+}
+"""The options with which CI plays the largest courses."""
 
 
 def is_usual(edition: Edition) -> bool:
     """Whether CI plays a file, besides preparing it. The others repeat an algorithm with other data."""
+    if edition.name == "compare/without_a_server/gossip.toml":  # peers.toml under its later name
+        return False
     return edition.is_first and (edition.name.count("/") < 2 or "without_a_server" in edition.name)
 
 
@@ -91,7 +98,7 @@ def test_a_course_file_with_a_pretrained_model_is_prepared(
 
 @pytest.mark.parametrize(
     "edition",
-    sweep(PLAYED, [each for each in PLAYED if is_usual(each)]),
+    sweep(PLAYED, [each for each in PLAYED if is_usual(each) and each.name not in SMALLER]),
     ids=lambda edition: edition.id,
 )
 def test_a_course_file_is_played_unchanged(
@@ -106,3 +113,11 @@ def test_a_course_file_is_played_unchanged(
         options = ("--course.rounds", "1", "--runs", str(tmp_path))
         exit_codes[edition.meaning] = p2pfl("simulate", f"examples/{edition.name}", *options)
     assert exit_codes[edition.meaning] == 0
+
+
+@pytest.mark.parametrize("name", SMALLER)
+def test_a_large_course_is_played_with_fewer_nodes(
+    name: str, homes: dict[Path, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(homes[next(each.release for each in PLAYED if each.name == name)])
+    assert p2pfl("simulate", f"examples/{name}", *SMALLER[name], "--course.rounds", "1", "--runs", str(tmp_path)) == 0

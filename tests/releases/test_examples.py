@@ -34,6 +34,7 @@ from tests.releases.kit import (
 pytestmark = [pytest.mark.slow, old_names]
 
 SLOW = {"demo.py", "gossip.py", "gossip_privacy.py", "hierarchical.py", "privacy.py", "without_torch.py"}
+ONLY_IMPORTS_DIFFER = {"gossip.py", "hierarchical.py"}  # from the present ones; test_imports.py checks the old names
 TESTED_APART = ("training_loop/", "group.py", "train.py", "compare/normalised.py")  # the last is fedbn.toml's model
 NOT_RUN = ("several_gpus/",)  # needs torchrun and a download; tests/benchmarks/several_ranks.py runs the present one
 
@@ -46,11 +47,12 @@ def is_current(edition: Edition) -> bool:
 
 
 def examples(ending: str) -> list[Any]:
-    """The editions that no other test runs. Later editions of the slow programs are marked `full`."""
+    """The editions that no other test runs. CI runs one edition of a slow program: the first, or the present one."""
     found = []
     for each in editions(ending):
         if not each.name.startswith(TESTED_APART + NOT_RUN) and not is_current(each):
-            marks = pytest.mark.full if each.name in SLOW and not each.is_first else ()
+            is_further = not each.is_first or each.name in ONLY_IMPORTS_DIFFER
+            marks = pytest.mark.full if each.name in SLOW and is_further else ()
             found.append(pytest.param(each.release, each.name, id=each.id, marks=marks))
     return found
 

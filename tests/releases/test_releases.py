@@ -42,7 +42,7 @@ from tests.releases.kit import (
     run_script,
     unpacked,
 )
-from tests.sweeps import full
+from tests.sweeps import OF_EACH_KIND, full
 
 pytestmark = pytest.mark.slow
 ROUNDS = 12
@@ -263,13 +263,16 @@ async def test_a_renewed_identity_is_known_to_those_that_pinned_it(release: Path
 
 
 def simulated() -> list[Any]:
-    """The algorithms of which there is a checkpoint. CI continues each from the first release and a later one."""
-    found = []
+    """The algorithms of which there is a checkpoint. CI continues the oldest of each, and a later one of each kind."""
+    kinds = sorted({*OF_EACH_KIND, *CORRECTED[FIRST], "compressed", "private"})
+    later = dict(zip(kinds, cycle(RELEASES[1:])))
+    found, seen = [], set()
     for release in RELEASES:
         with tarfile.open(release / "simulations.tar.gz") as archive:
             names = sorted(Path(name).parent.name for name in archive.getnames() if name.endswith("course.json"))
-        for name, later in zip(names, cycle(RELEASES[1:])):
-            marks = () if release in (FIRST, later) else pytest.mark.full
+        for name in names:
+            marks = () if name not in seen or release == later.get(name) else pytest.mark.full
+            seen.add(name)
             found.append(pytest.param(release, name, id=f"{release.name}-{name}", marks=marks))
     return found
 

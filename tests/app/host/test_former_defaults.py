@@ -16,6 +16,7 @@ from p2pfl.app.host.joining.resume import begin, begun
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.terminal.console import Display
+from tests.sweeps import OF_EACH_KIND
 
 
 def course(name: str, **settings: Any) -> Config[Any]:
@@ -56,13 +57,19 @@ def test_what_a_course_file_sets_stays(tmp_path: Path) -> None:
 
 
 def releases() -> list[Any]:
-    """Each course of each release, with the defaults of all tables that it had then; see tests/releases/make.py."""
-    found = []
+    """Each course of each release, with the defaults of all tables that it had then; see tests/releases/make.py.
+
+    CI has each default of an algorithm in at least one release, and the other tables of every release.
+    """
+    found, seen = [], set()
     for path in sorted(Path(__file__).parents[2].glob("releases/*/defaults.json")):
         defaults = json.loads(path.read_bytes())
         for name, table in defaults["courses"].items():
             tables = {**defaults["tables"], "course": table}
-            found.append(pytest.param(tables, id=f"{path.parent.name}-{name}"))
+            settings = {(name, setting, repr(value)) for setting, value in table.items()}
+            marks = pytest.mark.full if settings <= seen and name not in OF_EACH_KIND else ()
+            seen |= settings
+            found.append(pytest.param(tables, id=f"{path.parent.name}-{name}", marks=marks))
     return found
 
 

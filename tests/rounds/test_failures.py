@@ -121,6 +121,7 @@ def rounds(played: Played) -> dict[int, list[int]]:
 # -- F25: training that fails ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings("fedavg-raises", "fedavg-hangs", "elected-raises", "elected-hangs", "dpsgd-raises", "dpsgd-hangs")
 @pytest.mark.parametrize(
     ("ill", "words"),
     [

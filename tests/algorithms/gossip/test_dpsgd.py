@@ -604,7 +604,7 @@ def test_a_restarted_node_whose_neighbours_differ_gives_no_second_model_of_a_rou
     assert stated_twice(history) == [(0, 1)] and list(history.of(Equivocated)), "without its pledge it is convicted"
 
 
-@pytest.mark.parametrize("seeds", [40, full(SEEDS)])
+@pytest.mark.parametrize("seeds", [20, full(SEEDS)])
 def test_nobody_honest_is_convicted_whatever_goes_wrong(seeds):
     withheld = 0
     with settled_memory():

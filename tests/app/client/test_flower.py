@@ -21,6 +21,7 @@ from p2pfl.learn.params import Layout, flatten
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.state_entries import StateDict, StateEntry, entries_of
 from tests.end_to_end.process import Running, launch, places
+from tests.examples.forks import TRAINING_LOOP
 
 pytestmark = [
     pytest.mark.slow,
@@ -191,7 +192,7 @@ async def joined(home: Path, peer: str, name: str) -> Running:
 
 
 @pytest.mark.sockets(patient=True)
-@pytest.mark.preloaded("sklearn.datasets")
+@pytest.mark.preloaded(*TRAINING_LOOP)
 async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> None:
     """One in PyTorch, one in scikit-learn and one over messages, in one course with a p2pfl server."""
     course = tmp_path / "course.toml"
@@ -211,7 +212,7 @@ async def test_three_apps_train_together_and_one_is_killed(tmp_path: Path) -> No
 
 
 @pytest.mark.sockets(patient=True)
-@pytest.mark.preloaded("sklearn.datasets")
+@pytest.mark.preloaded(*TRAINING_LOOP)
 async def test_apps_gossip_with_an_ordinary_node(tmp_path: Path) -> None:
     course = tmp_path / "course.toml"
     peers = COURSE.replace("fedavg", "dpsgd").replace("n = 4", 'n = 3\nfamily = "full"')

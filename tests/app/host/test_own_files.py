@@ -154,6 +154,7 @@ async def test_a_given_scheme_divides_each_file_and_all_hosts_say_so(tmp_path, c
 
 
 @pytest.mark.sockets
+@pytest.mark.pairings
 @pytest.mark.parametrize("way", ["hub", "all", "listed"])
 @pytest.mark.parametrize("tables", [GOSSIP, STATISTICS], ids=["training", "statistics"])
 async def test_a_host_says_how_its_own_file_is_read(tmp_path, tables, way):

@@ -85,6 +85,9 @@ def test_metrics_need_all_sites_too(dropped, bind, monkeypatch):
     assert len(course.told(MetricsMissing)) == dropped
 
 
+@pytest.mark.pairings(
+    "settings0-2-share", "settings0-2-reveal", "settings1-2-measure", "settings2-0-confirm", "settings2-0-reveal"
+)
 @pytest.mark.parametrize("stage", ["share", "measure", "confirm", "reveal"])
 @pytest.mark.parametrize(("settings", "victim"), [(STAR, 2), (AMONG_PEERS, 2), (AMONG_PEERS, 0)])
 def test_a_kill_within_a_sum_pauses_the_run_until_the_restart(settings, victim, stage, bind, monkeypatch):

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import polars as pl
@@ -14,6 +15,7 @@ from p2pfl.privacy.account import Account
 from p2pfl.privacy.ledger import PrivacyLedger
 from p2pfl.privacy.noise import Keyed
 from p2pfl.sums.protocols.exact import Total
+from p2pfl.tables.methods.noisy import regression
 from p2pfl.tables.sums.noisy import NoisyAnswers
 
 SITES = 3
@@ -115,21 +117,32 @@ def study(family, rows, seed):
     return frame, STUDY | {"ranges": STUDY["ranges"] | {"y": [0, 10] if family == "poisson" else [-8, 8]}}
 
 
+def setups_of(tables, frames):
+    """A course for each frame of one length. Reading them as one is faster; with noise, each cell is read alone."""
+    setup = prepare(from_mapping(tables), 0, data={0: pl.concat(frames)})
+    for places in np.arange(sum(map(len, frames))).reshape(len(frames), -1):
+        yield replace(setup, tables={seat: setup.tables[0].take(places[seat::SITES]) for seat in range(SITES)})
+
+
 def study_setups(family, rows, studies, epsilon):
-    """The course of each study. Twenty are read as one table, which is faster; with noise, each cell is read alone."""
+    """The course of each study."""
     for first in range(0, studies, 20):
         frames, (data, *_) = zip(*(study(family, rows, seed) for seed in range(studies)[first:][:20]), strict=True)
-        course = from_mapping(tables_of("glm", data, epsilon, kind=family.replace("skewed", "gaussian")))
-        setup = prepare(course, 0, data={0: pl.concat(frames)})
-        for places in np.arange(len(frames) * rows).reshape(-1, rows):
-            yield replace(setup, tables={seat: setup.tables[0].take(places[seat::SITES]) for seat in range(SITES)})
+        yield from setups_of(tables_of("glm", data, epsilon, kind=family.replace("skewed", "gaussian")), frames)
+
+
+def unmeasured(setup, seed):
+    """The result of `glm` without its metrics, which it asks for when the coefficients are final."""
+    with patch.object(regression, "measured", lambda *_, **__: ()):
+        return result(setup, seed)
 
 
 def coverage(family, rows, studies, epsilon=1.0):
     """Two arrays (studies, terms): whether an interval has the true coefficient, and whether it is given."""
     found = []
     for seed, setup in enumerate(study_setups(family, rows, studies, epsilon)):
-        given = {each.name: each for each in result(setup, seed).coefficients if each.low is not None}
+        model = result(setup, seed) if seed < 20 else unmeasured(setup, seed)
+        given = {each.name: each for each in model.coefficients if each.low is not None}
         found.append(
             [
                 (name in given and given[name].low <= true <= given[name].high, name in given)

@@ -11,7 +11,17 @@ from scipy import stats
 from sklearn.metrics import adjusted_rand_score, roc_auc_score
 
 from tests.sweeps import sweep
-from tests.tables.methods.noisy.kit import TRUE, coverage, listing, result, setup_of, study, table_of
+from tests.tables.methods.noisy.kit import (
+    TRUE,
+    coverage,
+    listing,
+    result,
+    setup_of,
+    setups_of,
+    study,
+    table_of,
+    tables_of,
+)
 
 pytestmark = pytest.mark.slow
 HUGE = 1e5  # an epsilon whose noise hardly shows
@@ -105,24 +115,32 @@ def test_kmeans_finds_clusters_that_lie_apart():
     assert model.sizes == pytest.approx([2000] * 3, abs=200) and model.explained == pytest.approx(8 / 9, abs=0.06)
 
 
+TRIAL = {
+    "label": "y",
+    "labels": ["0", "1"],
+    "time": "days",
+    "ranges": {"days": [0, 1500]},
+    "categories": {"arm": ["a", "b"]},
+}
+
+
 def trial(rows, seed, ratio):
     draws = np.random.default_rng(seed)
     arm = draws.choice(["a", "b"], rows)
     ends, leaves = draws.exponential(500 / np.where(arm == "a", 1, ratio)), draws.uniform(0, 2000, rows)
-    frame = pl.DataFrame({"arm": arm, "days": np.minimum(ends, leaves), "y": np.where(ends < leaves, "1", "0")})
-    data = {"label": "y", "labels": ["0", "1"], "time": "days", "ranges": {"days": [0, 1500]}}
-    return setup_of("kaplan-meier", frame, data | {"categories": {"arm": ["a", "b"]}}, by="arm")
+    return pl.DataFrame({"arm": arm, "days": np.minimum(ends, leaves), "y": np.where(ends < leaves, "1", "0")})
 
 
 def test_survival_bands_cover_the_true_curve_and_the_test_keeps_its_level():
-    results = [result(trial(900, seed, 1.0), seed) for seed in range(100)]
+    setups = setups_of(tables_of("kaplan-meier", TRIAL, by="arm"), [trial(900, seed, 1.0) for seed in range(100)])
+    results = [result(setup, seed) for seed, setup in enumerate(setups)]
     steps = [step for each in results for curve in each.curves for step in curve.steps]
     assert len(steps) > 600
     assert np.mean([step.low <= math.exp(-step.time / 500) <= step.high for step in steps]) > 0.93
     medians = [(curve.median_low, curve.median_high or math.inf) for each in results for curve in each.curves]
     assert np.mean([low <= 500 * math.log(2) <= high for low, high in medians]) > 0.92
     assert stats.kstest([each.log_rank.p for each in results], "uniform").pvalue > 0.01
-    assert result(trial(900, 0, 2.0)).log_rank.p < 0.01
+    assert result(setup_of("kaplan-meier", trial(900, 0, 2.0), TRIAL, by="arm")).log_rank.p < 0.01
 
 
 def test_statistics_lie_within_their_margins():

@@ -25,6 +25,7 @@ def converging(count, outliers):
     return program
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.parametrize("outliers", MODES)
 async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):

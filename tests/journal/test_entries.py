@@ -6,6 +6,8 @@ from collections import defaultdict
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 import p2pfl
 from p2pfl.journal.entries import JournalEntry
 
@@ -33,6 +35,7 @@ def uses() -> list[tuple[str, str, str]]:
     return found
 
 
+@pytest.mark.slow
 def test_the_source_uses_the_declared_names_and_no_others() -> None:
     used = {entry for module, _, entry in uses() if not (entry == "name" and module in PASSED_ON)}
     assert used == {f"JournalEntry.{entry.name}" for entry in JournalEntry}

@@ -148,6 +148,6 @@ def test_ci_counts_from_its_start_and_only_ci_has_a_deadline(tmp_path):
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True)
         return re.findall(r"(ruff check|static_types|(?<=--part ).*\S)", done.stdout)
 
-    slow = f"slow --deadline={1000 + 70 * 60} --shuffle=abc123"
+    slow = f"slow --deadline={1000 + 80 * 60} --shuffle=abc123"
     assert steps(tmp_path / ".ci/run") == ["ruff check", "quick", "static_types", slow]
     assert steps(tmp_path / "make", "test-slow") == ["slow"]

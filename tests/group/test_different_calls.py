@@ -105,6 +105,7 @@ async def run_calls(count, calls_of, overlap=False, **options):
     return hosts, found
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize(("count", "options"), [(4, {}), (3, {}), (2, {"masked": False})])
 @pytest.mark.parametrize(
     ("usual", "edited"),

@@ -156,6 +156,7 @@ async def test_without_rounding_that_member_would_read_the_others(monkeypatch):
     assert curious.share_read(total / unit, moves, range(-3, 4)) > 0.99
 
 
+@pytest.mark.pairings
 @each_size
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", ["bf16", "f16"])

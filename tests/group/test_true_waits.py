@@ -213,6 +213,7 @@ async def test_lost_voters_that_are_not_listed(tmp_path):
     await restart(sites, [0, 1], gone=await advised_gone(sites))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("cure", ["start", "gone"])
 @pytest.mark.parametrize("up", [[0, 1, 2, 5], [0, 1, 2, 3]])
 async def test_four_of_six_hosts_name_the_voters_that_they_lack(up, cure, tmp_path):

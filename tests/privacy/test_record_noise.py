@@ -7,6 +7,7 @@ import logging
 import random
 import re
 from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 
 import numpy as np
 import pytest
@@ -41,6 +42,7 @@ def own_ledgers(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@cache
 def outside_epsilon(steps, multiplier=SIGMA):
     from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, pld
 

@@ -5,6 +5,7 @@ import itertools
 import json
 import math
 import shutil
+from functools import cache
 
 import pytest
 import torch
@@ -29,6 +30,7 @@ from tests.privacy.test_record_noise import (  # noqa: F401 - a fixture, and the
 )
 
 
+@cache
 def by_opacus(steps):
     accountant = opacus.accountants.PRVAccountant()
     accountant.history = [(SIGMA, BATCH / ROWS, steps)]

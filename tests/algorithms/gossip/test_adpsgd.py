@@ -54,6 +54,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=NETWORKS)
 @pytest.mark.parametrize("topology", [RING, build("full", 8), build("star", 6), build("torus", 9)], ids=repr)
 def test_the_mean_stays_whatever_is_under_way(topology, network):

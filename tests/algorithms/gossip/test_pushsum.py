@@ -123,6 +123,7 @@ def test_it_learns_digits_on_a_one_way_graph():
 # -- links that break --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("pace", ["rounds", "free"])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_mass_is_kept_while_links_break_at_random(pace, seed):

@@ -55,6 +55,7 @@ def by_hand(played):
     return params
 
 
+@pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", [UNEVEN, DEEP, build("hierarchy", 9, edges=2), build("star", 4)], ids=repr)
 @pytest.mark.parametrize("edge_rounds", [1, 2, 3])

@@ -16,6 +16,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.trainer_node import TrainerNode
 from tests.app.client.test_training_loop import host_command, hub, places
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 X = torch.randn(600, 2, generator=torch.Generator().manual_seed(0)) * torch.tensor([10, 20]) + torch.tensor([60, 130])
@@ -58,7 +59,7 @@ def test_the_user_can_still_ask_for_standardised_inputs() -> None:
     assert outcome.rounds[-1].metrics["accuracy"] < 0.6
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", sweep(range(5), [0, 1]))
 def test_an_untrained_module_still_learns_from_large_features(seed: int) -> None:
     torch.manual_seed(seed)
     outcome = p2pfl.simulate(model=nn.Linear(2, 2), data=table(CLASSES), rounds=10, settings={"train.lr": 0.5})

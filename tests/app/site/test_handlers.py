@@ -100,6 +100,7 @@ from tests.app.site.test_group_handlers import PROBED_HANDLERS
 from tests.matrix.table import ALGORITHMS, tables_of
 from tests.node.kit import until
 from tests.package_classes import package_classes
+from tests.sweeps import OF_EACH_KIND, full
 
 pytestmark = pytest.mark.slow
 OF_EVERY_HOST = (
@@ -244,6 +245,21 @@ def courses(name):
                 found.append(Course(prepare(from_mapping(tables_under(name, sums, noise, evaluate)))))
     assert found
     return found
+
+
+def covering(courses):
+    """Enough courses to have each protocol of sums, each proof, and each noise and evaluation with and without sums."""
+
+    def features(course):
+        terms = course.terms
+        protection = (bool(terms.sums), terms.noise.mode, terms.settings.evaluate)
+        return {terms.sums, protection, *proofs_needed(course).items()}
+
+    left = [(course, features(course)) for course in courses]
+    while left:
+        course, covered = max(left, key=lambda each: len(each[1]))
+        yield course
+        left = [(other, rest - covered) for other, rest in left if rest - covered]
 
 
 def handlers(roles):
@@ -510,12 +526,18 @@ async def prove(proofs, setup, seats):
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", [*ALGORITHMS, *VARIANTS])
-async def test_each_handler_refuses_charges_or_is_listed(name, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "choose"),
+    [
+        *((name, list) for name in (*OF_EACH_KIND, *VARIANTS)),
+        *(case for name in ALGORITHMS if name not in OF_EACH_KIND for case in ((name, covering), full(name, list))),
+    ],
+)
+async def test_each_handler_refuses_charges_or_is_listed(name, choose, monkeypatch):
     if name == "fedavg, elected":  # as in a large group
         monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 2)
         monkeypatch.setattr(spreader, "SPREAD_FROM_BYTES", 1)
-    for course in courses(name):
+    for course in choose(courses(name)):
         setup, terms, needed = course.setup, course.terms, proofs_needed(course)
         print(name, terms.sums, terms.noise.mode, terms.settings.evaluate)  # shown if the test fails
         async with begun(course) as (seats, finish):

@@ -23,6 +23,7 @@ from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.slicer import Slicer
 from tests.rounds.election.peers import peers
+from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 WAYS = {"plain": ("plain", 1 << 30), "sliced": ("plain", 1), "masked": ("secagg", 1 << 30), "both": ("secagg", 1)}
@@ -139,7 +140,12 @@ def assert_replaced(run, honest, n):
 
 EVERYWHERE = [no_step, no_updates, other_base, count, updates, round]
 FROM_A_SUM = [mean, no_recipe, other_sum, members]
-CASES = [(way, change) for way in WAYS for change in (*EVERYWHERE, *(FROM_A_SUM if way != "plain" else [best]))]
+CASES = [
+    *(("plain", change) for change in (*EVERYWHERE, best)),
+    *((way, change) for way in ("sliced", "masked") for change in (*EVERYWHERE, *FROM_A_SUM)),
+    *(("both", change) for change in FROM_A_SUM),
+    *(full("both", change) for change in EVERYWHERE),
+]
 
 
 @pytest.mark.parametrize(("way", "change"), CASES)

@@ -54,6 +54,7 @@ def test_sites_of_very_different_sizes_get_the_plain_model(privacy: str, weights
         assert secure.rounds[-1].metrics["train_loss"] == pytest.approx(loss, rel=1e-5)
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("privacy", ["secagg", "additive"])
 @pytest.mark.parametrize(
     ("given", "scale", "warned"),

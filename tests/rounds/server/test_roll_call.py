@@ -18,6 +18,7 @@ from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.sums.minimums import SiteMinimums
 from tests.app.host.kit import Sites, course, patients
 from tests.node.kit import until
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 CLOSED = (
@@ -174,7 +175,7 @@ async def test_a_client_that_is_cut_off_is_waited_for_once(tmp_path):
     assert (run.updates[-8:], len(run.told(UpdateMissing))) == ([2] * 8, 1)
 
 
-@pytest.mark.parametrize("name", WITH_SERVER)
+@pytest.mark.parametrize("name", sweep(WITH_SERVER, ["fedavg", "scaffold", "ditto", "fedmd", "fedbn", "fedopt"]))
 def test_without_changes_the_model_is_that_of_the_closed_course(name):
     tables = {"course": {"name": name, "rounds": 2}, "data": {"subsample": 0.1}}
     if name == "fedmd":

@@ -91,7 +91,7 @@ def settled() -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize("seeds", [5, full(SEEDS)])
+@pytest.mark.parametrize("seeds", [3, full(SEEDS)])
 @pytest.mark.parametrize("case", CASES)
 def test_what_must_hold_holds_whatever_goes_wrong(case: str, seeds: int) -> None:
     for seed in range(max(1, seeds // COST.get(case, 1))):

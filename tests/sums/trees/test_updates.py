@@ -162,6 +162,7 @@ def test_the_words_of_a_tensor_follow_from_its_use(shape, is_statistic, settings
     assert sizes[1] - sizes[0] == words * span.size
 
 
+@pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("members", "limit"), [(4, 4), (4, 256), (8, 8), (32, 32), (32, 256)])

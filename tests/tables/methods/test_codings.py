@@ -48,6 +48,7 @@ def test_an_outcome_that_one_site_codes_differently_is_refused(name, events, val
         of_sites(name, recoded(frame, "y", values))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("name", ["glm", "boost", "kmeans"])
 @pytest.mark.parametrize(
     ("usual", "other", "data"),

@@ -23,6 +23,7 @@ from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.models.binned_rows import binned_cells, layout_of
 from p2pfl.tables.models.clusters import nearest, points_of
 from p2pfl.tables.sums.method import run_alone
+from tests.sweeps import sweep
 from tests.tables.methods.regressions import column, decoded, matrix_of, setup_of
 
 pytestmark = pytest.mark.slow
@@ -95,6 +96,7 @@ def test_with_a_site_of_an_earlier_release_nothing_new_is_asked(monkeypatch):
 # -- extreme values and small counts -----------------------------------------------------------------------------------
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("rows", [[5], [5, 6, 300], range(0, 540, 60)], ids=len)
 @pytest.mark.parametrize("value", [-4e4, 1e9, 1e35])
 def test_a_regression_leaves_few_extreme_values_out_and_says_so(rows, value):
@@ -119,7 +121,7 @@ def test_an_outlier_of_one_group_hides_the_means_of_two():
     assert [each is None for each in described(result, "level").mean] == [False, True, True, False]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", sweep(range(5), [0, 1]))
 def test_skewed_columns_and_flags_that_follow_the_sites_keep_their_means(seed):
     rng = np.random.default_rng(seed)
     columns = {"cost": rng.lognormal(0, 1.3, ROWS), "south": (ROW > 202) * 1, "beds": ROW // 200 * 50 + 9 * (ROW == 7)}

@@ -46,6 +46,7 @@ def posed(content, share, held_out=False):
     return msgspec.msgpack.encode((msgspec.msgpack.encode(content), share, held_out))
 
 
+@pytest.mark.pairings
 @pytest.mark.parametrize("family", ["star", "full"])
 @pytest.mark.parametrize("name", COURSES)
 def test_all_nodes_get_one_result_from_masked_sums_alone_and_pay_epsilon_once(name, family):

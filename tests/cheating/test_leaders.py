@@ -234,23 +234,14 @@ async def asks_for_unmasked_values(leader):
                 leader.oracle.note_unmasked(leader.value_of(member))
 
 
-EACH_SETTING = [("group", 3, "sliced"), ("course", 4, "sliced"), ("loop", 5, "whole"), ("consistency", 5, "whole")]
-MORE_SIZES = [("group", 4, "whole"), ("group", 5, "whole"), ("course", 3, "whole"), ("course", 5, "whole")]
-AT_ANY_SIZE = (
-    repeats_mask, copies_a_key, lists_a_stranger, claims_a_loss, names_different_ranges, probes_ranges,
-    hands_out_two_first_models, asks_for_unmasked_values,
-)  # fmt: skip
-"""These attacks do not depend on a threshold or a majority, so CI runs them once in each setting."""
-
-
 def cases():
-    for leader, (script, _) in LEADERS.items():
-        usual = EACH_SETTING if script in AT_ANY_SIZE else EACH_SETTING + MORE_SIZES
-        for case in product(SETTINGS, (3, 4, 5, 8), ("whole", "sliced")):
-            yield (leader, *case) if case in usual else full(leader, *case)
+    small = [("group", 3, "sliced"), ("group", 4, "whole"), ("course", 3, "whole"), ("course", 4, "sliced")]
+    for case in product(SETTINGS, (3, 4, 5, 8), ("whole", "sliced")):
+        yield case if case[1:] == (5, "whole") or case in small else full(*case)
 
 
-@pytest.mark.parametrize(("leader", "setting", "size", "is_sliced"), list(cases()), indirect=["is_sliced"])
+@pytest.mark.parametrize(("setting", "size", "is_sliced"), list(cases()), indirect=["is_sliced"])
+@pytest.mark.parametrize("leader", LEADERS)
 def test_a_leader_reads_no_member_and_no_value_twice(leader, setting, size, is_sliced, monkeypatch):
     script, options = LEADERS[leader]
     assert not SETTINGS[setting](script, size, is_sliced, monkeypatch, **options).breaches()

@@ -98,7 +98,7 @@ def kills(history: History) -> list[Fault]:
 @pytest.mark.parametrize(
     ("case", "seeds"),
     [
-        *((case, 2 if case in ("plain", "masked", "plain, open", "masked, sliced") else 1) for case in CASES),
+        *((case, 2) for case in CASES),
         *(full(case, 500 if case == "masked, open" else 40) for case in CASES),
     ],
 )

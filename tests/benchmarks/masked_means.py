@@ -131,6 +131,7 @@ def measure(trees: Mapping[str, Path], options: argparse.Namespace) -> dict[str,
         for program, run in _runs(trees, options):
             print(f"repeat {repeat} of {options.repeats}: {program}", file=sys.stderr, flush=True)
             for name, figure in run().items():
+                print(f"  {name}: {figure:.4g}", file=sys.stderr, flush=True)  # in case a later run fails
                 found[program][name].append(figure)
     return {program: {name: median(each) for name, each in figures.items()} for program, figures in found.items()}
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.modules.buffers import survives_mean
+from p2pfl.modules.buffers import is_replaced, survives_mean
 
 pytestmark = pytest.mark.slow
 
@@ -18,3 +18,9 @@ def test_a_mean_spoils_only_random_features(members, seed):
     class_weights = 1 / (1e-3 + rng.dirichlet([0.1] * 10, members))
     for values, survives in ((noise, False), (np.sign(noise), False), (scaled_means, True), (class_weights, True)):
         assert {survives_mean(own, values.mean(0), 1 / members) for own in values} == {survives}
+
+
+@pytest.mark.filterwarnings("error")
+def test_an_infinite_mask_is_loaded_without_a_warning():
+    mask = np.triu(np.full((4, 4), -np.inf), 1)
+    assert not is_replaced(mask, mask)

@@ -76,7 +76,9 @@ def test_a_bad_course_file_is_named_before_the_script_starts(line, code, tmp_pat
     Path("train.py").touch()
     Path("a.yaml").write_text("federate:")
     Path("a.toml").write_text("course.roundz = 3")
-    for file, word in {"a.yaml": "federatedscope.md", "a.toml": "course.roundz", "none.toml": "none.toml"}.items():
+    Path("b.toml").write_text("privacy.epsilom = 3")
+    words = {"a.yaml": "federatedscope.md", "a.toml": "course.roundz", "b.toml": "epsilom", "none.toml": "none.toml"}
+    for file, word in words.items():
         assert main(line.format(file).split()) == code
         assert word in capsys.readouterr().err
 

@@ -56,7 +56,8 @@ def check_file(file: Path, settings: Mapping[str, Any]) -> None:
     written = with_settings(read_tables(located(file)[1]), settings)
     if not any(code_at_once(written)):  # only the script may be able, and allowed, to import that code
         with suppress(NeedsPermission):
-            chosen_tables(file, settings)
+            tables = chosen_tables(file, settings)
+            from_mapping({name: tables[name] for name in USED_TABLES if name in tables}, check=False)
 
 
 def _read(file: Path | None, settings: Mapping[str, Any]) -> Tables:

@@ -259,6 +259,8 @@ class CourseLoop:
             seats, ids = (seat.meeting.seat,), (self.node.id,)  # nobody tells it more
         if seats:
             seat.results.note_mean(round, seats)
+        elif self._training is None:  # a restart repeats this round, and sends nothing
+            ids = seat.ids_at(seat.results.seats_in_mean(round))
         is_counted = bool(weight) and seat.meeting.seat in seats
         self._program.last = LastResult(self.form, self.common.content, ids, is_counted)
         return RoundMean(self.common, is_counted)

@@ -51,6 +51,12 @@ class ScriptResults:
     def note_mean(self, round: int, seats: Collection[int]) -> None:
         self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats)
 
+    def seats_in_mean(self, round: int) -> tuple[int, ...]:
+        """The seats that `note_mean` was given for this round, also before a restart; empty if it was given none."""
+        means = (each for each in self.history.results if each.round == round + 1 and MEAN in each.numbers)
+        counted = {name for each in means for name in each.counted}
+        return tuple(seat for index, seat in enumerate(self._sites) if site_name(index) in counted)
+
     def _add(self, place: ScriptPlace, numbers: dict[str, int | float], seats: Collection[int]) -> None:
         self.step += 1
         if numbers:

@@ -227,11 +227,14 @@ class ScriptSeat:
             await self.adder.outlast()
         self.home.update(has_left=True)
 
+    def ids_at(self, seats: Collection[int]) -> tuple[str, ...]:
+        return tuple(member.id for member in map(self.node.members.last_at, sorted(seats)) if member is not None)
+
     def _note_mean(self, round: int, seats: Collection[int], params: Tensor) -> None:
         node, course = self.node, self.course
         if not set(seats) <= set(course.sites):  # those of edge servers
             return
-        ids = tuple(member.id for member in map(node.members.last_at, sorted(seats)) if member is not None)
+        ids = self.ids_at(seats)
         self.mean = made = MeanMade(round, tuple(sorted(seats)), ids)
         returned: MeanMade = made
         if course.returns_means:

@@ -176,6 +176,29 @@ def test_a_site_that_dies_after_its_update_has_left_keeps_that_round_in_its_loca
     assert outcome.sites[1].restarts == 1 and outcome.results == [[0, 1, 2]] * 4
 
 
+EVALUATING = """
+import time
+import numpy as np
+import p2pfl
+
+with p2pfl.Group() as group:
+    for round in group.rounds(w := np.zeros(1), 2, local=[{}]):
+        w += round.number + 1
+        round.average()
+        with open(f"seen-{group.index}", "a") as seen:
+            print(round.number, len(group.contributors), group.counted, file=seen)
+        time.sleep(100)
+"""
+
+
+@pytest.mark.parametrize(("topology", "sites"), [(STAR, 4), (RING, 3)], ids=["star", "ring"])
+def test_a_round_that_a_restart_repeats_has_the_contributors_of_its_mean(topology, sites, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(EVALUATING)  # an outage kills a file's process, but lets a function end its round
+    run("train.py", topology | outage(tmp_path, "1,50,0", "1,52,1"))
+    assert Path("seen-1").read_text().splitlines() == [f"0 {sites} True", f"0 {sites} False", f"1 {sites} True"]
+
+
 def test_calls_keep_types_and_exact_integers_and_wait_for_a_slow_site():
     def during(group, round):
         time.sleep(200 * (group.index == 1))

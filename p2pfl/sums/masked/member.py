@@ -147,7 +147,7 @@ class SumMember(Generic[ClientT]):
     def _pledged(self, session: str) -> SessionPledge[ClientT]:
         """The current pledge. Raises AggregationAborted if `session` is not the current session."""
         if self._pledge is None or self._pledge.client.session.nonce != session:
-            raise SessionOutdated("this node does not take part in this session")
+            raise SessionOutdated("this node does not take part in this session, perhaps since it has restarted")
         return self._pledge
 
     def _still(self, pledge: SessionPledge[ClientT]) -> ClientT:

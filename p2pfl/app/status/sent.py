@@ -29,6 +29,7 @@ _NOUNS = {
     Reveals.DESCRIPTION.value: "description",
 }
 _SUMS = {Reveals.MASKED_SUMS.value: "masked sums", Reveals.PLAIN_SUMS.value: "sums"}  # a round may have several
+_BEFORE_SEAT = (Reveals.COURSE.value, Reveals.FIRST_MODEL.value)  # a node that returns gets these under its id
 _LATEST, _PAGE, _NAMED = 20, 1000, 3
 
 
@@ -90,9 +91,10 @@ class SentRecord(SentLog):
         self.count += total.items if total else 1
         self.since = min(self.since or item.time, total.since if total else item.time)
         self._bytes += item.bytes
-        if item.round and len(self._recipients) < MAX_RECIPIENTS:  # before, nodes may have no seat and no name
-            self._recipients.update(item.to)
         kind = total.kind if total else item.what
+        is_named = item.round and kind not in _BEFORE_SEAT  # before round 1, nodes may have no seat and no name
+        if is_named and len(self._recipients) < MAX_RECIPIENTS:
+            self._recipients.update(item.to)
         if kind in _SUMS:
             self._sums.add(_SUMS[kind])
         if (noun := _NOUNS.get(kind)) and self._last.get(noun) != item.round:
@@ -110,5 +112,5 @@ class SentRecord(SentLog):
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
         if not self._rounds:
             return PrivacyAnswer(counted(self.count, "message"), detail)
-        things = [counted(count, noun) for noun, count in self._rounds.items()]
-        return PrivacyAnswer(" and ".join([*things, *sorted(self._sums)]), detail)
+        things = [counted(count, noun) for noun, count in self._rounds.items()] + sorted(self._sums)
+        return PrivacyAnswer(listed(things, len(things)), detail)

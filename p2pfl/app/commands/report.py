@@ -138,10 +138,7 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
     means = seed_means(results, metric)
     by_run = {name: mean for names, mean in means.items() for name in names}
     records = [each | _of_seeds(metric, by_run.get(each["run"])) for each in _records(results, summaries)]
-    for result in results:
-        if result.torn:
-            file = one_line(str(result.path / "metrics.jsonl"))
-            sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
+    _note_gaps(results)
     if options.html:
         title, is_alone = f"{goal.by} of {len(results)} runs", len(results) == 1
         from p2pfl.app.status.html_page import page  # noqa: PLC0415 - only --html needs it
@@ -179,6 +176,15 @@ def _print_simulations(results: Sequence[Result]) -> None:
         if lines := result.simulation_summary:
             title = [f"{result.name}:"] if len(runs) > 1 else []
             sys.stdout.writelines(f"{one_line(line)}\n" for line in ("", *title, *lines))
+
+
+def _note_gaps(results: Sequence[Result]) -> None:
+    for result in results:
+        if result.torn:
+            file = one_line(str(result.path / "metrics.jsonl"))
+            sys.stderr.write(f"note: {result.torn} lines of {file} cannot be read\n")
+        if result.was_restarted:
+            sys.stderr.write(f"note: MB and real s of {one_line(result.name)} count only since its last restart\n")
 
 
 def _note_refusals(results: Sequence[Result]) -> None:

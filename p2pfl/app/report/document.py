@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.model_inputs import read_inputs
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
 from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
+from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import WARNING, common_hash
 from p2pfl.app.status.html_page import document, grid
@@ -43,14 +44,19 @@ _HASHES = {
 def report_document(result: Result) -> str:
     """The whole HTML file. Raises ConfigError if the folder is damaged."""
     report = _Report(result, status_of(result))
+    training = {"The training by round": [curves(result)]}
+    first: Mapping[str, Iterable[str]]
+    if is_course_run(result.path):  # p2pfl has not seen a script's rows, and the pooled numbers are its result
+        first, last = {**training, "The run": report.study()}, {}
+    else:
+        first, last = {"The study": report.study(), "From all rows to the used ones": report.flow()}, training
     parts = {
-        "The study": report.study(),
-        "From all rows to the used ones": report.flow(),
+        **first,
         "Results": report.results(),
         "What was sent, and who could read it": report.disclosures(),
         "Limits": [bullets(report.limits())],
         "Versions and hashes": report.versions(),
-        "The training by round": [curves(result)],
+        **last,
     }
     main = "".join(section(title, blocks) for title, blocks in parts.items())
     return document(result.name, (report.status.about, report.title, report.summary), main, "", STYLE)
@@ -104,6 +110,8 @@ class _Report:
 
     @property
     def _source(self) -> str:
+        if self._course.model_name == OWN_MODEL:  # [data] has only its unused default
+            return "the sites' own data"
         return Path(self._course.source or "the sites' data").name
 
     @property
@@ -196,7 +204,7 @@ class _Report:
                 yield "The metrics of this run have no interval."
         if "rows_read" in self.result.report and not self._course.person_column:
             yield "Each row counts as one person. If a person has several, intervals are too narrow; set data.person."
-        if self._is_without_noise:
+        if self._is_without_noise and self.status.privacy.budget is None:  # a script may add noise of its own
             yield "No noise was added, so nothing limits what the result can tell about a single person."
 
     def versions(self) -> Iterator[str]:

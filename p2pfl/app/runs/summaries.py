@@ -49,6 +49,7 @@ class Result:
     rehearsal: Rehearsal | None = None  # only for the group of a simulated script
     measured_on: str = ""  # for a simulated script and its baselines: a sentence on the rows behind the numbers
     is_baseline: bool = False
+    pooled: frozenset[str] = frozenset()  # for the course of a script: the metrics that the script has named
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -102,6 +103,14 @@ class Result:
         """The bytes that all nodes of a simulation sent, or this one on its host."""
         sent: int | None = self.report.get("bytes", self.report.get("bytes_sent", self.rows[-1].get("bytes")))
         return sent
+
+    @property
+    def was_restarted(self) -> bool:
+        """Whether the traffic in the rows, which count over all starts of a host, exceeds that of its last start."""
+        if "bytes_received" not in self.report or not self.rows:
+            return False
+        last_start: int = self.report.get("bytes_sent", 0) + self.report["bytes_received"]
+        return any(row.get("bytes", 0) > last_start for row in self.rows)
 
     def kept(self, metric: str) -> float:
         """A metric of the final model, by `course.keep`. Not a number if it is missing, or if training has diverged."""
@@ -177,7 +186,7 @@ def common_metric(results: Iterable[Result]) -> str:
     of_clients = any(CourseShape(run.config).is_judged_by_clients for run in runs)
     names = (*Goal(of_clients=of_clients).names, *USUAL)
     metrics = [set(run.metrics) for run in runs]
-    pooled = {name for run in runs if run.group for name in run.metrics}
+    pooled = {name for run in runs for name in (run.metrics if run.group else run.pooled)}
     own = sorted(pooled - {"round.average"} or pooled, key=lambda name: (not _pooled_direction(name), name))
     return max((*names, *own), key=lambda name: sum(name in each for each in metrics))
 
@@ -185,7 +194,7 @@ def common_metric(results: Iterable[Result]) -> str:
 def goal_for(results: Sequence[Result], goal: Goal) -> Goal:
     """The goal with its metric. For a number that a script has named, also with the direction that its name shows."""
     by = goal.by or common_metric(results)
-    if goal.better == "auto" and any(result.group for result in results):
+    if goal.better == "auto" and any(result.group or by in result.pooled for result in results):
         return replace(goal, by=by, better=_pooled_direction(by) or "auto")
     return replace(goal, by=by)
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
@@ -22,6 +22,7 @@ from p2pfl.rounds.stopping import Goal
 __all__ = ["RunComparison", "comparison_of"]
 
 _MOST_COLUMNS = 8  # of the table with baselines; each number still has its chart
+_OWN_DATA = "the sites' own data"
 _DEFAULT_NAME = re.compile(r"-(?P<hash>[0-9a-f]{6})-\d{8}-(?P<time>\d{6}(-\d+)?)$")
 
 
@@ -227,9 +228,13 @@ def _about(results: Sequence[Result]) -> str:
     if not all(result.config for result in results):
         return ""
     shapes = [CourseShape(result.config) for result in results]
-    sources = dict.fromkeys(shape.source.rpartition("/")[2] for shape in shapes)
+    sources = dict.fromkeys(
+        _OWN_DATA if shape.model_name == OWN_MODEL else shape.source.rpartition("/")[2] for shape in shapes
+    )
     sizes = {shape.topology_n for shape in shapes}
     nodes = f", {counted(n, 'node')}" if len(sizes) == 1 and (n := sizes.pop()) else ""
+    if _OWN_DATA in sources:  # the courses do not tell whether the scripts had the same data or seed
+        return f"{' and '.join(sources)}{nodes}"
     data = "the same data and seed" if _agree(results, "seed") else "the same data, different seeds"
     return f"{' and '.join(sources)}{nodes}, {data if _agree(results, 'data', 'partition') else 'different data'}"
 

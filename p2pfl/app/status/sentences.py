@@ -50,7 +50,8 @@ def add_sentences(
         case "finished" if status.result is not None:
             status.sentence = [Phrase(f"Finished at {clock(status.time)}: {status.result.sentence}")]
         case "finished":
-            name = "" if status.metric.endswith("accuracy") else f"{_metric_name(status.metric)} "
+            is_implied = status.metric.endswith("accuracy") and not _is_pooled(facts)
+            name = "" if is_implied else f"{_metric_name(status.metric)} "
             result = f": {name}{status.curve[-1].value:.3f}" if status.curve else ""
             status.sentence = [
                 Phrase(f"Finished at {clock(status.time)}{result} after {counted(status.round, 'round')}")
@@ -205,6 +206,11 @@ def _round_text(status: NodeStatus, facts: CourseFacts) -> str:
     return f"{'; '.join(parts)}."
 
 
+def _is_pooled(facts: CourseFacts) -> bool:
+    """Whether the curve is one of the numbers that a script has pooled."""
+    return facts.shape.model_name == OWN_MODEL and facts.shape.settings.never_evaluates
+
+
 def _metric_name(metric: str) -> str:
     return metric.removeprefix("client_").replace("train_", "training ")
 
@@ -214,7 +220,7 @@ def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
     if facts.measures_here:
         is_common = status.metric != "train_loss" and not facts.shape.has_personal_models
         return f"{name}{' of the global model' * is_common} on this peer's own data"
-    if facts.shape.model_name == OWN_MODEL and facts.shape.settings.never_evaluates:  # a script has pooled it
+    if _is_pooled(facts):
         return name
     if status.view == "gossip" and not facts.rotates:
         return f"{name} of this node's own model"

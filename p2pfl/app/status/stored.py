@@ -94,7 +94,7 @@ def status_of(result: Result) -> NodeStatus:
     shown = shown_result(report)
     status.verdict, status.result = result.verdict, None if shown is None else drawn(shown)
     _add_curve(status, result)
-    status.sentence = [Phrase(_sentence(status, report))]
+    status.sentence = [Phrase(_sentence(status, result))]
     status.detail = _cost(status, report) if report else reason or _unfinished(status)
     return status
 
@@ -181,7 +181,8 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
     status.curve_note = "" if status.curve else "This folder has no measured value"
 
 
-def _sentence(status: NodeStatus, report: Mapping[str, Any]) -> str:
+def _sentence(status: NodeStatus, result: Result) -> str:
+    report = result.report
     start = "Not finished" if status.ends is None else f"Finished at {clock(status.ends)}"
     if "stopped_after" in report:  # an endless course
         start = start.replace("Finished", "Stopped")
@@ -197,7 +198,8 @@ def _sentence(status: NodeStatus, report: Mapping[str, Any]) -> str:
         return f"{start}: AUC {value:.3f} after {rounds}"
     if not status.curve:
         return f"{start} after {rounds}"
-    name = "" if status.metric.endswith("accuracy") else f"{status.metric.replace('_', ' ')} "
+    is_implied = status.metric.endswith("accuracy") and not result.pooled
+    name = "" if is_implied else f"{status.metric.replace('_', ' ')} "
     return f"{start}: {name}{status.curve[-1].value:.3f} after {rounds}"
 
 

@@ -105,13 +105,15 @@ def _of_course(folder: Path, name: str) -> Result:
     reader = HistoryReader(folder.parent)
     reader.update()
     rows = {row["round"]: row for row in result.rows}
+    pooled: frozenset[str] = frozenset()
     for row in rows_of_history(reader.history.numbers()):
         row["metrics"].pop(MEAN, None)
+        pooled = pooled.union(row["metrics"])
         rows[row["round"]] = {**rows.get(row["round"], {}), **row}
     report = {**result.report}
     if len(result.verdict) == 1:  # without a warning, it says only that p2pfl has no rows to measure the model on
         report["verdict"] = {}
-    return dataclasses.replace(result, report=report, rows=[rows[round] for round in sorted(rows)])
+    return dataclasses.replace(result, report=report, rows=[rows[round] for round in sorted(rows)], pooled=pooled)
 
 
 def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeStatus:

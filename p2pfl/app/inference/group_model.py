@@ -25,6 +25,7 @@ from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.status.status_file import is_in_group
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
@@ -158,6 +159,7 @@ def _course_model(folder: Path) -> StoredModel:
     mark = read_mark(folder)
     journal = Journal(Folder(folder), "" if mark is None else mark.run)
     first = _first_layout(journal)
+    shape = CourseShape(object_of(folder / "course.json"))
     description = "the final model"
     warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
     try:
@@ -168,16 +170,29 @@ def _course_model(folder: Path) -> StoredModel:
                 f"{folder} has no model yet; wait for its run's end, or use the server's folder"
             ) from None
         arrays = ArrayLayout(first.layout).views(np.asarray(last.state["params"]))
-        description = f"the model after round {last.rounds}"
+        owner = "this site's own" if shape.flow == "peers" else "the"
+        description = f"{owner} model after round {last.rounds}"
         warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
-    shape = CourseShape(object_of(folder / "course.json"))
+    else:
+        warnings += _agreement_warnings(shape, journal)
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
     specs = [spec_of(name, array) for name, array in arrays.items()]
     tensors = Tensors(specs, [bytes_of(array).data for array in arrays.values()])
     warnings += [f"each node ends with its own model, and this is the one in {folder}"] * is_own
     return StoredModel(folder, tensors, f"{description}, in float32", warnings, [])
+
+
+def _agreement_warnings(shape: CourseShape, journal: Journal) -> list[str]:
+    """After a crash or a split, the final model of gossip can differ between the sites."""
+    if shape.flow != "peers" or shape.settings.finish != "agree":
+        return []
+    kept = journal.kept(JournalEntry.AGREED)
+    members = 1 if kept is None else int(kept["members"])
+    if members >= shape.seats:
+        return []
+    return [f"this final model is the mean of only {members} of {shape.seats} sites; the others may have another one"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -203,7 +203,7 @@ class ScriptAdder:
         missing = (seat for seat in self._course.sites if seat not in places or not places[seat].has_reached(place))
         behind = {seat: places.get(seat) for seat in missing if (seat, places.get(seat)) not in self._late.items()}
         linked = [each for each in behind.values() if each is not None]
-        ends = [opened + rejoin_seconds] * (len(linked) < len(behind))
+        ends = [self._away_since(seat, opened) + rejoin_seconds for seat, each in behind.items() if each is None]
         if place.is_in_round and not self._course.is_in_step:
             linked = [each for each in linked if replace(each.told.place, calls=place.calls) == place]
             ends = [opened + _SAMPLE_SECONDS] * bool(behind)
@@ -215,6 +215,12 @@ class ScriptAdder:
         if opened + _SAMPLE_SECONDS < deadline <= now:
             self._late |= {seat: each for seat, each in behind.items() if each is None or each in linked}
         return deadline
+
+    def _away_since(self, seat: int, opened: float) -> float:
+        """The start of the wait for a site without a link. The round before a call has waited for it already."""
+        member = self._node.members.last_at(seat)
+        lost_at = None if member is None else self._node.peer(member.id).lost_at
+        return opened if lost_at is None else min(opened, lost_at)
 
     async def _added(self, blank: CallOutcome, adding: dict[int, _HeardPlace]) -> CallOutcome:
         node = self._node

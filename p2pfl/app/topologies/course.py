@@ -145,10 +145,10 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
     except ConfigError as error:
         reason = str(error)
     _working(tables)  # a mistake that --unmasked would not mend comes first
-    readers = "the server" if shape.flow == "server" else "its neighbours"
+    readers = "the server" if shape.flow == "server" else "the neighbours"
     raise ConfigError(
-        f"this run cannot have secure aggregation; add --unmasked, or set course.privacy to 'plain', to let {readers} "
-        f"see each site's update ({reason})"
+        f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked, "
+        "or set course.privacy to 'plain'"
     )
 
 

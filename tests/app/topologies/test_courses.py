@@ -14,6 +14,7 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import why_not_own_code
+from p2pfl.app.inference.group_model import stored_model
 from p2pfl.app.topologies.adder import ScriptAdder
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError, TooFewMembers
 from p2pfl.sums.exact.adder import SumAdder
@@ -155,9 +156,13 @@ def test_an_edge_makes_several_of_the_scripts_rounds_in_one_of_the_course():
 
 def test_both_sides_of_a_split_say_so_and_pool_without_the_first_host(tmp_path, caplog):
     settings = {"topology.family": "ring", "unmasked": True, **outage(tmp_path, "0,15,0", "3,15,0")}
-    results = run(counting, settings, 6, arguments=[3, lambda group, _: group.sum(1)]).results
+    results = run(counting, settings, 6, arguments=[3, lambda group, _: group.sum(1)], folder=tmp_path / "run").results
     assert results[1][0] == results[2][0] != results[4][0] and "only 2 of 6" in caplog.text
     assert all(results[site][1] == {0: 6, 1: 4, 2: 4} for site in (1, 2, 4, 5))
+    for site, description in ((1, "the final model"), (0, "this site's own model after round 1")):
+        stored = stored_model(tmp_path / "run" / f"site-{site}" / "state")
+        assert stored.description.startswith(description)
+        assert ("only 2 of 6" in " ".join(stored.warnings)) == (site == 1)
 
 
 @BOTH
@@ -336,7 +341,7 @@ def test_what_cannot_take_effect_is_refused(function, settings, said):
 
 
 def test_a_torus_of_16_gets_no_masks_since_its_sums_expose_the_opposite_site():
-    with pytest.raises(ConfigError, match=r"--unmasked.*node 10 is exposed to 0"):
+    with pytest.raises(ConfigError, match=r"node 10 is exposed to 0.*--unmasked"):
         run(counting, {"topology.file": "torus-16"}, 16)
 
 
@@ -400,6 +405,14 @@ def test_the_coordinator_has_the_latest_model_of_an_unfinished_run(tmp_path, cap
         run(counting, STAR, arguments=[3, lambda _, round: 1 / (round.number - 1)], folder=tmp_path)
     [stored] = p2pfl.load_run(tmp_path).values()
     assert stored.item() == pytest.approx(4.5, abs=1e-4) and "unfinished" in caplog.text
+
+
+def test_a_round_and_its_call_wait_for_a_dead_site_once_together(tmp_path):
+    arguments = [3, lambda group, _: group.sum(1)]
+    healthy = run(counting, STAR, arguments=arguments)
+    hurt = run(counting, STAR | outage(tmp_path, "1,15,0"), arguments=arguments)
+    assert hurt.results[0][1] == {0: 4, 1: 3, 2: 3}
+    assert 20 < hurt.virtual_seconds - healthy.virtual_seconds < 35  # course.rejoin_seconds is 30
 
 
 def test_a_call_does_not_wait_long_for_a_site_whose_mean_needs_the_others_to_go_on(tmp_path):

@@ -23,7 +23,7 @@ __all__ = ["COMMANDS", "loading", "main", "run", "usage"]
 
 _GROUPS = {
     "you bring a script, which uses p2pfl.Group": {
-        "simulate SCRIPT.py --nodes N": "run it as N sites on a simulated network",
+        "simulate SCRIPT.py --nodes N": "simulate N sites: as peers, a star or a ring",
         "launch N SCRIPT.py [ARGUMENTS]": "run it as N real processes on this host",
         "key FILE": "make a network key, to copy to each host",
         "node SCRIPT.py --peers ...": "run the script as one site, on each host",

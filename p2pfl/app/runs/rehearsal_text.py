@@ -48,7 +48,7 @@ def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     ]
     yield from _aligned([("site", "sends", "trains", "counted", "restarts"), *rows])
     if rehearsal.course:
-        sent = f"; the nodes without a script send {size(rehearsal.coordinator_bytes)}"
+        sent = f"; the server side sends {size(rehearsal.coordinator_bytes)}"
         yield f"the course is {rehearsal.course}{sent * bool(rehearsal.coordinator_bytes)}"
     if rehearsal.has_ended and (stuck := [site.name for site in rehearsal.sites if not site.has_ended]):
         yield f"note: the script has not ended at {joined(stuck)}: the others had left before it could"

@@ -145,7 +145,7 @@ class Agreeing:
             if rank.members < self._seats and not (problem or node.members.is_open):
                 node.emit(AgreedInPart(rank.members, self._seats))
         elif self._neighbors() or node.members.is_open:
-            problem = problem or "it has agreed with no other node, and keeps its own model"
+            problem = problem or "this node has agreed with no other node, and keeps its own model"
         if problem:
             node.emit(NotAgreed(problem))
         return own if self._result is None else self._result[1].vector

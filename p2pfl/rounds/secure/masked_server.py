@@ -69,7 +69,7 @@ class ModelShifted(Event):
     def __str__(self) -> str:
         return (
             f"round {self.round} trains from a slightly different model, because a sum from this one may have been "
-            "revealed, in this run or an earlier one"
+            "revealed, in this run or an earlier one; so the results differ even with the same seeds"
         )
 
 

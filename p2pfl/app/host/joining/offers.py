@@ -269,8 +269,8 @@ async def fetch_course(
     unfit: set[str] = set()
     clock = asyncio.get_running_loop().time
     others_at = clock() + _HEAD_START_SECONDS
-    advice = "" if named is _ANY else "; if the named one has left, add --peers with the address of another member"
-    with node.waiting(f"a peer that has the course{advice}"):
+    advice = "; if the named one has left, either the run has finished, or --peers must name another member"
+    with node.waiting("a peer that has the course" + advice * (named is not _ANY)):
         while True:
             looked = node.changes
             is_alone = bool(named) and begun is None and node.dialler.own.issuperset(named or ())

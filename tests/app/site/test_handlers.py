@@ -560,7 +560,8 @@ def test_the_courses_here_have_every_handler_of_the_package():
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
     covered |= {MaskingMember.reveal: None}  # courses and groups both reach it through their own `reveal`
     lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS
-    assert {handler.__qualname__ for handler in lacking} == set()
+    # A user's own request gets this handler at run time, so it exists only if test_own_requests.py has run before.
+    assert {handler.__qualname__ for handler in lacking} <= {"_answering.<locals>.OwnRequestHandler.answer"}
 
 
 def test_every_protection_and_every_proof_is_used():

@@ -25,9 +25,8 @@ FOURTH = SAMPLES / "fa7d794e"  # 0.4.0, whose formats have the version 4
 FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
 SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
 SEVENTH = SAMPLES / "b6a50ddf"  # 0.7.0, whose formats have the version 7
-FORMAT_8 = SAMPLES / "3bef0f57"  # between releases
-LATE_FORMAT_8 = SAMPLES / "d3d100ff"  # just before 0.8.0, with all files and fields of that format
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
+EIGHTH = SAMPLES / "6aaa190f"  # 0.8.0, whose formats have the version 8
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)

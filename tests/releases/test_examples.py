@@ -20,6 +20,7 @@ from tests.examples.test_examples import ALONE, EXAMPLES, HERE
 from tests.preloaded import NODE
 from tests.releases.editions import Edition, code_of, editions, meaning_of
 from tests.releases.kit import (
+    EIGHTH,
     FIFTH,
     SECOND,
     SEVENTH,
@@ -113,8 +114,9 @@ async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Pa
     assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
 
 
-def test_the_script_of_the_readme_is_simulated_unchanged(tmp_path, monkeypatch, capfd):
-    monkeypatch.chdir(unpacked("examples", tmp_path, SEVENTH) / "examples")
+@releases(SEVENTH, EIGHTH, since=SEVENTH)
+def test_the_script_of_the_readme_is_simulated_unchanged(release, tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(unpacked("examples", tmp_path, release) / "examples")
     assert p2pfl("simulate", "train.py", "--nodes", "3") == 0
     assert re.search(r"accuracy 0\.9", capfd.readouterr().out)
 

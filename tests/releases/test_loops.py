@@ -19,7 +19,7 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
-from tests.releases.kit import FORMAT_8, SEVENTH, SIXTH, unpacked
+from tests.releases.kit import EIGHTH, SEVENTH, SIXTH, unpacked
 
 pytestmark = pytest.mark.slow
 SIZE = 1024
@@ -117,7 +117,7 @@ async def test_a_killed_run_goes_on(name, momentum, tolerance, tmp_path):
     assert [outcome[1:] for outcome in outcomes] == [([3, 4, 5], 9)] * 3
 
 
-@pytest.mark.parametrize(("release", "means"), [(SIXTH, 3), (SEVENTH, 6), (FORMAT_8, 6)], ids=["6", "7", "8"])
+@pytest.mark.parametrize(("release", "means"), [(SIXTH, 3), (SEVENTH, 6), (EIGHTH, 6)], ids=["6", "7", "8"])
 async def test_the_means_are_counted_from_format_7_on(release, means, tmp_path):
     run = StoredRun("momentum", tmp_path, release)
     assert_models(await run.restart(), expected(3, 6, 0.5))
@@ -132,7 +132,7 @@ async def test_an_upgrade_commits_the_places_in_the_list_and_format_8_has_them(t
 
     upgraded = StoredRun("momentum", tmp_path / "7", SEVENTH).hosts
     assert await upgraded.run(index) == [0, 1, 2]
-    for hosts in (upgraded, StoredRun("momentum", tmp_path / "8", FORMAT_8).hosts):
+    for hosts in (upgraded, StoredRun("momentum", tmp_path / "8", EIGHTH).hosts):
         hosts.addresses.reverse()
         assert await hosts.run(index) == [0, 1, 2]
 
@@ -177,7 +177,7 @@ def leaves(value, path=""):
 
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, FORMAT_8], ids=["6", "7", "8"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH], ids=["6", "7", "8"])
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
     run = StoredRun(name, tmp_path, release)

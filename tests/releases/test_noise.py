@@ -7,7 +7,7 @@ import runpy
 import pytest
 from opacus.accountants import PRVAccountant
 
-from tests.releases.kit import LATE_FORMAT_8, unpacked
+from tests.releases.kit import EIGHTH, unpacked
 
 pytestmark = [
     pytest.mark.slow,
@@ -17,7 +17,7 @@ pytestmark = [
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    monkeypatch.chdir(unpacked("noise", tmp_path, LATE_FORMAT_8))
+    monkeypatch.chdir(unpacked("noise", tmp_path, EIGHTH))
     return runpy.run_path("noise_program.py")["start"]
 
 

@@ -28,6 +28,7 @@ from p2pfl.app.course.model_inputs import read_inputs
 from tests.end_to_end.process import Running, launch, node, places
 from tests.preloaded import NODE
 from tests.releases.kit import (
+    EIGHTH,
     FIFTH,
     FIRST,
     FOURTH,
@@ -122,11 +123,11 @@ class TestARunOfHostsThatWereKilled:
         ("release", "sample"),
         [
             *product([FIRST, SECOND], ["elected"]),
-            *product([FOURTH, SEVENTH], ["masked_peers"]),
+            *product([FOURTH, SEVENTH, EIGHTH], ["masked_peers"]),
             (FIFTH, "open_peers"),
             *(full(each, "elected") for each in RELEASES[2:]),
             *(full(each, "masked_peers") for each in (FIFTH, SIXTH)),
-            *(full(each, "open_peers") for each in (FOURTH, SEVENTH)),
+            *(full(each, "open_peers") for each in (FOURTH, SEVENTH, EIGHTH)),
         ],
         ids=lambda value: Path(value).name,
     )
@@ -307,12 +308,12 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
     assert not equal(model(Path("runs/new/model.safetensors")), then)
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH], ids=["6", "7"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH], ids=["6", "7", "8"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
     """Format 6 knows things by their places. Format 7 ignores the order of triples and of a party's rows."""
     monkeypatch.chdir(unpacked("ids", tmp_path, release))
-    if release == SEVENTH:
+    if release != SIXTH:
         for file in (*tmp_path.glob("columns-*.csv"), *tmp_path.glob("triples/*.txt")):
             lines, headers = file.read_text().splitlines(keepends=True), int(file.suffix == ".csv")
             file.write_text("".join(lines[:headers] + lines[headers:][::-1]))
@@ -336,7 +337,7 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH], ids=lambda release: release.name)
+    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH, EIGHTH], ids=lambda each: each.name)
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -360,7 +361,7 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH)])
+    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH), full(EIGHTH)])
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -376,7 +377,7 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH], ids=lambda release: release.name)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

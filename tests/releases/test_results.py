@@ -6,7 +6,7 @@ import polars as pl
 import pytest
 
 from p2pfl.app.runs.summaries import Result
-from tests.releases.kit import LATE_FORMAT_8, p2pfl, unpacked
+from tests.releases.kit import EIGHTH, p2pfl, unpacked
 from tests.releases.test_releases import equal, model, stored
 
 pytestmark = pytest.mark.slow
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
-    monkeypatch.chdir(unpacked("results", tmp_path, LATE_FORMAT_8))
+    monkeypatch.chdir(unpacked("results", tmp_path, EIGHTH))
 
 
 def test_a_host_reads_one_new_row_with_its_own_names_and_spellings():

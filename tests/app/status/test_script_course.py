@@ -16,7 +16,7 @@ from p2pfl.app.status.sentences import add_sentences
 from p2pfl.app.status.stored import read_result, status_of
 from p2pfl.host.status.status import BudgetStatus
 from tests.app.status.kit import sentence
-from tests.releases.kit import FORMAT_8, unpacked
+from tests.releases.kit import EIGHTH, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ HOME = SERVER / "courses/table"
 
 @pytest.fixture(autouse=True)
 def stored(tmp_path, monkeypatch):
-    monkeypatch.chdir(unpacked("topologies", tmp_path, FORMAT_8))
+    monkeypatch.chdir(unpacked("topologies", tmp_path, EIGHTH))
 
 
 def finish(metric: str, bytes_sent: int = 100_000) -> None:
@@ -78,7 +78,7 @@ def test_the_status_names_a_pooled_accuracy():
     assert ": accuracy 0.293 after 2 " in sentence(status)
 
 
-@pytest.mark.parametrize(("bytes_sent", "was_restarted"), [(100_000, False), (20_000, True)])
+@pytest.mark.parametrize(("bytes_sent", "was_restarted"), [(1_000_000, False), (20_000, True)])
 def test_the_report_says_if_its_costs_are_of_the_last_start(bytes_sent, was_restarted, capsys):
     finish("loss", bytes_sent)
     assert main(["report", str(SERVER)]) == 0

@@ -5,23 +5,50 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.node.node import Node
+from p2pfl.rounds.messages import Finish
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["STEERED_END", "Steering", "note_mean", "run_steered", "steering_of"]
+__all__ = ["STEERED_END", "MadeMean", "Steering", "note_mean", "run_steered", "steering_of"]
 
 STEERED_END = "a script has ended its loop"
 
 
-class Steering:
-    """A role without messages. `on_mean` gets a round from 0, the seats in its mean, and the new model."""
+class MadeMean(NamedTuple):
+    """A mean that this node has made."""
 
-    def __init__(self, on_mean: Callable[[int, Collection[int], Tensor], None]) -> None:
+    round: int
+    """Counts from 0."""
+    seats: Collection[int]
+    """The seats whose updates are in the mean. Those with the weight 0 are not."""
+    weight: float
+    """The total weight of these seats, or 0.0 if it is unknown."""
+    params: Tensor
+    """The new model."""
+
+
+async def _begin_at_once(round: int) -> None:
+    """The default of `Steering.before_round`."""
+
+
+class Steering:
+    """A role without messages, which only the nodes in a script's course have. Rounds count from 0."""
+
+    def __init__(self, on_mean: Callable[[MadeMean], Awaitable[None]]) -> None:
         self.on_mean = on_mean
+        """Awaited before the round is committed, so that no model exists without a record of its contributors."""
+        self.before_round: Callable[[int], Awaitable[None]] = _begin_at_once
+        """Awaited at the start of each round. `end_after` cancels it."""
+        self.on_lost: Callable[[int], None] = lambda round: None
+        """Called before a client trains a round again because the sum of that round was lost."""
+        self.patience = 0.0
+        """The shortest wait for a dead or slow site, in seconds. Whoever raises it calls `notify_change`."""
+        self.result: Finish | None = None
+        """The final model. The root server sets it before it sends that model to its clients."""
         self.is_used = False
         """Whether this node's rounds can be ended."""
         self._end = math.inf
@@ -41,6 +68,7 @@ class Steering:
         try:
             async with asyncio.timeout(None) as limit:
                 self._running = round, limit
+                await self.before_round(round)
                 await work()
         except TimeoutError:
             if not limit.expired():
@@ -63,8 +91,8 @@ async def run_steered(node: Node, round: int, run_round: Callable[[Node, int], A
     return True
 
 
-async def note_mean(node: Node, round: int, seats: Collection[int], params: Tensor) -> None:
-    """See Steering."""
+async def note_mean(node: Node, mean: MadeMean) -> None:
+    """See `Steering.on_mean`."""
     if (steering := steering_of(node)) is not None:
-        steering.on_mean(round, seats, params)
+        await steering.on_mean(mean)
         await asyncio.sleep(0)  # lets its news leave before the next round

@@ -39,7 +39,7 @@ from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.rounds.server.wrappers.optimized import optimized
-from p2pfl.rounds.steering import note_mean
+from p2pfl.rounds.steering import MadeMean, note_mean
 from p2pfl.topology.graph import Topology
 
 __all__ = ["HIERARCHICAL", "Edge", "HierarchicalSettings"]
@@ -137,7 +137,7 @@ class Edge(Remembering):
             if collected.mean is None:
                 raise CourseError(collected.failure or "no client of this edge sent an update")
             params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
-            await note_mean(node, round, collected.senders, params)
+            await note_mean(node, MadeMean(round, collected.senders, float(collected.num_examples), params))
         examples = collected.num_examples or collected.count  # a masked sum with equal weights does not count them
         return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
 

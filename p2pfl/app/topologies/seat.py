@@ -12,8 +12,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.options import LocalData, NodeOptions
@@ -38,7 +36,7 @@ from p2pfl.journal.owned import make_owned_folder
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.steering import Steering
+from p2pfl.rounds.steering import MadeMean, Steering
 from p2pfl.sums.exact.contributor import SumRouter
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
@@ -230,7 +228,8 @@ class ScriptSeat:
     def ids_at(self, seats: Collection[int]) -> tuple[str, ...]:
         return tuple(member.id for member in map(self.node.members.last_at, sorted(seats)) if member is not None)
 
-    def _note_mean(self, round: int, seats: Collection[int], params: Tensor) -> None:
+    async def _note_mean(self, mean: MadeMean) -> None:
+        round, seats, _, params = mean
         node, course = self.node, self.course
         if not set(seats) <= set(course.sites):  # those of edge servers
             return

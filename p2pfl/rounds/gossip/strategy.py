@@ -37,7 +37,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.running_statistics import GossipStatistics
 from p2pfl.rounds.server.server import Best
-from p2pfl.rounds.steering import note_mean
+from p2pfl.rounds.steering import MadeMean, note_mean
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology
@@ -253,8 +253,8 @@ class Stepping(Gossiping, ABC):
         if self._settings.is_steered:
             self._steer(metrics, due=due, is_deserted=bool(self._ended) and 2 * (mixture.members - 1) < expected)
         final = bool(self._stopped) or self._round == self._settings.rounds
+        await note_mean(node, MadeMean(round, (self._learner.seat, *heard, *mixture.hidden), 0.0, self.params))
         await self._durable.commit(node, self._round, self.state(), metrics, final=final)
-        await note_mean(node, round, (self._learner.seat, *heard, *mixture.hidden), self.params)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
         if self._stopped:
             node.emit(StoppedEarly(self._round))

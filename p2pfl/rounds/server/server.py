@@ -38,7 +38,7 @@ from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, rescale
 from p2pfl.rounds.server.summed_state import ClientsForgotten, restore_summed
-from p2pfl.rounds.steering import STEERED_END, note_mean, run_steered
+from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered, steering_of
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
@@ -263,8 +263,8 @@ class Leader(ABC):
         if self._end is None and (early := self._best.ended(metrics)):
             self._end = EndReason("early", early)
         self._end = self._end or self._ended()
+        await note_mean(node, MadeMean(round, collected.senders, float(collected.num_examples), self.params))
         await self._commit(node, collected, metrics)
-        await note_mean(node, round, collected.senders, self.params)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:
@@ -416,7 +416,11 @@ class Server(Leader):
             await self._clients.finish(node, Finish(self._round, await self._serve()))
             raise
         self._settle()
-        await self._clients.finish(node, Finish(self._round, await self._serve()))
+        result = Finish(self._round, await self._serve())
+        if reason and (steering := steering_of(node)) is not None:  # the model of a pause is not final
+            steering.result = result
+            node.notify_change()
+        await self._clients.finish(node, result)
         if not reason:
             return  # a pause
         self.require_updates()

@@ -48,6 +48,7 @@ _OF_ROUND = ("spec", "seed", "round", "seat")
 _OFFERED = ("weights", "params", *_OF_ROUND)
 _CORRECTION = "correction"
 _LOSSES = ("loss", "train_loss")
+_LARGEST_COUNT = 1 << 53  # all floats above it are whole, and their sums may not fit the integers of a message
 
 
 class Correction(NamedTuple):
@@ -84,6 +85,12 @@ class ArrayResult(NamedTuple):
     metrics: dict[str, float]  # only finite ones
     steps: int | None = None
     has_broken_loss: bool = False  # whether the function has reported a loss that is not finite
+    fraction: float = 0.0  # a script's weight that is not a whole number; it counts no rows, so `num_examples` is 0
+
+    @property
+    def weight(self) -> float:
+        """The weight of the update in a mean. A whole number is an int."""
+        return self.fraction or self.num_examples
 
     @property
     def loss(self) -> float | None:
@@ -101,8 +108,10 @@ class ArrayFunctions:
         layout: ArrayLayout,
         *,
         corrects: bool = False,
+        takes_floats: bool = True,
     ) -> None:
         """`corrects`: whether `fit` has a parameter `correction`, and applies it.
+        `takes_floats`: whether it may return any weight in place of its number of examples, as a script does.
 
         Raises ConfigError if `fit` has a required parameter that is not offered.
         """
@@ -111,6 +120,7 @@ class ArrayFunctions:
         self.corrects = corrects
         self.observed: Callable[[ArrayJob, ArrayResult], None] = lambda job, result: None
         """Is called after each training that has returned a result."""
+        self._takes_floats = takes_floats
         self._fit, self._score = fit, score
         offered = (*_OFFERED, _CORRECTION) if corrects else _OFFERED
         self._names = () if fit is None else taken("the training function", fit, offered)
@@ -163,14 +173,22 @@ class ArrayFunctions:
         # run_in_executor, because an event loop with a virtual clock waits for it
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
+    def _count_or_fraction(self, weight: Any) -> tuple[int, float]:
+        if not (self._takes_floats and isinstance(weight, float)):
+            return operator.index(weight), 0.0
+        if weight.is_integer() and weight <= _LARGEST_COUNT:
+            return int(weight), 0.0
+        return 0, float(weight)
+
     def _result(self, flat: Floats, found: Any) -> ArrayResult:
         """`flat`: the vector that the function could write to."""
         match found:
             case (trained, num_examples, told, *steps) if len(steps) <= 1:
                 self.layout.write(flat, trained)
                 reported = told if isinstance(told, Mapping) else {"loss": told}
-                result = ArrayResult(flat, operator.index(num_examples), _finite(reported), *steps)
-                has_loss = any(reported.get(name) is not None for name in _LOSSES) and result.num_examples > 0
+                count, fraction = self._count_or_fraction(num_examples)
+                result = ArrayResult(flat, count, _finite(reported), *steps)._replace(fraction=fraction)
+                has_loss = any(reported.get(name) is not None for name in _LOSSES) and result.weight > 0
                 return result._replace(has_broken_loss=has_loss and result.loss is None)
         raise ConfigError(
             f"the training function returned a {type(found).__name__}; return (weights, num_examples, loss)"

@@ -77,7 +77,7 @@ class OwnCompute:
             raise TrainingDiverged
         self.trained(job.round, found)
         steps = Work.of(found.num_examples, spec).steps if found.steps is None else found.steps
-        return FitResult(params, found.num_examples, math.nan if found.loss is None else found.loss, steps)
+        return FitResult(params, found.weight, math.nan if found.loss is None else found.loss, steps)
 
     def _correction(self, job: FitJob) -> Correction | None:
         if job.drift is None and not (self.corrects or job.by_step_length):

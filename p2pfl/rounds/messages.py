@@ -21,7 +21,7 @@ class Update(Message, reveals=Reveals.UPDATE):
 
     round: int
     params: Tensors
-    num_examples: int
+    num_examples: int | float  # only a script's weight can be a float
     loss: float | None  # over the examples seen in training; None if there were none
 
     def __post_init__(self) -> None:
@@ -98,7 +98,7 @@ class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL, task="take the fina
     params: Tensors
 
 
-def _check_count(num_examples: int) -> None:
+def _check_count(num_examples: float) -> None:
     if num_examples < 0:
         raise ImpossibleValue(f"num_examples is {num_examples}; it must not be negative")
 

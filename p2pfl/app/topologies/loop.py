@@ -267,7 +267,6 @@ class CourseLoop:
 
     async def _send(self, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
         """Returns whether the course has still waited for this update."""
-        require(weight % 1 == 0, f"weight is {weight}, but a course counts examples; pass a whole number")
         self._seat.floors.admit_weight(weight)
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
@@ -289,7 +288,7 @@ class CourseLoop:
             self._checks.note_update(asked.weights)
         if asked.answer.done():
             return False
-        asked.answer.set_result((int(weight), steps))
+        asked.answer.set_result((weight, steps))
         self.node.notify_change()
         return True
 

@@ -86,7 +86,7 @@ class CutWatch:
             cause = f"this node's weighted entries reach {excess * clip:.3g}, and are cut to {clip:g}"
             self._tell(node, round, "clip", cause, "leave out course.secagg.clip")
 
-    def examples(self, node: Node, round: int, most: int, count: int) -> None:
+    def examples(self, node: Node, round: int, most: int, count: float) -> None:
         """Check a node's number of examples. `most`: 0 if all updates have the same weight."""
         if 0 < most < count:
             cause = f"this node's {count} examples count as {most}"

@@ -36,6 +36,7 @@ from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
@@ -368,12 +369,13 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         secrecy, members, seats = self._secrecy, len(state.survivors), state.seats
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
         mean = await secrecy.mean(total, members, session, ranges, secrecy.strategy.reference(self._received))
+        weight = round(mean.weight) if steering_of(state.node) is None else mean.weight  # a script's may be a fraction
         senders = sorted(hashes, key=seats.__getitem__)
         contributions = (Contribution(seats[each], each, hashes[each].hex(), 1.0) for each in senders)
         return Collected(
             torch.from_numpy(mean.vector),
             members,
-            round(mean.weight) if secrecy.terms.most_examples else 0,
+            weight if secrecy.terms.most_examples else 0,
             mean.loss,
             tuple(contributions) if self._clients.certify else (),
             metrics={"clipped": mean.clipped},

@@ -211,7 +211,7 @@ class SecAggContext:
             return await on_thread_if(is_slow, _noisy_mean, way, total, clients, session, base)
         return await on_thread_if(is_slow, way.mean, total, clients, ranges, base.numpy())
 
-    def weight(self, num_examples: int) -> float:
+    def weight(self, num_examples: float) -> float:
         """The weight of an update with `num_examples` examples."""
         if isinstance(self.terms.encoding, DistributedGradients):
             return num_examples

@@ -34,10 +34,10 @@ class Totals:
 
     def __init__(self) -> None:
         self._updates = 0
-        self._examples = 0
+        self._examples: float = 0
         self._exact = False  # whether the counts cover all clients, each once
 
-    def take(self, updates: int, examples: int, *, clients: int) -> CohortShare:
+    def take(self, updates: int, examples: float, *, clients: int) -> CohortShare:
         """Count a cohort that sent `updates` updates with `examples` examples together.
 
         `clients`: the number of all clients.
@@ -60,5 +60,7 @@ class Totals:
 
     def resume(self, state: RoleState) -> None:
         """Restore the counts. Runs of older releases have none."""
-        self._updates, self._examples = int(state.get("updates", 0)), int(state.get("examples", 0))
+        self._updates = int(state.get("updates", 0))
+        examples = state.get("examples", 0)
+        self._examples = examples if isinstance(examples, float) else int(examples)  # a script's weights are floats
         self._exact = bool(state.get("exact", False))

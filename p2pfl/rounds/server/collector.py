@@ -22,6 +22,7 @@ from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.memory import is_allocated
 
@@ -34,7 +35,7 @@ class Collected:
 
     mean: Tensor | None
     count: int
-    num_examples: int
+    num_examples: float
     loss: float | None
     contributions: tuple[Contribution, ...] = ()  # by seat, if rounds are certified
     discount: float = 1.0  # the share of their weight that the updates have kept together
@@ -62,7 +63,7 @@ class UpdateCollector:
         self._node = node
         self._clients = clients
         self._diagnosis = diagnosis
-        self._losses: list[tuple[float | None, int]] = []
+        self._losses: list[tuple[float | None, float]] = []
         self._contributions: list[Contribution] = []
         self._seats: set[int] = set()
         self._weight, self._undiscounted = 0.0, 0.0
@@ -96,6 +97,8 @@ class UpdateCollector:
         seat, peer_id = (learner.seat, self._node.id) if peer is None else (seat_of(peer), peer.id)
         if update.round != round:
             raise RemoteProtocolError(f"received an update of round {update.round + 1}")
+        if isinstance(update.num_examples, float) and steering_of(self._node) is None:
+            raise RemoteProtocolError(f"the update claims {update.num_examples} examples, which is not an integer")
         if update.num_examples > rules.most_examples:
             raise RemoteProtocolError(
                 f"the update claims {update.num_examples} examples; course.most_examples is {rules.most_examples}"

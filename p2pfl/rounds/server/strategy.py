@@ -47,7 +47,7 @@ class Trained(NamedTuple):
     """A client's update: a vector of the parts that are sent up, and the results of the training."""
 
     vector: Tensor
-    num_examples: int
+    num_examples: float
     loss: float
 
 

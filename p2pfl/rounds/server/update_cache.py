@@ -152,4 +152,6 @@ class UpdateCache:
 
     def _as_message(self, kept: State) -> Update:
         loss = float(kept["loss"]) if "loss" in kept else None
-        return Update(int(kept["round"]), self._unpack(kept), int(kept["num_examples"]), loss)
+        saved = kept["num_examples"]
+        weight = saved if isinstance(saved, float) else int(saved)
+        return Update(int(kept["round"]), self._unpack(kept), weight, loss)

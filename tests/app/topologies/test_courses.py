@@ -328,7 +328,6 @@ REFUSALS = [
     (within(lambda group: group.start_from(1)), STAR, "start_from"),
     (within(lambda group: group.sum(np.zeros(20_000))), STAR, "16,384"),
     (within(lambda group: group.sum(np.zeros(1 + (group.index == 2)))), STAR, "differs"),
-    (within(lambda group: loop(group, weight=0.5)), STAR, "weight"),
     (within(lambda group: loop(group, 1 + (group.index == 0))), STAR, "loop has 2 rounds"),
     (within(lambda group: [loop(group), loop(group)]), RING, "one loop"),
 ]

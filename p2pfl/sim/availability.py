@@ -27,7 +27,7 @@ _COLUMNS = ["seat", "seconds", "online"]
 
 @dataclass(frozen=True, slots=True)
 class AvailabilitySpec:
-    """The table [availability] of a course file, used only in simulation. Servers stay online."""
+    """The table [availability] of a course file, used only in simulation. Only a trace takes servers offline."""
 
     online_seconds: float = bounded(0.0, least=0, below=math.inf)
     """Mean duration of a node's online periods; 0: always online."""
@@ -40,7 +40,7 @@ class AvailabilitySpec:
     """Hour of the day at which the simulation begins."""
     trace: str = ""
     """A file with the online periods of nodes: rows `seat,seconds,online` (.csv), or objects with these keys
-    (.jsonl)."""
+    (.jsonl). For a script, the seat is a site's index, or a name such as `server` or `edge-1`."""
     replaced: float = bounded(0.0, least=0, most=1)
     """In an open course among peers: the share of the nodes that are killed for good, one after the other. For each, a
     newcomer joins with the same data."""
@@ -64,15 +64,23 @@ class AvailabilitySpec:
 class Availability:
     """The online periods of all nodes in a world. Those of a seat depend only on the seed, not on other seats."""
 
-    def __init__(self, spec: AvailabilitySpec, seed: int, n: int, coordinators: Container[int] = ()) -> None:
+    def __init__(
+        self,
+        spec: AvailabilitySpec,
+        seed: int,
+        n: int,
+        coordinators: Container[int] = (),
+        named: Mapping[str, int] | None = None,
+    ) -> None:
         """`coordinators`: seats that stay online unless the trace says otherwise.
 
+        `named`: seats other than 0 to n - 1, by the names that a trace uses for them.
         Raises ConfigError for an invalid file.
         """
         self._spec = spec
         self._seed = seed
         self._coordinators = coordinators
-        self._traced = _read(Path(spec.trace), n) if spec.trace else {}
+        self._traced = _read(Path(spec.trace), n, named or {}) if spec.trace else {}
 
     @property
     def quiet_seconds(self) -> float:
@@ -95,6 +103,14 @@ class Availability:
         if seat in self._traced:
             return _as_traced(self._traced[seat])
         return self._drawn(seat) if self.moves(seat) else iter((_FOR_EVER,))
+
+    def uptimes(self, seat: int) -> Iterator[tuple[float, float]]:
+        """The start and the end of each online period of a seat."""
+        since = 0.0
+        for online, until in self.spells(seat):
+            if online:
+                yield since, until
+            since = until
 
     def online(self, seat: int, seconds: float) -> bool:
         """Whether this seat is online at a time."""
@@ -149,12 +165,12 @@ def _as_traced(rows: Sequence[tuple[float, bool]]) -> Iterator[Spell]:
 class _Row(msgspec.Struct, forbid_unknown_fields=True):
     """A row of a trace file: from this time on, the seat is online or offline."""
 
-    seat: int
+    seat: int | str
     seconds: float
     online: bool
 
 
-def _read(path: Path, n: int) -> Mapping[int, _Rows]:
+def _read(path: Path, n: int, named: Mapping[str, int]) -> Mapping[int, _Rows]:
     """Read the rows of each seat. A seat is online before its first row, and keeps the state of its last row."""
     found: defaultdict[int, _Rows] = defaultdict(list)
     try:
@@ -172,13 +188,26 @@ def _read(path: Path, n: int) -> Mapping[int, _Rows]:
         where = f"availability.trace: line {number} of {path}"
         try:
             row = _READERS[path.suffix.lower()](line, columns)
+            seat = _seat_of(row, named)
         except (msgspec.DecodeError, ValueError, TypeError) as error:
             raise ConfigError(
                 f"{where} is {line[:50]!r}; it must have the values {', '.join(_COLUMNS)}: {error}"
             ) from error
-        _check(row, found, n, where)
-        found[row.seat].append((row.seconds, row.online))
+        require(row.seat in named or 0 <= seat < n, f"{where} has seat {seat}; the course has seats 0 to {n - 1}")
+        _check_time(row, found[seat], where)
+        found[seat].append((row.seconds, row.online))
     return dict(found)
+
+
+def _seat_of(row: _Row, named: Mapping[str, int]) -> int:
+    """Raises ValueError for a seat that is neither a number nor a known name."""
+    if isinstance(row.seat, str) and row.seat in named:
+        return named[row.seat]
+    try:
+        return msgspec.convert(row.seat, int, strict=False)
+    except msgspec.ValidationError as error:
+        choices = " or ".join(["a whole number", *named])
+        raise ValueError(f"the seat must be {choices}") from error
 
 
 def _cells(line: str) -> list[str]:
@@ -203,10 +232,9 @@ def _from_json(line: str, columns: Sequence[str]) -> _Row:
 _READERS: Mapping[str, Callable[[str, Sequence[str]], _Row]] = {".csv": _from_csv, ".jsonl": _from_json}
 
 
-def _check(row: _Row, before: Mapping[int, _Rows], n: int, where: str) -> None:
-    require(0 <= row.seat < n, f"{where} has seat {row.seat}; the course has seats 0 to {n - 1}")
+def _check_time(row: _Row, before: _Rows, where: str) -> None:
     require(0 <= row.seconds < math.inf, f"{where} has {row.seconds} seconds; it must be 0 or more, and finite")
-    earlier = before[row.seat][-1][0] if row.seat in before else 0.0
+    earlier = before[-1][0] if before else 0.0
     require(
         row.seconds >= earlier,
         f"{where} has {row.seconds} seconds, less than an earlier line of its seat; sort the lines by time",

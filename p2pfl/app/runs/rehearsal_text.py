@@ -50,6 +50,9 @@ def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     if rehearsal.course:
         sent = f"; the server side sends {size(rehearsal.coordinator_bytes)}"
         yield f"the course is {rehearsal.course}{sent * bool(rehearsal.coordinator_bytes)}"
+    for name, restarts in rehearsal.server_restarts.items():
+        if restarts:
+            yield f"{name} had {counted(restarts, 'restart')}"
     if rehearsal.has_ended and (stuck := [site.name for site in rehearsal.sites if not site.has_ended]):
         yield f"note: the script has not ended at {joined(stuck)}: the others had left before it could"
 

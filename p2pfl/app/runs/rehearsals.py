@@ -79,6 +79,8 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """All that the nodes without a script have sent."""
     costs: dict[int, tuple[float, int]] = {}
     """By the rounds of the last loop, from 1: the virtual time and the bytes of all nodes up to their last results."""
+    server_restarts: dict[str, int] = {}
+    """How often each node without a script has started again after an outage, by name."""
 
     @property
     def sent_bytes(self) -> int:

@@ -47,6 +47,11 @@ class ScriptOutcome:
         return self._rehearsal.sites
 
     @property
+    def server_restarts(self) -> dict[str, int]:
+        """How often the server and each edge server has started again after an outage, by name."""
+        return self._rehearsal.server_restarts
+
+    @property
     def baselines(self) -> dict[str, Baseline]:
         """With `baselines=True`: "alone" and "pooled"."""
         return {each.name: each for each in self._rehearsal.baselines}

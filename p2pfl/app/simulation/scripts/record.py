@@ -46,6 +46,8 @@ class SiteRecord:
     trains_until: float = 0.0
     optimizer_steps: int = 0
     starts: int = 0
+    started_for: set[CourseRun | None] = field(default_factory=set)
+    """A server is started anew for each run of the script, which is no restart. A site has only None."""
     ended_at: float | None = None
     """The virtual time at which its script has come to its end."""
     result: object = None
@@ -67,6 +69,10 @@ class SiteRecord:
     @property
     def name(self) -> str:
         return node_name(self.index)
+
+    @property
+    def restarts(self) -> int:
+        return self.starts - len(self.started_for)
 
 
 class GroupRecord:
@@ -199,7 +205,7 @@ class GroupRecord:
                 sent_bytes=site.sent_bytes,
                 training_seconds=site.training_seconds,
                 counted=counts[site.name],
-                restarts=max(0, site.starts - 1),
+                restarts=site.restarts,
                 has_ended=site.ended_at is not None,
             )
             for site in self.sites

@@ -17,7 +17,8 @@ from p2pfl.capacity import available_cpus
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.placing import check_size
 from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
-from p2pfl.sim.availability import AvailabilitySpec
+from p2pfl.host.launched import coordinator_name
+from p2pfl.sim.availability import Availability, AvailabilitySpec
 from p2pfl.sim.devices import DeviceSpec, speed_of
 from p2pfl.sim.network import NetworkSpec
 
@@ -86,6 +87,14 @@ class ScriptSettings(TopologyChoice):
         if not self.course_settings:
             return []
         return sorted(set(range(CourseShape(self.course_settings).seats)) - set(sites_of(self.course_settings)))
+
+    def outages(self) -> Availability:
+        """The outages of all nodes, by their indexes; see `node_name`. Raises ConfigError for an invalid trace.
+
+        Random outages describe the sites' devices. So, as in a course, a server has only those of a trace.
+        """
+        servers = {coordinator_name(seat): -1 - seat for seat in self.coordinators}
+        return Availability(self.availability, self.seed, self.nodes, servers.values(), servers)
 
     def at_once(self, members: int) -> int:
         """The number of processes that may compute at the same time, among so many."""

@@ -32,7 +32,7 @@ from p2pfl.capacity import thread_share
 from p2pfl.errors import UserError, require_posix
 from p2pfl.group.places.simulated import SIMULATED, SIMULATING
 from p2pfl.journal.disk import Folder
-from p2pfl.sim.availability import Availability, AvailabilitySpec
+from p2pfl.sim.availability import AvailabilitySpec
 from p2pfl.sim.loop import Stalled
 
 __all__ = ["ScriptSimulation"]
@@ -48,7 +48,7 @@ class ScriptSimulation:
         """`progress`: gets the record of a run after each of its means. Raises UserError."""
         if SIMULATED.get() is not None:
             raise UserError("a simulated script calls p2pfl.simulate; move that call to another file or function")
-        Availability(settings.availability, settings.seed, settings.nodes)  # checks a trace before any training
+        settings.outages()  # checks a trace before any training
         self.stop = threading.Event()
         """Any thread may set it. `run` then raises KeyboardInterrupt."""
         self.record = GroupRecord("together", range(settings.nodes), progress)
@@ -153,6 +153,7 @@ class ScriptSimulation:
             course=self._course_words(),
             coordinator_bytes=sum(node.sent_bytes for node in record.coordinators),
             costs=record.costs,
+            server_restarts={node.name: node.restarts for node in record.coordinators},
         )
 
     def _course_words(self) -> str:

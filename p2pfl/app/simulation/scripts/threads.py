@@ -99,7 +99,7 @@ class _ThreadWorld(ScriptWorld):
     def _kill(self, site: SiteRecord) -> None:
         start = self._running[site]
         start.turns.is_killed = True
-        if start.entries:
+        if start.entries or start.signer.peer_id in self._network.names.running:  # a server has a node, but no entry
             self._network.kill(start.signer.peer_id)
         self._wire.forget(site.name)
 

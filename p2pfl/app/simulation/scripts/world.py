@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
 from contextvars import copy_context
 from typing import Any
 
@@ -13,7 +14,6 @@ from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteReco
 from p2pfl.app.simulation.scripts.turns import ScriptLoop
 from p2pfl.app.simulation.scripts.wiring import SiteNetwork
 from p2pfl.host.status.words import span
-from p2pfl.sim.availability import Availability
 from p2pfl.sim.draws import uniform
 from p2pfl.sim.loop import Stalled
 
@@ -46,12 +46,13 @@ class ScriptWorld(ABC):
         self._plan = plan
         self._record = record
         self._sites = record.sites
-        self._availability = Availability(settings.availability, settings.seed, settings.nodes)
+        self._availability = settings.outages()
         self._wire = SiteNetwork(settings)
         self._is_halted = False
         self._context = copy_context()  # that of no member
         self._failure: asyncio.Future[ScriptFailed] = loop.create_future()
         self._coordinating: dict[CourseRun, list[asyncio.Task[None]]] = {}
+        self._reopening: dict[SiteRecord, asyncio.Task[None]] = {}  # see `_reopen`
         record.coordinators = [] if plan.is_baseline else [SiteRecord(-1 - seat) for seat in settings.coordinators]
         record.on_course = self._start_coordinators
 
@@ -86,6 +87,7 @@ class ScriptWorld(ABC):
         finally:
             self._halt()
             hosts += self._coordinators
+            hosts += self._reopening.values()
             for host in hosts:
                 host.cancel()
             await asyncio.wait(hosts)
@@ -97,24 +99,48 @@ class ScriptWorld(ABC):
         return [task for tasks in self._coordinating.values() for task in tasks if not task.done()]
 
     def _start_coordinators(self, run: CourseRun) -> None:
-        """They have no outages. Those of a script's next run follow when they have ended."""
-
-        async def coordinate(node: SiteRecord, earlier: list[asyncio.Task[None]]) -> None:
-            if earlier:
-                await asyncio.wait(earlier)
-            await self._run_script(node, math.inf, run)
-
         if run not in self._coordinating:
-            nodes = self._record.coordinators
+            earlier = self._coordinators
             self._coordinating[run] = [
-                self._loop.create_task(coordinate(node, self._coordinators), context=self._context.copy())
-                for node in nodes
+                self._loop.create_task(self._coordinate(node, run, earlier), context=self._context.copy())
+                for node in self._record.coordinators
             ]
+
+    async def _coordinate(self, node: SiteRecord, run: CourseRun, earlier: list[asyncio.Task[None]]) -> None:
+        """Run a server whenever its host is up, until it has finished. The script's earlier runs have its address."""
+        if earlier:
+            await asyncio.wait(earlier)
+        if (reopening := self._reopening.get(node)) is not None:
+            reopening.cancel()
+            await asyncio.wait([reopening])
+        uptimes = self._availability.uptimes(node.index)
+        while (until := await self._await_uptime(uptimes)) is not None:
+            if await self._run_script(node, until, run):
+                self._reopening[node] = asyncio.create_task(self._reopen(node, run, uptimes))
+                return
+
+    async def _reopen(self, node: SiteRecord, run: CourseRun, uptimes: Iterator[tuple[float, float]]) -> None:
+        """Start a finished server after each further outage, as its operator would, for sites that missed the end."""
+        while (until := await self._await_uptime(uptimes)) is not None:
+            await self._run_script(node, until, run)
+
+    async def _await_uptime(self, uptimes: Iterator[tuple[float, float]]) -> float | None:
+        """Wait until a host is up. Returns the time of its next outage, or None if it is never started again."""
+        now = self._loop.time()
+        for since, until in uptimes:
+            if self._is_halted:
+                return None
+            if until <= max(since, now):
+                continue
+            if since > now:
+                await asyncio.sleep(since - now)
+            return until
+        return None
 
     async def _await_coordinators(self) -> None:
         """They store the final model after the sites have got it."""
         if self._coordinators and not (self._is_halted or self._loop.interrupted.done()):
-            await asyncio.wait(self._coordinators, timeout=_PARTING_SECONDS)
+            await asyncio.wait(self._coordinators, timeout=_PARTING_SECONDS + self._availability.quiet_seconds)
 
     def _fail(self, failure: ScriptFailed) -> None:
         self._failure.set_result(failure)
@@ -132,7 +158,9 @@ class ScriptWorld(ABC):
         return max([record.progressed_at, *ends]) + patience + _PATIENT_TRAININGS * record.longest_training
 
     def _can_go_on(self) -> bool:
-        """Whether the members that have not ended are a majority."""
+        """Whether a member that starts now has anybody to join: a server, now or after its outage, or a majority."""
+        if self._coordinators or not all(task.done() for task in self._reopening.values()):
+            return True
         return 2 * sum(site.ended_at is None for site in self._sites) > len(self._sites)
 
     def _require_an_end(self) -> None:
@@ -144,23 +172,17 @@ class ScriptWorld(ABC):
 
     async def _host(self, site: SiteRecord) -> None:
         """Run a member's script whenever its host is up, until it has ended."""
-        clock = self._loop.time
-        for is_up, until in self._availability.spells(site.index):
-            if until <= clock():
-                continue
-            if not is_up:
-                if until == math.inf:
-                    return
-                await asyncio.sleep(until - clock())
-                continue
-            is_too_late = clock() > 0 and not self._can_go_on()  # it would wait for the others for ever
-            if is_too_late or await self._run_script(site, until) or self._is_halted:
+        uptimes = self._availability.uptimes(site.index)
+        while (until := await self._await_uptime(uptimes)) is not None:
+            is_too_late = self._loop.time() > 0 and not self._can_go_on()  # it would wait for the others for ever
+            if is_too_late or await self._run_script(site, until):
                 return
 
     async def _run_script(self, site: SiteRecord, until: float, coordinates: CourseRun | None = None) -> bool:
         """Start a script, and kill it at a virtual time. Returns whether it has ended before."""
         now = self._loop.time()
         site.starts += 1
+        site.started_for.add(coordinates)
         life = self._start(site, StartPlan(self._plan, site.index, site.starts, now, coordinates))
         try:
             await asyncio.wait([life], timeout=None if until == math.inf else until - now)

@@ -1,0 +1,124 @@
+"""Judges when a run ends, what each site ends with, and how long the sites wait."""
+
+from itertools import pairwise
+
+import numpy as np
+
+from tests.app.topologies.histories.plan import IDLE_SECONDS, ROUNDS
+from tests.app.topologies.histories.record import Breach, Note, is_close, rounds_in
+
+_NOT_FINAL = r"final model|training ends after|was stopped after"
+_DIAL_SECONDS = 35  # the longest pause between two dials, and a handshake
+
+
+def judge_ends(record):
+    for note in record.of("crash"):
+        yield Breach("crash", note)
+    for site in record.plan.sites:
+        yield from _judge_exit(record, site)
+    yield from _judge_length(record)
+    yield from _judge_final_models(record)
+    yield from _judge_waits(record)
+
+
+def _has_missed_the_end(record, site):
+    """Whether a fault has kept this site away until other sites had left their loops."""
+    plan = record.plan
+    ends = [note.time for note in record.of("final") if note.site != site]
+    for fault in plan.faults:
+        is_hit = site in fault.nodes or fault.kind == "split"
+        back = fault.end + min(_DIAL_SECONDS, fault.end - fault.begin)  # the pauses grow with the outage
+        if is_hit and fault.kind != "cut" and any(time < back for time in ends):
+            return True
+    return False
+
+
+def _is_stranded(record, note):
+    """Whether all other sites have ended by now, apart from those that have missed the end like this one."""
+    ended = {each.site for each in record.of("end", "error") if each.time <= note.time and each.site != note.site}
+    return bool(ended) and all(_has_missed_the_end(record, site) for site in record.plan.sites if site not in ended)
+
+
+def _judge_exit(record, site):
+    plan = record.plan
+    if not record.of("end", "error", "waiting", site=site) and not record.of("crash"):
+        yield Breach("never ends", Note(plan.horizon, site, 0, "missing"))
+    for note in record.of("waiting", site=site):
+        if plan.column.servers or not _is_stranded(record, note):  # a server was started again for this site
+            yield Breach("never ends", note)
+        elif not note.text:
+            yield Breach("waits without saying so", note)
+    for note in record.of("error", "refused", site=site):
+        faults = sum(fault.begin <= note.time for fault in plan.faults)
+        is_split = any(fault.kind == "split" and fault.begin <= note.time for fault in plan.faults)  # loses several
+        if faults <= 1 and not (is_split and note.kind == "refused") and not _is_stranded(record, note):
+            yield Breach("error under a single fault", note)
+    for note in record.of("left", site=site):
+        is_early = rounds_in(note.model) < ROUNDS
+        if plan.column.settings and is_early and not plan.faults and not record.was_warned(note, r"finish\(\)"):
+            yield Breach("a site that leaves is not told of finish()", note)
+
+
+def _judge_length(record):
+    plan = record.plan
+    last = max(record.of("final"), key=lambda note: rounds_in(note.model), default=None)
+    if last is None:
+        return
+    rounds = rounds_in(last.model)
+    if rounds < min((rounds_in(note.model) for note in record.of("break", "finish")), default=ROUNDS):
+        yield Breach("the run ends early", last)
+    most = ROUNDS
+    if not plan.faults and len(plan.stoppers) == len(plan.sites):
+        most = plan.stop_after
+    elif not (plan.faults and (plan.column.is_gossip or plan.column.samples)):  # there, the others may be far ahead
+        # The others may complete the round that they have begun.
+        for note in record.of("finished"):
+            known = max(rounds_in(each.model) for each in record.of("mean") if each.time <= note.time)
+            most = min(most, known + 1)
+    if rounds > most:
+        yield Breach("the run goes on after its end", last)
+
+
+def _judge_final_models(record):
+    column = record.plan.column
+    most = max((rounds_in(note.model) for note in record.of("mean", "final")), default=0)
+    finals = [note for note in record.of("final") if _is_called_final(record, note)]
+    for note in finals:
+        if column.is_gossip and column.is_masked:  # agreeing on one model would show what the masks hide
+            is_final = rounds_in(note.model) >= min(most, record.plan.stop_after)
+        elif column.is_gossip:
+            is_final = is_close(note.model, finals[0].model)
+        else:
+            is_final = rounds_in(note.model) == most  # means.py compares the numbers
+        if not is_final:
+            yield Breach("ends without the final model or a reason", note)
+
+
+def _is_called_final(record, note):
+    """False if the site has left by its own `break`, or was told why it lacks the final model."""
+    if record.of("break", site=note.site, start=note.start):
+        return False
+    if not record.plan.faults:
+        return True
+    since = record.of("start", "trained", site=note.site, start=note.start)[-1].time
+    return not record.was_warned(note, _NOT_FINAL, since)
+
+
+def _judge_waits(record):
+    progress = record.of("start", "mean", "pooled", "refused", "final", "end")
+    for before, note in pairwise(progress):
+        idle = sum(_can_go_on(record, time) for time in np.arange(before.time, note.time))
+        if idle > IDLE_SECONDS and not _is_stranded(record, note):
+            yield Breach("long idle wait", note, f"nothing since {before.time:.2f}")
+
+
+def _can_go_on(record, time):
+    """Whether all nodes are up, or the only fault is a dead site that the rounds can do without."""
+    plan = record.plan
+    if not any(fault.begin <= time < fault.end for fault in plan.faults):
+        return True
+    fault, *others = plan.faults
+    if others or fault.kind != "kill" or fault.nodes[0] not in plan.sites or plan.column.has_fixed_size:
+        return False
+    has_begun = any(note.time < fault.begin for note in record.of("mean"))
+    return has_begun and not any(note.time <= time for note in record.of("final"))

@@ -35,6 +35,8 @@ class Asking(ABC, Generic[ReplyT]):
     """Peers that have neither replied nor failed."""
     call: str = ""
     """The kind of the requests, by which peers have paces; empty if these peers have none."""
+    may_grow = False
+    """Whether peers may enter `waiting` later, or leave it for a while."""
 
     @abstractmethod
     async def __aenter__(self) -> Replies[ReplyT]: ...
@@ -129,11 +131,15 @@ class Replies(Asking[ReplyT]):
         if self._more is not None and not self._more.done():
             raise UserError("two loops read the same replies; read them in one loop, and start a task for each reply")
         while not self._arrived:
-            if not self.waiting or self._over:
+            if not self._expects_more or self._over:
                 raise StopAsyncIteration
             self._more = asyncio.get_running_loop().create_future()
             await patiently(self._more)
         return self._arrived.popleft()
+
+    @property
+    def _expects_more(self) -> bool:
+        return bool(self.waiting)
 
     def leave_open(self, peer: Peer) -> asyncio.Future[None]:
         """Let a request outlast the block. The future ends with its reply, which is dropped.
@@ -234,6 +240,9 @@ class Replies(Asking[ReplyT]):
         else:
             self._arrived.append((peer, cast("ReplyT", result)))
             self.arrived_at[peer] = asyncio.get_running_loop().time()
+        self._wake()
+
+    def _wake(self) -> None:
         if self._more is not None and not self._more.done():
             self._more.set_result(None)
 

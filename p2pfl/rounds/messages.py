@@ -27,6 +27,16 @@ class Update(Message, reveals=Reveals.UPDATE):
     def __post_init__(self) -> None:
         _check_count(self.num_examples)
 
+    @classmethod
+    def abstention(cls, round: int) -> Update:
+        """The answer of a site whose script has given the weight 0. It has no model."""
+        return cls(round, Tensors((), ()), 0, None)
+
+    @property
+    def abstains(self) -> bool:
+        """Whether this is an `abstention`."""
+        return not self.num_examples and not self.params.schema
+
 
 class Train(Request[Update], reveals=Reveals.COMMON_MODEL, task="finish training"):
     """Train on your examples, starting from this model. Rounds count from 0."""

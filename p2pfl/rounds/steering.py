@@ -47,6 +47,8 @@ class Steering:
         """Called before a client trains a round again because the sum of that round was lost."""
         self.patience = 0.0
         """The shortest wait for a dead or slow site, in seconds. Whoever raises it calls `notify_change`."""
+        self.lifted_limits: Collection[str] = ()
+        """The settings of [course] that have no effect; see `ScriptCourse.lifted_limits`."""
         self.result: Finish | None = None
         """The final model. The root server sets it before it sends that model to its clients."""
         self.is_used = False

@@ -12,12 +12,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import CourseError, LinkClosed, require
 from p2pfl.journal.journal import Journal
+from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
@@ -33,16 +35,22 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Evaluate, Finish, Finished, Score, Train, Update, UpdateLate, number
 from p2pfl.rounds.requirement import UNSET, Requirement, only
 from p2pfl.rounds.server.aggregation import MakeAggregation, PlainAggregation
+from p2pfl.rounds.server.attempts import RoundAttempts
 from p2pfl.rounds.server.client import Trainer, duties_of
 from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
-from p2pfl.rounds.server.strategy import Strategy, averaging
+from p2pfl.rounds.server.strategy import Averaging, Strategy, averaging
+from p2pfl.rounds.server.update_cache import UPDATE, UpdateCache
 from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.rounds.steering import MadeMean, note_mean
 from p2pfl.topology.graph import Topology
+from p2pfl.wire.tensor import Tensors
 
 __all__ = ["HIERARCHICAL", "Edge", "HierarchicalSettings"]
+
+_NO_UPDATE = "no client of this edge sent an update"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +76,31 @@ _Level = tuple[Strategy | None, MakeAggregation]
 """The strategy of an edge with those below it, unless that is plain averaging, and the way it adds their updates."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """How far an edge has come with one request of its server."""
+
+    round: int  # the last one that its clients have ended
+    params: Tensor
+    weight: float = 0  # of the last mean; 0 if there was none
+    loss: float | None = None
+
+    def state(self) -> RoleState:
+        loss = {} if self.loss is None else {"loss": self.loss}
+        return {"round": self.round, "vector": self.params, "num_examples": self.weight, **loss}
+
+    @classmethod
+    def stored(cls, state: RoleState) -> _Progress:
+        loss = float(state["loss"]) if "loss" in state else None
+        return cls(int(state["round"]), as_tensor(state["vector"]), float(state["num_examples"]), loss)
+
+
 class Edge(Remembering):
-    """An edge server: a client of its server, and the server of its own clients. It remembers only the result."""
+    """An edge server: a client of its server, and the server of its own clients.
+
+    It remembers the result. In a script's course it also saves each mean, and works on while its server is away, since
+    a script cannot take back a round that it has trained.
+    """
 
     def __init__(
         self,
@@ -94,16 +125,26 @@ class Edge(Remembering):
         self._ready = asyncio.Event()
         self._over = asyncio.Event()
         self._passed_on = asyncio.Event()  # our clients have received the result
+        self._owed = UpdateCache(RoundStore(None), lambda _: {}, lambda _: Tensors((), ()))  # `_Progress` is saved
+        self._working = asyncio.Lock()  # cancelled work must have ended before the next uses the aggregation
+        self._saved_key = ""  # of the request whose progress is in the journal
+        self._warned_round = -1
 
     async def run(self, node: Node) -> None:
         node.agree(self._learner.schema, *self._clients.strategy.down.schemas, *self._clients.strategy.up.schemas)
-        if self._over.is_set():
+        self._clients.follow_script(node)
+        if self._clients.sites is not None:
+            self._saved_key = str((await self._saved()).get("key", ""))
+        if self._over.is_set() or self._saved_key:
             await self._clients.reassemble(node)
         else:
-            await self._clients.assemble(node, len(self._clients.seats))
+            await self._clients.begin(node)
         self._ready.set()
-        with node.waiting("the end of the course", kind="end"):
-            await self._over.wait()
+        try:
+            with node.waiting("the end of the course", kind="end"):
+                await self._over.wait()
+        finally:
+            self._owed.close()
         try:
             await self._clients.finish(node, Finish(self._rounds, await self._learner.encoded(self.params)))
         finally:
@@ -124,22 +165,91 @@ class Edge(Remembering):
     async def train(self, request: Train, peer: Peer) -> Update:
         node = await self._obey(peer)
         params: Tensor = await self._learner.decoded(request.params)
-        central, down = self._clients.strategy.central(), self._clients.strategy.down
-        for edge_round in range(self._edge_rounds):
-            round = request.round * self._edge_rounds + edge_round
-            cohort = await self._clients.cohort(node, round, self._learner.seat)
-            sent = await offload(len(params), central.broadcast, params, round)
-            step = Train(round, await offload(len(params), down.tensors, sent))
+        if self._clients.sites is None:
+            return await self._run_rounds(node, request.round, params)
+        key = f"{request.round}/{await self._learner.digest(params)}"
+        work = partial(self._run_script_rounds, node, request.round, params, key)
+        update = await self._owed.update(node, key, work, outlasts_request=True)
+        if update.abstains:  # when the server asks again, a site may have returned
+            self._owed.forget()
+        return update
+
+    async def _run_rounds(self, node: Node, outer_round: int, params: Tensor) -> Update:
+        progress = _Progress(outer_round * self._edge_rounds - 1, params)
+        central = self._clients.strategy.central()
+        for _ in range(self._edge_rounds):
+            cohort = await self._clients.cohort(node, progress.round + 1, self._learner.seat)
+            step = await self._request(central, progress)
             collected = await self._aggregation.collect(node, cohort, step)
             while collected.must_repeat:
-                cohort = await self._clients.cohort(node, round, self._learner.seat)
+                cohort = await self._clients.cohort(node, step.round, self._learner.seat)
                 collected = await self._aggregation.collect(node, cohort, step)
             if collected.mean is None:
-                raise CourseError(collected.failure or "no client of this edge sent an update")
-            params = await offload(len(params), central.absorb, params, collected.mean, 1.0, round)
-            await note_mean(node, MadeMean(round, collected.senders, float(collected.num_examples), params))
-        examples = collected.num_examples or collected.count  # a masked sum with equal weights does not count them
-        return Update(request.round, await self._learner.encoded(params), examples, number(collected.loss))
+                raise CourseError(collected.failure or _NO_UPDATE)
+            progress = await _advanced(central, progress, collected)
+        return await self._answer(outer_round, progress)
+
+    async def _run_script_rounds(self, node: Node, outer_round: int, params: Tensor, key: str) -> Update:
+        """A round without a mean keeps the model, so that these sites stay in step with those of other edges."""
+        async with self._working:
+            progress = _Progress(outer_round * self._edge_rounds - 1, params)
+            last = progress.round + self._edge_rounds
+            if key == self._saved_key and (saved := await self._saved()).get("key") == key:
+                progress = _Progress.stored(saved)
+            central = self._clients.strategy.central()
+            while progress.round < last:
+                collected = await self._collect_from_sites(node, await self._request(central, progress))
+                progress = await _advanced(central, progress, collected)
+                mean = MadeMean(progress.round, collected.senders, float(collected.num_examples), progress.params)
+                await note_mean(node, mean)
+                if progress.round == last and not progress.weight:  # not saved, so that this round can be tried again
+                    return Update.abstention(outer_round)
+                self._saved_key = key
+                await self._durable.keep(node, UPDATE, {"key": key, **progress.state()})
+            return await self._answer(outer_round, progress)
+
+    async def _collect_from_sites(self, node: Node, step: Train) -> Collected:
+        """Try a round until it has a mean, or too few sites are left. Raises CourseError if it is hopeless."""
+        clients, round = self._clients, step.round
+        attempts = RoundAttempts(clients, self._aggregation.fewest)
+        cohort = await clients.cohort(node, round, self._learner.seat)
+        while (collected := await self._aggregation.collect(node, cohort, step)).mean is None:
+            if not node.is_running:  # its sites only seem to be gone, and the round must stay open for a restart
+                raise LinkClosed("this node has stopped")
+            attempts.demanded = self._aggregation.demanded
+            if not collected.must_repeat and attempts.lacks_sites():
+                self._warn_of_dropped_updates(node, round, collected)
+                break
+            if self._aggregation.dead_end:
+                raise CourseError(self._aggregation.dead_end)
+            if not await attempts.go_on(
+                node, round, clients.seats_in(cohort), collected, _announce, is_first=not round
+            ):
+                raise CourseError(collected.failure or _NO_UPDATE)
+            cohort = await attempts.cohort(node, round)
+        return collected
+
+    def _warn_of_dropped_updates(self, node: Node, round: int, collected: Collected) -> None:
+        sites = self._clients.sites
+        if sites is not None and sites.trained and round != self._warned_round:
+            self._warned_round = round
+            reason = collected.failure or "too few sites are left"
+            node.emit(AggregationFailed(round + 1, f"the updates of this edge's sites are left out, since {reason}"))
+
+    async def _saved(self) -> RoleState:
+        """The saved progress with its key; empty if there is none."""
+        if self._durable.journal is None:
+            return {}
+        return await offload(len(self.params), self._durable.journal.kept, UPDATE) or {}
+
+    async def _request(self, central: Averaging, progress: _Progress) -> Train:
+        """The request of the next round."""
+        round = progress.round + 1
+        sent = await offload(len(progress.params), central.broadcast, progress.params, round)
+        return Train(round, await offload(len(progress.params), self._clients.strategy.down.tensors, sent))
+
+    async def _answer(self, outer_round: int, progress: _Progress) -> Update:
+        return Update(outer_round, await self._learner.encoded(progress.params), progress.weight, progress.loss)
 
     @Evaluate.handler
     async def evaluate(self, request: Evaluate, peer: Peer) -> Score:
@@ -164,6 +274,20 @@ class Edge(Remembering):
     def _end(self, params: Tensor, rounds: int) -> None:
         self.params, self._rounds = params, rounds
         self._over.set()
+
+
+async def _advanced(central: Averaging, progress: _Progress, collected: Collected) -> _Progress:
+    """The progress after one more round."""
+    round = progress.round + 1
+    if collected.mean is None:
+        return replace(progress, round=round)
+    params = await offload(len(progress.params), central.absorb, progress.params, collected.mean, 1.0, round)
+    weight = collected.num_examples or collected.count  # a masked sum with equal weights does not count examples
+    return _Progress(round, params, weight, number(collected.loss))
+
+
+async def _announce(node: Node, retry: Event) -> None:
+    node.emit(retry)
 
 
 def _roles_of(context: SeatContext) -> tuple[object, ...]:

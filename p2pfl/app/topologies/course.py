@@ -90,6 +90,18 @@ class ScriptCourse:
         return self.shape.settings.weights == "equal" and "weights" not in self._given["course"]
 
     @property
+    def lifted_limits(self) -> list[str]:
+        """The settings whose defaults would ban a site or cut its weight, unless the user has given them.
+
+        The course keeps these defaults, since the hashes of stored runs cover them.
+        """
+        given = self._given["course"]
+        chosen = set(given)
+        if given.get("secagg", {}).get("most_examples"):
+            chosen.add("most_examples")
+        return [name for name in ("exclude_after", "most_examples") if name not in chosen]
+
+    @property
     def scales_changes(self) -> bool:
         """Whether a site makes up for that by scaling its change. Noise and robust rules rely on equal sites."""
         shape = self.shape

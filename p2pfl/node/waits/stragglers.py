@@ -125,11 +125,12 @@ class StragglerWatch:
         asked = len(asking.waiting) + len(asking.failed)
 
         def look() -> None:
-            answered = asked - len(asking.waiting) - len(asking.failed) + self._has_own_answer
-            if not (waiting := self.waiting(asking)):
+            answered = len(self._arrived_at) if asking.may_grow else asked - len(asking.waiting) - len(asking.failed)
+            waiting = self.waiting(asking)
+            if not waiting and not asking.may_grow:
                 excuse.close()  # all that is left is this node's own work on the answers
                 return
-            self.look(answered, waiting)
+            self.look(answered + self._has_own_answer, waiting)
             if not self.is_over:
                 assert self._timer is not None
                 self._timer.set(self.next_look - loop.time(), self._deadline)

@@ -22,12 +22,13 @@ from p2pfl.rounds.messages import Evaluate, Score, Train, Update
 from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
-from p2pfl.rounds.secure.messages import AddMetrics, Enlist, EvaluateHidden, Keys
+from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.pledged_update import PledgedUpdate
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
@@ -148,7 +149,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     # -- the stages of a session -----------------------------------------------------------------------------------
 
     @Enlist.handler
-    async def enlist(self, request: Enlist, peer: Peer) -> Keys:
+    async def enlist(self, request: Enlist, peer: Peer) -> Keys | Abstention:
         await self.obey(peer)
         self._duties.check_training(request.round)
         node, strategy = peer.node, self._secrecy.strategy
@@ -163,6 +164,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._free_pledge(request.round)
         update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
         self._last_request = Train(request.round, params) if self._duties.endless else None
+        if update.abstains:
+            return Abstention(b"", "")
         floors = await self._floors_with(peer, request.round)
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
@@ -222,7 +225,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
         signer = signer_of(server.node)
-        client, weight = self.client_type(session, signer, floors), self._secrecy.weight(update.num_examples)
+        client = self.client_type(session, signer, floors)
+        steering = steering_of(server.node)
+        is_cut = steering is None or "most_examples" not in steering.lifted_limits
+        weight = self._secrecy.weight(update.num_examples, is_cut=is_cut)
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
         vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors)
@@ -232,7 +238,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         if isinstance(encoding := self._secrecy.way, UpdateEncoding):  # with noise, clipping is intended
             if encoding.narrow:
                 vector.lasting = self._lasting = self._lasting or self._secrecy.seed(signer)
-            self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
+            if is_cut:
+                self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
                 self._cuts.loss(server.node, session.round, encoding.most_loss, update.loss)
 

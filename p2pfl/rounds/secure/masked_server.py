@@ -7,9 +7,10 @@ new keys; see server/attempts.py. There is no other way to get an update.
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
@@ -29,14 +30,13 @@ from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
 from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
-from p2pfl.rounds.secure.messages import Enlist, Keys
+from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext
 from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
-from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
@@ -57,6 +57,7 @@ _LEAST_SHIFT = 1e-4  # the largest absolute change, for a tensor that is all 0
 _HAS_REVEALED = "it has already helped to reveal a sum from this model"
 _IGNORES_MODEL = "its update equals one that it has sent from another model"
 _SHIFTS_IN_VAIN = 12  # attempts in a row; rounding alone can make an update differ, but then it soon does
+_PATIENT_RETRIES = 3  # as among peers; a site that dies in every attempt must not hold up the others for ever
 _Take = Callable[[Peer, ReplyT], Awaitable[None]]
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 
@@ -102,6 +103,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._shifts_in_vain = 0  # attempts in a row that have failed because of such clients
         self._shortage = ""  # why this round needs more peers than are there, if it does
         self._received = torch.empty(0)  # the server's model, as clients would receive it
+        self._cohorts: weakref.WeakKeyDictionary[SumSession[AggregatorT], Cohort] = weakref.WeakKeyDictionary()
+        self._round = -1
+        self._patient_retries = 0  # of that round
 
     async def collect(
         self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None
@@ -112,6 +116,10 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         """
         assert diagnosis is None, "single updates are hidden, so they cannot be diagnosed"
         node.agree(self._secrecy.schema)
+        if self._clients.sites is not None and request.round != self._round:
+            self._round = request.round
+            self._patient_retries = 0
+            self._spent_models = 0  # an edge that has given up a round gets a new model, which needs no shift
         down = self._secrecy.strategy.down
         self._received = await offload(down.numel, down.vector, request.params)
         try:
@@ -213,6 +221,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             Cohort(
                 tuple(peer for peer, seat in zip(cohort.peers, asked, strict=True) if group.get(seat) == number),
                 cohort.own and group[self._learner.seat] == number,
+                absent=tuple(seat for seat in cohort.absent if group[seat] == number),
             )
             for number in range(many)
         ]
@@ -276,6 +285,27 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         wanted = enough or len(requests)
         await self._clients.gather(asking, node, round, lambda peer, reply, _: take(peer, reply), wanted, first)
 
+    async def _enlist_sites(
+        self, state: SumSession[AggregatorT], cohort: Cohort, enlist: Enlist, take: _Take[Keys], enough: int
+    ) -> None:
+        """The first stage in a script's course. Sites may enter the session late, or abstain."""
+
+        async def admit(peer: Peer, keys: Keys) -> None:
+            seat = seat_of(peer)
+            if not self._clients.accepts_abstention(seat, abstains=isinstance(keys, Abstention)):
+                state.peers[peer.id] = peer
+                state.seats[peer.id] = seat
+                await take(peer, keys)
+
+        first = None
+        if cohort.own:
+            request = self._clients.to_seat(self._learner.seat, enlist)
+            first = partial(self._ask_own, state.round, state.peers[state.node.id], request, admit)
+        asking = await self._clients.asking_sites(cohort, enlist)
+        await self._clients.gather(
+            asking, state.node, state.round, lambda peer, keys, _: admit(peer, keys), enough, first
+        )
+
     async def _ask_own(self, round: int, own: Peer, request: Request[ReplyT], take: _Take[ReplyT]) -> int:
         """Let the server's own client answer. Returns the number of usable answers."""
         member = self._clients.own
@@ -285,7 +315,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         except (P2pflError, ValueError) as error:
             self._clients.missed_own(own.node, round, error)
             return 0
-        return 1
+        return int(self._learner.seat not in self._clients.abstained)
 
     async def _advertise(self, state: SumSession[AggregatorT], request: Train) -> None:
         """Collect the keys, and set the threshold and the size that the clients need."""
@@ -303,12 +333,16 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             state.aggregator.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
             joined[peer.id] = keys
 
+        cohort = self._cohorts[state]  # it may have absent sites, which are not yet in the session
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
         enough = self._rules.enough(self._clients.total)
         if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
-            enough = enough * len(state.peers) // self._rules.asked(self._clients.total)
-        requests = self._clients.to_each(state.peers.values(), enlist)
-        await self._ask(state.node, state.round, requests, take, min(enough, len(state.peers)))
+            enough = enough * len(cohort) // self._rules.asked(self._clients.total)
+        enough = min(enough, len(cohort))
+        if self._clients.sites is None:
+            await self._ask(state.node, state.round, self._clients.to_each(state.peers.values(), enlist), take, enough)
+        else:
+            await self._enlist_sites(state, cohort, enlist, take, enough)
         have_all_repeated = all(seat_of(peer) in self._repeaters for peer in refusals)
         has_repeats = any(keys.is_repeat for keys in joined.values())
         if refusals and (has_repeats or not joined):  # the others' updates may be in that sum too
@@ -369,7 +403,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         secrecy, members, seats = self._secrecy, len(state.survivors), state.seats
         session, ranges = state.aggregator.session, state.aggregator.roster.ranges
         mean = await secrecy.mean(total, members, session, ranges, secrecy.strategy.reference(self._received))
-        weight = round(mean.weight) if steering_of(state.node) is None else mean.weight  # a script's may be a fraction
+        weight = round(mean.weight) if self._clients.sites is None else mean.weight  # a script's may be a fraction
         senders = sorted(hashes, key=seats.__getitem__)
         contributions = (Contribution(seats[each], each, hashes[each].hex(), 1.0) for each in senders)
         return Collected(
@@ -401,6 +435,8 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         members = self._members(node, cohort)
         state = self.session_type(node, aggregator, members, partial(self._ask, node, request.round))
         state.slicing = self._slicing
+        state.check_survivors = partial(self._check_survivors, aggregator, state.seats)
+        self._cohorts[state] = cohort
         await self._advertise(state, request)
         try:
             total = await state.total()
@@ -411,6 +447,19 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
             self._clients.welcome(node, peer, state.round)
         self.recipe = state.recipe
         return await self._collected(state, total, aggregator.masked)
+
+    async def _check_survivors(
+        self, aggregator: Aggregator, seats: Mapping[str, int], survivors: Collection[Peer]
+    ) -> None:
+        """With patience, raise AggregationAborted if a site was lost, so that the next attempt waits for it."""
+        sites = self._clients.sites
+        if sites is None or not sites.steering.patience:
+            return
+        dropped = {seats[each] for each in aggregator.roster.peers} - set(map(seat_of, survivors))
+        may_retry = self._patient_retries < _PATIENT_RETRIES or math.isinf(sites.steering.patience)
+        if may_retry and dropped & sites.relinked():  # one that has kept its link would fail again
+            self._patient_retries += 1
+            raise AggregationAborted("a site was lost before the sum was unmasked")
 
     def _report_culprits(self, state: MaskedSum) -> None:
         """Name the senders of wrong shares. If they have cost the sum, the next rounds do without them."""

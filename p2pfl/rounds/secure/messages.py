@@ -9,7 +9,7 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["AddMetrics", "Enlist", "EvaluateHidden", "Keys"]
+__all__ = ["Abstention", "AddMetrics", "Enlist", "EvaluateHidden", "Keys"]
 
 
 class Keys(Message, reveals=Reveals.NOTHING):
@@ -30,7 +30,11 @@ class Keys(Message, reveals=Reveals.NOTHING):
     """Only among peers."""
 
 
-class Enlist(Request[Keys], reveals=Reveals.COMMON_MODEL, task="finish training"):
+class Abstention(Keys, reveals=Reveals.NOTHING):
+    """The answer to Enlist of a site whose script has given the weight 0. Its keys are empty."""
+
+
+class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="finish training"):
     """Train from this model, and then take part in a session that adds up the updates. Rounds count from 0."""
 
     session: str

@@ -211,12 +211,14 @@ class SecAggContext:
             return await on_thread_if(is_slow, _noisy_mean, way, total, clients, session, base)
         return await on_thread_if(is_slow, way.mean, total, clients, ranges, base.numpy())
 
-    def weight(self, num_examples: float) -> float:
-        """The weight of an update with `num_examples` examples."""
+    def weight(self, num_examples: float, *, is_cut: bool = True) -> float:
+        """The weight of an update with `num_examples` examples. `is_cut`: whether `most_examples` limits it."""
         if isinstance(self.terms.encoding, DistributedGradients):
             return num_examples
         most = self.terms.most_examples
-        return min(num_examples, most) if most else 1.0
+        if not most:
+            return 1.0
+        return min(num_examples, most) if is_cut else num_examples
 
 
 def _noisy_mean(way: Distributed, total: WordSource, clients: int, session: AggregationSession, base: Tensor) -> Mean:

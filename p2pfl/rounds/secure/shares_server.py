@@ -81,6 +81,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         session, kind = await self._begin(node, request), Adder if self._secrecy.additive else Interpolator
         adder = kind(session, self._secrecy.size, signer_of(node).verifies)
         state = SumSession(node, adder, self._members(node, cohort), partial(self._ask, node, request.round))
+        self._cohorts[state] = cohort
         await self._advertise(state, request)
         await self._split(state)
         state.check_size(len(state.survivors))

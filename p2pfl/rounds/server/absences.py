@@ -140,12 +140,16 @@ class Absences:
         cut_off = sum(peer.lost_at is not None and peer.lost_at > since for peer in self.known.values())
         return 2 * cut_off > available + sum(at > since for at in losses)
 
+    def _awaited_until(self, peer: Peer) -> float:
+        until = self.pace.awaited_until(peer)
+        return until if peer.lost_at is None else max(until, peer.lost_at + self.pace.patience)
+
     async def _rejoined(self, node: Node) -> None:
         """Wait until all clients that were cut off are back, or have been away for too long."""
         loop = asyncio.get_running_loop()
         with node.waiting("nodes that were cut off"):
             while away := [peer for seat, peer in self.known.items() if node.at(seat) is None]:
-                if (until := max(map(self.pace.awaited_until, away))) <= loop.time():
+                if (until := max(map(self._awaited_until, away))) <= loop.time():
                     return
                 await change_by(node, node.changes, until)
                 for peer in away:

@@ -14,7 +14,6 @@ from p2pfl.errors import ComputeError, PrivacySpent, RemoteProtocolError
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.seats import seat_of
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.server.clients import AT_ONCE, Clients, Cohort
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
@@ -63,8 +62,7 @@ class PlainAggregation(Aggregation):
         self, node: Node, cohort: Cohort, request: Train, diagnosis: Diagnosis | None = None
     ) -> Collected:
         clients, round, pulse = self._clients, request.round, Pulse()
-        own = [clients.learner.seat] if cohort.own else []
-        collector = self._collector(node, sorted([*map(seat_of, cohort.peers), *own]), request, diagnosis)
+        collector = self._collector(node, clients.ranks_in(cohort), request, diagnosis)
         sent = replace(request, params=clients.as_sent(request.params))
 
         async def take(peer: Peer, update: Update, seconds: float) -> None:

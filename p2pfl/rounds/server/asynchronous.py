@@ -223,6 +223,7 @@ class AsyncServer(Server, ABC):
     async def _attempt(self, node: Node, round: int, heard: _Heard) -> Collected:
         self._clients.missing.clear()
         await self._clients.absences.outlast(node)
+        self._clients.begin_attempt(round)
         pace, request = self._settings.pace, await self._ask(round)
         until = asyncio.get_running_loop().time() + pace.seconds
         reducer = reducer_of(self._clients, range(pace.goal), request)
@@ -237,7 +238,8 @@ class AsyncServer(Server, ABC):
                 break
             else:
                 until += pace.seconds
-            if pace.eager and collector.reducer.count < pace.goal:
+            has_abstained = answer is not None and answer.seat in self._clients.abstained
+            if (pace.eager or has_abstained) and collector.reducer.count < pace.goal:
                 await self._ask_more(node, request, heard)
         ages = [age for age in heard.values() if age is not None]
         return await collector.collected(**({"staleness": sum(ages) / len(ages)} if ages else {}))
@@ -269,7 +271,7 @@ class AsyncServer(Server, ABC):
             self._at_work.ask(await self._clients.draw(node, request.round, room, len(heard), but=but), request)
 
     async def _take(self, node: Node, collector: UpdateCollector, answer: ClientAnswer, round: int) -> int | None:
-        """Use an answer. Returns its age in versions of the model, or None if it is unusable."""
+        """Use an answer. Returns its age in versions of the model, or None if it adds nothing."""
         age, outcome = round - answer.version, answer.outcome
         try:
             if isinstance(outcome, Exception):
@@ -283,4 +285,4 @@ class AsyncServer(Server, ABC):
             return None
         self._clients.came(node, answer.peer, outcome, answer.seconds)
         await collector.settle()
-        return age
+        return None if outcome.abstains else age

@@ -2,7 +2,8 @@
 
 On hosts the leader waits as long as it takes, because somebody can mend a sick client. It gives a round up only if the
 course itself is at fault: the model has diverged, or no client has ever been able to train. A simulation gives up any
-round after a while, since nobody mends anything there.
+round after a while, since nobody mends anything there. A script's round is never given up because its sites are away or
+abstain: they return in a simulation too, and the program around the course decides when to stop waiting.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import AggregationFailed, Event, Trouble
 from p2pfl.node.node import Node
+from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.rounds.server.clients import Clients, Cohort
 from p2pfl.rounds.server.collector import Collected
+from p2pfl.rounds.server.script_sites import ScriptSites
 from p2pfl.sums.retries import Retries
 from p2pfl.text import some
 
@@ -60,12 +63,16 @@ class RoundAttempts:
         self._clients = clients
         self._fewest = max(fewest, clients.rules.min_clients)
         self._retries: Retries[int] = Retries(_MAX_PAUSE_SECONDS)
+        self.demanded = 0
+        """See `Aggregation.demanded`."""
+        self._excused = 0  # of the retries: those for which a script's sites were away or have abstained
+        self._abstained = 0  # the sites that had abstained before the last attempt
         self._announced: set[Event] = set()
         self._spent: dict[int, str] = {}  # the names of clients without a privacy budget, by seat
 
     async def cohort(self, node: Node, round: int) -> Cohort:
         """The clients of a further attempt."""
-        if not self._retries.count:
+        if not (self._retries.count or self._abstained):
             return await self._clients.cohort(node, round)
         return await self._clients.redraw(node, round, self._retries.count, but=self._retries.left_out)
 
@@ -93,30 +100,88 @@ class RoundAttempts:
         if collected.count:
             self._retries.reset()
             self._announced.clear()
+            self._excused = 0
+            self._abstained = 0
             return False
         missing = self._clients.missing
-        self._retries.note(missing.keys(), set(self._clients.present(node)), self._fewest)
-        if self._retries.count > self._patience(asked, is_first=is_first):
+        abstained = self._clients.abstained
+        has_new_abstentions = len(abstained) > self._abstained
+        self._abstained = len(abstained)
+        if has_new_abstentions and not missing and not self.lacks_sites():
+            return True  # nothing has failed, and others can be drawn
+        sites = self._clients.sites
+        relinked = set() if sites is None else sites.relinked()  # others may wait for these in a pooled call
+        self._retries.note(missing.keys() - relinked, set(self._clients.present(node)) - abstained, self._fewest)
+        if sites is not None and self._is_excused(sites):
+            self._excused += 1
+        if self._retries.count > self._patience(asked - abstained, is_first=is_first):
             if collected.failure:
                 node.emit(AggregationFailed(round + 1, collected.failure))
             return False
         names = some([missing[seat].peer for seat in sorted(missing)])
         reason = (collected.failure or "it has no update") + (f"; missing: {names}" if names else "")
-        event = (RoundHeldUp if self._retries.is_lasting else RoundRetried)(round + 1, reason)
+        is_held_up = self._retries.is_lasting and bool(missing or not abstained)  # the weight 0 is not a failure
+        event = (RoundHeldUp if is_held_up else RoundRetried)(round + 1, reason)
         if event not in self._announced:
             self._announced.add(event)
             await announce(node, event)
-        await self._pause(node, f"{names or 'the cause'} to recover, to try round {round + 1} again")
+        awaited = f"{names or 'the cause'} to recover, to try round {round + 1} again"
+        if sites is None:
+            await self._pause(node, awaited)
+        else:
+            await self._await_sites(sites, round, awaited)
         return True
+
+    @property
+    def _needed(self) -> int:
+        return max(self._fewest, self.demanded)
+
+    def lacks_sites(self) -> bool:
+        """Whether too few of a script's sites can be expected to give an update to a further attempt."""
+        clients = self._clients
+        assert clients.sites is not None, "only a script's course has sites"
+        unable = {seat for seat in clients.seats if not clients.sites.is_expected(seat)}
+        unable |= clients.abstained
+        unable |= {seat for seat, each in clients.missing.items() if each.cause == "late"}
+        if self._retries.is_lasting:
+            unable |= clients.missing.keys() - clients.sites.relinked()
+        return len(set(clients.trainers) - unable) < self._needed
+
+    def _is_excused(self, sites: ScriptSites) -> bool:
+        """Whether sites that were away, or have abstained, may be why an attempt has failed."""
+        clients = self._clients
+        is_any_away = clients.available(sites.node) < clients.total or bool(sites.relinked())
+        is_any_late = any(each.cause == "late" for each in clients.missing.values())
+        return is_any_away or is_any_late or clients.total - len(sites.abstained) < self._needed
 
     def _patience(self, asked: Set[int], *, is_first: bool) -> float:
         """The number of retries after which a round is given up."""
-        causes = [each.cause for each in self._clients.missing.values() if each.cause != "lost"]
+        sites = self._clients.sites
+        missing = self._clients.missing
+        if sites is not None:  # a site that restarts fails the rest of its session, which says nothing about the course
+            relinked = sites.relinked()
+            missing = {seat: each for seat, each in missing.items() if each.cause != "late" and seat not in relinked}
+        causes = [each.cause for each in missing.values() if each.cause != "lost"]
         has_diverged = 2 * causes.count("unusable") > len(asked)
         has_never_worked = is_first and len(causes) >= len(asked)
-        if has_diverged or has_never_worked:
+        if (has_diverged or has_never_worked) and (sites is None or causes):
             return _HOPELESS_RETRIES
-        return _SIMULATED_RETRIES if getattr(asyncio.get_running_loop(), "is_virtual", False) else math.inf
+        is_virtual = getattr(asyncio.get_running_loop(), "is_virtual", False)
+        return _SIMULATED_RETRIES + self._excused if is_virtual else math.inf
+
+    async def _await_sites(self, sites: ScriptSites, round: int, awaited: str) -> None:
+        """The pause in a script's course. A site that returns ends it, since the others may wait for that site."""
+        node, clients = sites.node, self._clients
+        away = [seat for seat in clients.seats if node.at(seat) is None]
+        lacking = min(self._needed - clients.available(node), len(away))
+        seconds: float | None = self._retries.pause
+        if lacking > 0 and not any(map(sites.is_expected, away)) and not clients.rules.min_clients:
+            awaited = missing_seats(node, away, lacking)
+            seconds = None
+        elif sites.abstained and not clients.missing:  # it asks again, since a root sees no restart below an edge
+            awaited = f"more sites with a weight above 0 in round {round + 1}"
+        with node.waiting(awaited):
+            await wait_while(node, lambda: not sites.relinked(), seconds)
 
     async def _pause(self, node: Node, awaited: str) -> None:
         """End a long pause early if a client comes or goes, as one does that is mended by a restart."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -14,10 +14,12 @@ from typing import Any, Protocol
 import numpy.typing as npt
 from torch import Tensor
 
+from p2pfl.compute.around import Watched
 from p2pfl.errors import RemoteProtocolError, TrainingDiverged
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.specs import TESTED
+from p2pfl.learn.training.train import FitResult
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
@@ -30,6 +32,7 @@ from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy, Training, averaging
 from p2pfl.rounds.server.summed_state import SummedState
 from p2pfl.rounds.server.update_cache import UpdateCache
+from p2pfl.rounds.steering import Steering, steering_of
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import Tensors
@@ -55,10 +58,12 @@ class Outbox:
         self._strategy = strategy
         self._summed = SummedState(strategy, self.local)
         self._training_seconds = math.inf  # of the last training, in real time
+        self._last_round = -1  # that a script has trained
         held = durable.journal is not None or self.local.stateful
         self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
             self.resume(below(_LOCAL, kept))
+            self._last_round = int(kept["round"])
 
     def state(self) -> RoleState:
         """The state of the client's half, and what it takes to take back the newest update."""
@@ -77,18 +82,22 @@ class Outbox:
         counted: int | None = None,
         is_elected: bool = False,
         salt: str = "",
+        steering: Steering | None = None,
     ) -> Update:
         """The update of a round, trained from what the server has sent. A repeated request gets the same update.
 
-        `counted`: see Train. `salt`: see Learner.
+        `counted`: see Train. `salt`: see Learner. `steering`: that of the script that trains, if one does.
         """
         down = self._strategy.down
         received = await offload(down.numel, down.vector, params)
+        if steering is None:
+            train = partial(self._train, self._learner, round, received, counted, salt)
+        else:
+            train = partial(self._train_script, steering, round, received, counted, salt)
         if self._owed is None:
-            return await self._train(round, received, counted, salt)
+            return await train()
         key = f"{round}/{await self._learner.digest_of_sent(received, params)}"
-        train = partial(self._train, round, received, counted, salt)
-        return await self._owed.update(node, key, train, is_elected=is_elected)
+        return await self._owed.update(node, key, train, outlasts_request=is_elected or steering is not None)
 
     async def vector(self, update: Update) -> Tensor:
         """An update of this client as a vector. If it is not finite, drop it and raise TrainingDiverged."""
@@ -96,6 +105,7 @@ class Outbox:
             with _own_numbers():
                 return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
         except TrainingDiverged:
+            self._last_round = update.round - 1  # no sum was lost if it trains again
             if self._owed is not None:
                 self._owed.forget()
             raise
@@ -134,10 +144,26 @@ class Outbox:
         if self._owed is not None:
             self._owed.close()
 
-    async def _train(self, round: int, received: Tensor, counted: int | None, salt: str) -> Update:
+    async def _train_script(
+        self, steering: Steering, round: int, received: Tensor, counted: int | None, salt: str
+    ) -> Update:
+        """The weight is read from the trainings themselves, since a strategy with noise reports 1 for all."""
+        weights: list[float] = []
+
+        async def note(done: Sequence[tuple[object, object]]) -> None:
+            weights.extend(result.num_examples for _, result in done if isinstance(result, FitResult))
+
+        if round <= self._last_round:
+            steering.on_lost(round)
+        learner = replace(self._learner, compute=Watched(self._learner.compute, note))
+        update = await self._train(learner, round, received, counted, salt)
+        self._last_round = round
+        return Update.abstention(round) if weights and not any(weights) else update
+
+    async def _train(self, learner: Learner, round: int, received: Tensor, counted: int | None, salt: str) -> Update:
         if self._strategy.summed and counted is not None:
             self._summed.begin(round, counted)
-        learner = self._learner.at(round)
+        learner = learner.at(round)
         if self._training_seconds > _QUICK_SECONDS:
             release_idle()  # the buffers of the last round would lie beside the gradients and activations
         began = time.monotonic()
@@ -326,14 +352,18 @@ class Trainer:
         Raises TrainingDiverged if it is not finite, which no server can check.
         """
         update = await self._clear_update(node, round, params, counted, salt)
-        await self.outbox.vector(update)
+        if not update.abstains:
+            await self.outbox.vector(update)
         return update
 
     async def _clear_update(
         self, node: Node, round: int, params: Tensors, counted: int | None, salt: str = ""
     ) -> Update:
         is_elected = self.elected is not None
-        return await self.outbox.update(node, round, params, counted=counted, is_elected=is_elected, salt=salt)
+        steering = None if is_elected else steering_of(node)
+        return await self.outbox.update(
+            node, round, params, counted=counted, is_elected=is_elected, salt=salt, steering=steering
+        )
 
     async def update(self, node: Node, request: Train, peer: Peer | None = None) -> Update:
         """Answer the server, which is this very node if there is no `peer`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -20,6 +20,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Asking, Calls, Replies
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import missing_seats
+from p2pfl.node.waits.lateness import PATIENT_SECONDS
 from p2pfl.node.waits.pace import Pace, hang_up
 from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.rounds.algorithm import RoleState
@@ -35,8 +36,10 @@ from p2pfl.rounds.server.overdue import OverdueRequests
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.rounds.server.script_sites import ScriptSites, SiteReplies
 from p2pfl.rounds.server.strategy import Strategy, averaging
 from p2pfl.rounds.server.summed_state import Contributors
+from p2pfl.rounds.steering import steering_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
 
@@ -59,9 +62,10 @@ class Cohort:
     peers: tuple[Peer, ...]  # by seat
     own: bool = False  # whether the server also trains in this round
     calls: Calls | None = None  # the links to `peers`, if these are on call and can be asked only once
+    absent: tuple[int, ...] = ()  # the seats of a script's sites that are asked as soon as they can be
 
     def __len__(self) -> int:
-        return len(self.peers) + self.own
+        return len(self.peers) + self.own + len(self.absent)
 
 
 class Clients:
@@ -129,6 +133,37 @@ class Clients:
         """The seconds for which late clients were waited for in vain, by seat. A leader clears it each round."""
         self._reported: dict[int, UpdateMissing] = {}  # their last failures in the round of that cohort
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
+        self.sites: ScriptSites | None = None
+        """Only in a script's course."""
+
+    def follow_script(self, node: Node) -> None:
+        """In a script's course, treat the clients as a group treats its members. Call it before the first round."""
+        if (steering := steering_of(node)) is None:
+            return
+        if "exclude_after" in steering.lifted_limits:
+            self._attendance = Attendance(after=0)
+        if "most_examples" in steering.lifted_limits:
+            self.rules = replace(self.rules, most_examples=math.inf)
+        self.sites = ScriptSites(node, steering, self.seats, self.pace, self.rules.rejoin_seconds)
+        self.overdue.on_free = node.notify_change
+        node.spawn(self.sites.follow())
+
+    @property
+    def _asks_absent(self) -> bool:
+        """Whether every round is for all sites of a script, also for those that are away when it begins."""
+        return self.sites is not None and self.rules.asked(self.total) == self.total
+
+    @property
+    def abstained(self) -> Set[int]:
+        """The sites of a script that have given the weight 0 in the present round."""
+        return frozenset() if self.sites is None else self.sites.abstained
+
+    def accepts_abstention(self, seat: int, *, abstains: bool) -> bool:
+        """Record the answer to a request to train. Returns whether it is an abstention, and the course allows that."""
+        if self.sites is None:
+            return False
+        self.sites.note_answer(seat, abstains=abstains)
+        return abstains
 
     def state(self) -> RoleState:
         """An adaptive deadline, and the clients of an open course. A restarted server gives them time to return."""
@@ -173,6 +208,9 @@ class Clients:
         """Wait for the clients with which a course begins."""
         if self._roll is not None:
             await self._roll.begin(node)
+        elif self.sites is not None and not self.rules.min_clients:
+            # All scripts have reached their loops, so a site that stays away for this long has died since.
+            await self.reassemble(node, PATIENT_SECONDS)
         else:
             least = self.rules.min_clients
             await self.assemble(node, least - (self.own is not None) if least else len(self.seats))
@@ -217,10 +255,10 @@ class Clients:
             await self.absences.wait(node)
             await self.assemble(node, at_least=0)  # notes those that have come
 
-    async def reassemble(self, node: Node) -> None:
-        """Wait for the clients after a restart in the middle of a course, for at most `rejoin_seconds`."""
+    async def reassemble(self, node: Node, seconds: float = 0.0) -> None:
+        """Wait for the clients after a restart, for at most `rejoin_seconds`, or `seconds` if that is longer."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.rules.rejoin_seconds):
+            async with asyncio.timeout(max(seconds, self.rules.rejoin_seconds)):
                 await (self.assemble(node, len(self.seats)) if self._roll is None else node.meet(self.seats))
 
     async def cohort(self, node: Node, round: int, *salt: object, many: int | None = None) -> Cohort:
@@ -232,8 +270,12 @@ class Clients:
         """
         self.missing = {}
         self._reported = {seat: each for seat, each in self._reported.items() if each.round == round + 1}
+        if self._asks_absent and many is None:
+            excluded = {seat for seat in self.trainers if not self._attendance.admits(seat, round)}
+            return await self._all_sites(node, round, excluded, self._free(node))
         while True:
             await self._attend(node)
+            self.begin_attempt(round)
             wanted = self.rules.asked(self.total) if many is None else many
             if cohort := await self.draw(node, round, wanted, *salt):
                 return cohort
@@ -246,14 +288,53 @@ class Clients:
     async def redraw(self, node: Node, round: int, attempt: int, but: Collection[int]) -> Cohort:
         """`cohort` for a round that has failed. It may need excluded clients, but does without `but` if it can."""
         self.missing = {}
-        await self._attend(node)
         there = self._there(node)
+        if self._asks_absent:
+            return await self._all_sites(node, round, but, there)
+        await self._attend(node)
+        self.begin_attempt(round)
         is_derived = self._is_among_peers and self.masked_rating is not None  # see secure/cohort_hosts.py
         salt = () if is_derived else ("again", attempt)
         rng = Random(seed_of(self.learner.seed, "cohort", *salt, round))
         wanted = self.rules.asked(self.total)
-        drawn = self.sampler.draw(self.trainers, lambda seat: there(seat) and seat not in but, wanted, rng)
+        draw = self.sampler.draw if self.sites is None else self._refill
+        drawn = draw(self.trainers, lambda seat: there(seat) and seat not in but, wanted, rng)
         return await self._call(node, drawn) or await self.cohort(node, round)
+
+    def begin_attempt(self, round: int) -> None:
+        """See `ScriptSites.begin_attempt`."""
+        if self.sites is not None:
+            self.sites.begin_attempt(round)
+
+    async def _all_sites(self, node: Node, round: int, but: Collection[int], can_ask: Callable[[int], bool]) -> Cohort:
+        """The cohort of all sites, without `but` if there are others. Those that are away are waited for later."""
+        if not await self.assemble(node, at_least=0) and self.rules.min_clients:
+            await self.absences.outlast(node)
+        self.begin_attempt(round)
+        seats = [seat for seat in self.trainers if seat not in but] or self.trainers
+        cohort = await self._call(node, list(filter(can_ask, seats)))
+        return replace(cohort, absent=tuple(sorted(set(seats) - self.seats_in(cohort))))
+
+    def _refill(self, seats: Sequence[int], admits: Callable[[int], bool], many: int, rng: Random) -> list[int]:
+        """A draw that keeps the scripts that have trained, since they wait for this round's mean."""
+        assert self.sites is not None, "only a script's course refills"
+        answered = self.sites.trained | self.abstained
+        drawn = sorted(filter(admits, self.sites.trained))[:many]
+        if room := many - len(drawn):
+            drawn += self.sampler.draw(seats, lambda seat: admits(seat) and seat not in answered, room, rng)
+        if len(drawn) < many:  # any of them may have been restarted, and give a weight now
+            drawn += sorted(filter(admits, self.abstained))
+        return drawn
+
+    def ranks_in(self, cohort: Cohort) -> list[int]:
+        """The seats of a cohort, in the order in which their updates are added.
+
+        Sites that are no longer expected come last, since all updates behind a missing one wait in memory.
+        """
+        own = [self.learner.seat] if cohort.own else []
+        expected = [] if self.sites is None else list(filter(self.sites.is_expected, cohort.absent))
+        unexpected = [seat for seat in cohort.absent if seat not in expected]
+        return sorted([*map(seat_of, cohort.peers), *own, *expected]) + unexpected
 
     def seats_in(self, cohort: Cohort) -> set[int]:
         """The seats of a cohort, with the server's own if it trains in it."""
@@ -281,7 +362,19 @@ class Clients:
         """The requests to a cohort, not yet sent."""
         if cohort.calls is not None:
             return cohort.calls.ask_all(request)
+        if self.sites is not None and isinstance(request, Train):
+            return await self.asking_sites(cohort, request)
         return await self._addressed(node, cohort.peers, request, self.patience(node))
+
+    async def asking_sites(self, cohort: Cohort, request: Request[ReplyT]) -> Asking[ReplyT]:
+        """The requests to train for the sites of a script, not yet sent."""
+        assert self.sites is not None, "only a script's course has sites"
+        seats = sorted([*map(seat_of, cohort.peers), *cohort.absent])
+        if self.address is None:
+            requests = {seat: self.to_seat(seat, request) for seat in seats}
+        else:
+            requests = dict(await self.address(request, seats))
+        return SiteReplies(self.sites, requests, lambda seat: seat in cohort.absent and seat in self.overdue.by_seat)
 
     def to_each(self, peers: Iterable[Peer], request: RequestT) -> dict[Peer, RequestT]:
         """A request with the field `counted`, such as Train, as each of these clients gets it."""
@@ -320,6 +413,8 @@ class Clients:
 
     def must_repeat(self, node: Node, round: int, updates: int, failed: Mapping[Peer, Exception]) -> bool:
         """Whether a round has lost so many clients that it begins again."""
+        if self._asks_absent and not self.rules.min_clients:  # the round itself has waited out the outage
+            return False
         if updates < self.rules.enough(self.total) and self.absences.spoil(node, updates, failed):
             node.emit(RoundRepeated(round + 1, updates))
             return True
@@ -377,7 +472,7 @@ class Clients:
             except (AggregationAborted, RemoteProtocolError, ValueError) as error:
                 self.missed(node, round, peer, error, clock() - began)
                 return False
-            return True
+            return seat_of(peer) not in self.abstained
 
         self.overdue.withdraw(map(seat_of, asking.waiting), before_round=round)
         watch = self._watch(node, round, asking, enough, asks_itself=first is not None)

@@ -22,7 +22,6 @@ from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import LARGE, seed_of
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.server.clients import Clients
-from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.memory import is_allocated
 
@@ -97,7 +96,11 @@ class UpdateCollector:
         seat, peer_id = (learner.seat, self._node.id) if peer is None else (seat_of(peer), peer.id)
         if update.round != round:
             raise RemoteProtocolError(f"received an update of round {update.round + 1}")
-        if isinstance(update.num_examples, float) and steering_of(self._node) is None:
+        if self._clients.accepts_abstention(seat, abstains=update.abstains):
+            if rank is None:
+                self.reducer.give_up(seat)
+            return
+        if isinstance(update.num_examples, float) and self._clients.sites is None:
             raise RemoteProtocolError(f"the update claims {update.num_examples} examples, which is not an integer")
         if update.num_examples > rules.most_examples:
             raise RemoteProtocolError(

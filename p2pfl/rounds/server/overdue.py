@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,6 +27,8 @@ class OverdueRequests:
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
         self.by_seat: dict[int, _Overdue] = {}
+        self.on_free: Callable[[], None] = lambda: None
+        """Called when a seat has left `by_seat`."""
 
     def add(self, peer: Peer, answer: asyncio.Future[Any], watch: StragglerWatch) -> None:
         """Listen for an answer that `watch` has given up. Cancelling `answer` must withdraw its request."""
@@ -38,6 +40,7 @@ class OverdueRequests:
         def end(_: object) -> None:
             expiry.cancel()
             del self.by_seat[seat]
+            self.on_free()
             if not answer.cancelled() and answer.exception() is None:
                 self._pace.answered_late(peer, watch.round, watch.seconds, watch.call)
 

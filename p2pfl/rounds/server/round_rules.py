@@ -30,7 +30,7 @@ class RoundRules:
     rejoin_seconds: float = 0.0  # time for clients that are cut off to return
     min_clients: int = 0  # a round needs so many linked clients, and at least one
     exclude_after: int = 0  # exclude a client after so many failures in a row; 0: never
-    most_examples: int = 100_000_000  # the most examples that one update may claim
+    most_examples: float = 100_000_000  # the most examples that one update may claim
     by_examples: bool = True  # weight updates by their numbers of examples, or else equally
     unseen: float = 0.0  # the share of the clients that never train
     sampling: SamplerSpec = field(default_factory=SamplerSpec)  # how the cohort is drawn

@@ -178,7 +178,8 @@ class Leader(ABC):
             await self._absorb(collected, round)
             return collected
         if not self._strategy.needs_fixed_total:
-            await self._resize(contributors.members(self._clients.present(node), collected.senders))
+            able = set(self._clients.present(node)) - self._clients.abstained
+            await self._resize(contributors.members(able, collected.senders))
         await self._absorb(collected, round)
         missed = self._clients.missed_turns(node, cohort, collected.senders)
         if gone := contributors.note(round, collected.senders, missed):
@@ -187,6 +188,7 @@ class Leader(ABC):
 
     async def _tries_again(self, node: Node, round: int, asked: Set[int], collected: Collected) -> bool:
         self._attempts.note_spent(collected)
+        self._attempts.demanded = self._aggregation.demanded
         needed = max(self._aggregation.fewest, self._aggregation.demanded)
         if not collected.count and (spent := self._attempts.too_many_spent(needed)):
             self._end = EndReason.spent(round, spent)
@@ -406,6 +408,7 @@ class Server(Leader):
 
     async def _run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
+        self._clients.follow_script(node)
         if self._round:
             await self._clients.reassemble(node)
         else:

@@ -58,11 +58,12 @@ class UpdateCache:
         return found
 
     async def update(
-        self, node: Node, key: str, make: Callable[[], Awaitable[Update]], *, is_elected: bool = False
+        self, node: Node, key: str, make: Callable[[], Awaitable[Update]], *, outlasts_request: bool = False
     ) -> Update:
         """The update with this key, made only once. The key names the round and the model that training starts from.
 
-        `is_elected`: if the server withdraws its request, a successor may still need the work, which is paid for.
+        `outlasts_request`: whether the work goes on if the server withdraws its request. An elected successor may need
+        it, and so may a script's server that is stopped and started again.
         """
         if key != self._key or self._work is None:
             self._drop()
@@ -73,7 +74,7 @@ class UpdateCache:
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError as end:
-            is_still_wanted = LINK_LOST in end.args or is_elected or self._askers.count(work) > 1
+            is_still_wanted = LINK_LOST in end.args or outlasts_request or self._askers.count(work) > 1
             if self._closed or not is_still_wanted:
                 self._drop_if(work)
             raise
@@ -138,7 +139,7 @@ class UpdateCache:
                 return await offload(self._numel, self._as_message, kept)
             del kept  # an older update, which training needs the memory of
         update = await make()
-        if self._durable.journal is not None:
+        if self._durable.journal is not None and not update.abstains:  # a restarted script may give a weight
             self._written = key
             state = await offload(self._numel, self._as_state, key, update)
             self._is_saved = await self._durable.keep(node, UPDATE, state)

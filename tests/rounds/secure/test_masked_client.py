@@ -70,7 +70,9 @@ class Table:
         peer_id = f"seat{seat:07d}"
         lives = len(self.told[seat])
         transport = MemoryNetwork().transport(peer_id, signer=SimulatedSigner(peer_id, str(lives)))
-        node = SimpleNamespace(id=peer_id, emit=self.told[seat].append, transport=transport, expect=lambda spec: None)
+        node = SimpleNamespace(
+            id=peer_id, roles=(), emit=self.told[seat].append, transport=transport, expect=lambda spec: None
+        )
         self.peers[seat] = SimpleNamespace(seat=0, node=node, label="server", id=peer_id)
 
     @property

@@ -8,6 +8,7 @@ from tests.app.topologies.histories.plan import FEWEST_MASKED
 from tests.app.topologies.histories.record import TOLERANCE, Breach, is_close, rounds_in, sites_in
 
 LOST_MEAN = r"mean of round \d+ is lost"
+_SHIFT = 0.05  # after a failed masked sum, a server lets the sites train from a model that is shrunk by up to so much
 
 
 def judge_means(record):
@@ -25,6 +26,8 @@ def judge_means(record):
 
 
 def _judge_global_models(record):
+    plan = record.plan
+    may_shift = plan.faults and plan.column.servers and plan.column.is_masked
     means = {}
     for note in record.of("round", "mean", "final"):
         rounds = rounds_in(note.model)
@@ -33,7 +36,10 @@ def _judge_global_models(record):
         if note.kind == "round" and record.was_warned(note, LOST_MEAN):
             rounds = note.round  # the site has got its own training of this round back
         for number, row in enumerate(note.model[:rounds]):
-            if number not in means:
+            if note.kind == "round" and may_shift:
+                if not np.allclose(row, means.get(number, row), rtol=_SHIFT, atol=TOLERANCE):
+                    yield Breach("two means of one round", note, f"{row} and {means[number]}")
+            elif number not in means:
                 means[number] = row
                 yield from _judge_global_mean(record, note, number)
             elif not is_close(row, means[number]):

@@ -11,7 +11,7 @@ from contextlib import suppress
 import msgspec
 
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.runs.script_folders import run_title
+from p2pfl.app.runs.script_folders import is_course_run, run_title
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
 from p2pfl.app.status.curve import MetricCurve, expected_metric
@@ -19,7 +19,7 @@ from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker
 from p2pfl.app.status.sent import SentRecord
-from p2pfl.app.status.sentences import add_sentences
+from p2pfl.app.status.sentences import add_sentences, waits_sentence
 from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.status.stored import saved_status
 from p2pfl.app.status.troubles import TroubleList
@@ -44,6 +44,7 @@ from p2pfl.wire.packet import Body, Incoming
 __all__ = ["StatusBoard"]
 
 _PAUSE_SECONDS = 1.0  # a longer time between two rounds counts as waiting
+_TOLD_WAIT_SECONDS = 2.0  # shorter waits are the round trips of a healthy run
 
 
 class StatusBoard:
@@ -78,6 +79,7 @@ class StatusBoard:
         """Begin or resume a run."""
         tracker = self.tracker
         tracker.facts, self.folder = facts, folder
+        facts.is_of_script = is_course_run(folder.path)
         tracker.node.add(self._troubles.disks)
         tracker.curve = MetricCurve(is_local=facts.measures_here, of_clients=facts.shape.is_judged_by_clients)
         if facts.peers is not None and not self._simulated:  # a board must not change the traffic of a simulation
@@ -161,20 +163,34 @@ class StatusBoard:
 
     def status(self) -> NodeStatus:
         """The status now."""
-        if self._last is None and self.tracker.reason:
-            return self._status("finished", self.tracker.reason)
-        return self._last or self._status(None, "")
+        status = self._last or self._status("finished" if self.tracker.reason else None, self.tracker.reason)
+        if waits := self._long_waits():
+            return msgspec.structs.replace(status, detail=f"{status.detail} {waits_sentence(waits)}".lstrip())
+        return status
+
+    def _long_waits(self) -> list[str]:
+        """The rounds do not show whom a script's call waits for, and that call may come after the course's end."""
+        node = self.tracker.node
+        if not (self.tracker.facts.is_of_script and node.is_running):
+            return []
+        now = asyncio.get_running_loop().time()
+        return [what for what, since in node.waits(without=("end",)) if now - since >= _TOLD_WAIT_SECONDS]
 
     def _status(self, ended: RunState | None, reason: str) -> NodeStatus:
         tracker, facts, status = self.tracker, self.tracker.facts, self._values()
         done = ended == "finished" or (0 < tracker.round == facts.rounds and not tracker.open and facts.above is None)
         absent = set() if done else set(tracker.absent())
-        gone = [member for member in filter(None, (status.coordinator, *status.members)) if member.seat in absent]
-        for member in filter(None, (status.coordinator, *status.members)) if done else ():
-            member.state = "idle" if member.state == "missing" else member.state  # they leave at the end
+        if not ended:
+            absent |= tracker.dead()
+        everybody = [*filter(None, (status.coordinator, *status.members))]
+        lost = [member for member in everybody if member.seat in absent]
+        gone = [member for member in lost if member.distance == 1]  # a round does not wait for the others
+        for member in everybody:
+            if done and member.state == "missing" and member.seat not in absent:
+                member.state = "idle"  # they leave at the end
         status.state = ended or self._state(status, gone)
         status.ends = status.time if ended else tracker.expected_end() if status.state == "running" else None
-        status.troubles = [] if ended else self._troubles.rows(status, gone)
+        status.troubles = [] if ended else self._troubles.rows(status, lost)
         if status.state == "starting" or (facts.is_open and not ended):
             status.command = self.command
         needs_enough = facts.is_open or facts.shape.settings.is_elected

@@ -46,6 +46,8 @@ class CourseFacts:
     """Only in a course among peers."""
     measures_here: bool = False
     """Whether this peer measures the common model on its own data; see MeasuredLocally."""
+    is_of_script: bool = False
+    """Whether the course serves a `Group`. Its calls need all sites, also between rounds and after the last one."""
 
     @classmethod
     def of_client(cls, tables: Mapping[str, Any], seat: int) -> CourseFacts:

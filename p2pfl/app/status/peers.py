@@ -80,10 +80,15 @@ class MemberTable:
         for seat, member in found.items():
             member.state = self._state(seat, absent=seat in absent)
             member.weight = weights.get(seat, member.weight)
-            if member.state == "training":
+            if member.state in ("training", "sending"):
                 self._add_progress(member, seat, outgoing=False)
         if facts.topology is not None and len(facts.partners) + 1 < facts.seats:
             self._add_distant(found, facts.topology.union.senders)
+        for seat in tracker.dead() & found.keys():  # even if its update of this round has arrived
+            found[seat].state = "missing"
+        for seat in tracker.late.keys() & found.keys():
+            found[seat].slow = True
+            found[seat].note = "late"
         return [found[seat] for seat in sorted(found)]
 
     def turnover(self) -> Turnover | None:
@@ -125,7 +130,9 @@ class MemberTable:
             return "here"
         if absent or seat in tracker.failed:
             return "missing"
-        return "training" if tracker.open and seat in tracker.asked else "idle"
+        if not (tracker.open and seat in tracker.asked):
+            return "idle"
+        return "sending" if seat in tracker.trained else "training"
 
     def _peer(self, seat: int, census: PeerCensus) -> MemberStatus:
         if seat == self._tracker.facts.seat:

@@ -17,10 +17,20 @@ from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.elements import DrawnResult
 from p2pfl.host.status.seat_history import SeatHistory
 from p2pfl.host.status.words import short
-from p2pfl.node.events import CourseEnded, Event, RoundAnswered, RoundAsked, RoundEnded, RoundStarted, UpdateMissing
+from p2pfl.node.events import (
+    CourseEnded,
+    Event,
+    PeerLost,
+    RoundAnswered,
+    RoundAsked,
+    RoundEnded,
+    RoundStarted,
+    UpdateMissing,
+)
 from p2pfl.node.node import Node
 from p2pfl.node.overlay.events import NeighboursChanged
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.pace import PeerPaceChanged
 from p2pfl.rounds.client_events import ClientJoined, ClientLeft
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
@@ -52,7 +62,9 @@ class RoundTracker:
         self.reason = ""  # why the course has ended
         self.asked: set[int] = set()
         self.arrived: set[int] = set()
+        self.trained: set[int] = set()  # with masks, these send their updates only once the others have trained too
         self.failed: set[int] = set()
+        self.late: dict[int, PeerPaceChanged] = {}  # linked seats that do not keep up, in a script's course
         self.through: set[int] = set()  # neighbours that have run all rounds
         self.histories: defaultdict[int, SeatHistory] = defaultdict(SeatHistory)
         self.curve = MetricCurve()
@@ -80,6 +92,31 @@ class RoundTracker:
             return sorted(census.seats - census.alive)
         needed = (seat for seat in self.facts.partners if not node.members.on_call(seat) and seat not in self.through)
         return [seat for seat in needed if node.at(seat) is None]
+
+    def dead(self) -> set[int]:
+        """In a script's course, all seats whose links have ended without a goodbye, also those of distant nodes."""
+        if not self.facts.is_of_script:
+            return set()
+        return set(filter(self._is_dead, range(self.facts.seats)))
+
+    def _is_dead(self, seat: int) -> bool:
+        member = self.node.members.last_at(seat)
+        if member is None or seat == self.facts.seat:
+            return False
+        peer = self.node.peer(member.id)
+        return not peer.connected and peer.lost_at is not None
+
+    def _follow_pace(self, event: Event) -> None:
+        """A seat without a link is missing, and not late."""
+        if not self.facts.is_of_script:
+            return
+        match event:
+            case PeerPaceChanged(seat=int(seat), pace="in time"):
+                self.late.pop(seat, None)
+            case PeerPaceChanged(seat=int(seat)) if self.node.at(seat) is not None:
+                self.late[seat] = event
+            case PeerLost():
+                self.late = {seat: change for seat, change in self.late.items() if self.node.at(seat) is not None}
 
     def _follow_partners(self, event: Event) -> None:
         """Follow the election of a server, and the nodes that come and go in an open course."""
@@ -136,6 +173,7 @@ class RoundTracker:
 
     def push(self, event: Event) -> None:
         """Follow an event of the node."""
+        self._follow_pace(event)
         leads = self.facts.view in ("server", "gossip")
         match event:
             case RoundStarted(round) if leads:
@@ -195,6 +233,9 @@ class RoundTracker:
             self._ask(seat)
             if self.facts.in_step:  # an edge server asks several times in a round
                 self.arrived.discard(seat)
+                self.trained.discard(seat)
+        elif body.tag == "GiveMasked":
+            self.trained.add(seat)
         elif seat != self.facts.above:
             return
         elif body.tag in _UPDATES and self.open:
@@ -218,15 +259,34 @@ class RoundTracker:
         elif seat == facts.above:
             self._obey(content, round)
         elif facts.view != "gossip":
-            if content.tag in _UPDATES and seat in self.asked:
-                self._arrive(seat, content.fields)
+            self._follow_client(seat, content)
         elif content.tag == "Standing" and facts.rounds and said == facts.rounds:
             self.through.add(seat)
-        elif content.buffers and "/" not in content.tag and content.tag != "Pulled" and seat in facts.below:
+        elif seat in facts.below and self._is_model(seat, content):
             if not facts.in_step or round in (None, self.round):
                 self._arrive(seat, {})
             elif round is not None and self.round < round <= self.round + _ROUNDS_AHEAD:
                 self._early[round].add(seat)
+
+    def _follow_client(self, seat: int, content: Incoming) -> None:
+        if seat not in self.asked:
+            return
+        if content.tag == "Masked" and self.facts.is_of_script and seat not in self.trained:
+            return  # its value in one of the script's calls
+        if content.tag in _UPDATES:
+            self._arrive(seat, content.fields)
+        elif content.tag == "Keys" and self.facts.peers is None:  # the answer to Enlist
+            self.trained.add(seat)
+        elif content.tag == "Abstention":  # it has the weight 0, so no update will come
+            self.asked.discard(seat)
+
+    def _is_model(self, seat: int, content: Incoming) -> bool:
+        """Whether a neighbour's message has its model, whatever the algorithm of gossip calls that message."""
+        if not content.buffers or "/" in content.tag or content.tag == "Pulled":
+            return False
+        if self.facts.is_of_script and self.facts.in_step:  # the values in a script's calls have no round
+            return "round" in content.fields or seat in self.trained
+        return True
 
     def _obey(self, content: Incoming, round: int | None) -> None:
         """Follow a message of the server above."""
@@ -255,6 +315,7 @@ class RoundTracker:
         self._starts.append((round, self.started))
         self.asked, self.arrived, self.failed = set(), self._early.pop(round, set()), set()
         self._early = defaultdict(set, {later: seats for later, seats in self._early.items() if later > round})
+        self.trained.clear()
         self._named.clear()
         self._at_work.clear()
         if facts.view == "gossip" and facts.in_step:

@@ -11,7 +11,7 @@ from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.status import MemberStatus, NodeStatus, Phrase
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 
-__all__ = ["add_sentences"]
+__all__ = ["add_sentences", "waits_sentence"]
 
 _NAMED = 2  # missing members that the sentence names
 _DOING = {
@@ -60,6 +60,11 @@ def add_sentences(
         case "stopped":
             where = f"in round {round_of(status.round, status.rounds)}" if status.round else "before the first round"
             status.sentence, status.detail = [Phrase(f"Stopped at {clock(status.time)}, {where}")], reason
+
+
+def waits_sentence(waits: Sequence[str]) -> str:
+    """`waits`: as `Node.waits` words them."""
+    return f"This node waits for {', and for '.join(dict.fromkeys(waits))}."
 
 
 def _among_peers(
@@ -153,6 +158,8 @@ def _presence(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
         return [Phrase(status.round_text)]
     if gone:
         return [*_names(gone, f"{len(gone):,} of {count:,}"), Phrase(f" {_are(len(gone))} missing.")]
+    if late := [member for member in status.members if member.slow]:
+        return [*_names(late, counted(len(late), "node")), Phrase(f" {_are(len(late))} late.")]
     if facts.is_open:
         partners = counted(count, "neighbour" if status.view == "gossip" else "client")
         return [Phrase(f"{partners} {_are(count)} here.") if count else Phrase("This node is alone.", urgent=True)]
@@ -176,8 +183,21 @@ def _progress(status: NodeStatus, facts: CourseFacts, gone: Sequence[MemberStatu
     coming = sum(member.state in ("training", "sending") for member in status.members)
     if gone and status.needed is not None and status.here + coming >= status.needed:
         outlook = f" {status.needed:,} {_are(status.needed)} enough, so the run goes on."
+    if trained := _trained_words(status, facts):
+        return f"{trained}{outlook}"
     have, since = "has" if status.here == 1 else "have", clock(status.round_started or status.time)
     return f"{status.here:,} of {counted(status.expected, facts.noun)} {have} come in since {since}.{outlook}"
+
+
+def _trained_words(status: NodeStatus, facts: CourseFacts) -> str:
+    """Under masks, no update comes in until all have trained, so a count of updates would hide the progress."""
+    trained = sum(member.state == "sending" for member in status.members)
+    training = [member.name for member in status.members if member.state == "training"]
+    if status.here or not (facts.shape.settings.has_secure_sums and trained):
+        return ""
+    have = "has" if trained == 1 else "have"
+    progress = f"{trained:,} of {status.expected:,} {have} trained"
+    return f"{progress}; the masked sum waits for {listed(training)}." if training else f"{progress}."
 
 
 def _need(status: NodeStatus, facts: CourseFacts) -> str:
@@ -199,6 +219,8 @@ def _need(status: NodeStatus, facts: CourseFacts) -> str:
 def _round_text(status: NodeStatus, facts: CourseFacts) -> str:
     if own := next((member for member in status.members if member.own), None):
         return f"This node {_DOING[own.state]}."
+    if trained := _trained_words(status, facts):
+        return trained
     parts = [f"{status.here:,} of {counted(status.expected, facts.noun)} {_are(status.here)} here"]
     for state in ("sending", "training", "missing"):
         if names := [member.name for member in status.members if member.state == state]:

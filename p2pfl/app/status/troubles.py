@@ -54,6 +54,7 @@ class TroubleList:
             rows += [self._gone(member, simulated=status.simulated) for member in lost[:MAX_ROWS]]
             if more := [member.name for member in lost[MAX_ROWS:]]:
                 rows.append(TroubleRow(key="gone", kind="missing", title=f"{len(more):,} more", meaning=listed(more)))
+            rows += [*self._late()][:MAX_ROWS]
             rows += [*self._back(status)][:MAX_ROWS]
         rows += [*_budget(status.privacy.budget), *[*self._disks()][:MAX_ROWS], *self._warnings(status)]
         return sorted(rows, key=lambda row: ("missing", "warning", "over").index(row.kind))
@@ -70,6 +71,17 @@ class TroubleList:
             meaning, advice = loss_words(change.fault, change.loss)
         theirs = () if record is None else record.addresses
         return gone_row(member, meaning, advice, theirs, self._tracker.node.addresses)
+
+    def _late(self) -> Iterator[TroubleRow]:
+        for seat, change in sorted(self._tracker.late.items()):
+            effect = "have had to wait for it" if change.pace == "slow" else "have gone on without it"
+            yield TroubleRow(
+                key=f"late {seat}",
+                kind="warning",
+                title=f"{short(self._tracker.name(seat))} is late",
+                meaning=f"It is connected, but the others {effect}.",
+                advice="See whether its script is slow or hangs.",
+            )
 
     def _back(self, status: NodeStatus) -> Iterator[TroubleRow]:
         for member in filter(None, (status.coordinator, *status.members)):

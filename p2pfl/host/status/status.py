@@ -94,7 +94,7 @@ class MemberStatus(Struct, kw_only=True):
     leads: bool = False
     """Among peers: it is the leader."""
     slow: bool = False
-    """Among peers: the leader waits for its training much longer than for the others."""
+    """Among peers, or in a script's course: it takes much longer than the others."""
     left_out: bool = False
     """Among peers: it is alive, but in none of the latest sums."""
     awaited: bool = False

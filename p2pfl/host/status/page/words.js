@@ -56,9 +56,10 @@ function memberName(member) {
 }
 
 /** Where a member's update is, in a few words. */
-function memberState(status, { state, progress, link, since }) {
+function memberState(status, { state, progress, link, since, slow }) {
   if (state === "missing" && link === "none" && since !== null) return `gone for ${duration(status.time - since)}`;
   if (state === "sending" && progress !== null) return `sending, ${percent(progress)}`;
+  if (slow && state !== "here") return "late";
   if (state === "idle") return status.state === "starting" ? "ready" : "not in this round";
   return state === "unknown" ? "not known" : state;
 }

@@ -41,6 +41,8 @@ def _loop(loop: PooledLoop) -> Iterator[str]:
     unit = unit_of(loop)
     yield grid(["name", *NUMBER_COLUMNS], ([curve.name, *number_cells(curve, unit)] for curve in loop.curves))
     yield paragraph("round.average is the number of members in the mean of the models." * (loop.loop is not None))
+    if loop.models:
+        yield paragraph(f"These numbers and their curves describe {loop.models}.")
     charts = []
     for curve in loop.curves:
         points = [(point.round, point.value) for point in curve.points]

@@ -11,6 +11,7 @@ import msgspec
 from p2pfl.app.report.markup import figure
 from p2pfl.app.runs.method_results import reading_result
 from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import OWN_MODELS
 from p2pfl.app.status.html_page import grid
 from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.learn.evaluation.totals import Quality
@@ -101,5 +102,8 @@ def curves(result: Result) -> str:
     """A chart of each metric by round."""
     lines = (ChartLine(name, result.points(name, lambda row: row["round"]), 0) for name in result.metrics)
     finite = [line for line in lines if any(math.isfinite(value) for _, value in line.points)]
-    charts = "".join(figure(f"{line.name} by round", "", chart(line.name, "round", [line])) for line in finite)
+    notes = dict.fromkeys(result.of_own_models, f"It describes {OWN_MODELS}.")
+    charts = "".join(
+        figure(f"{line.name} by round", notes.get(line.name, ""), chart(line.name, "round", [line])) for line in finite
+    )
     return f'<div class="figures">{charts}</div>' if charts else ""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from p2pfl.group.member.stored_runs import StoredGroupRun
     from p2pfl.group.status.pooled import PooledNumber
 
-__all__ = ["group_runs", "rows_of_history", "the_group_run"]
+__all__ = ["group_runs", "names_in_rounds", "rows_of_history", "the_group_run"]
 
 
 def group_runs(path: Path) -> dict[Path, StoredGroupRun]:
@@ -41,6 +41,11 @@ def the_group_run(path: Path) -> StoredGroupRun:
     runs = group_runs(path)
     require(bool(runs), f"{path} has no run yet; wait until its member has joined one")
     return next(iter(runs.values()))
+
+
+def names_in_rounds(numbers: Sequence[PooledNumber]) -> frozenset[str]:
+    """The names of the numbers that a script has pooled within rounds."""
+    return frozenset(each["name"] for each in numbers if each["loop"]) - {"round.average"}
 
 
 def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from p2pfl.app.runs.rehearsals import Rehearsal
+from p2pfl.app.runs.verdict_lines import OWN_MODELS_NOTE
 from p2pfl.group.status.pooled import MEAN, PooledNumber
 from p2pfl.host.status.words import counted, number, size
 from p2pfl.text import joined, one_line
@@ -66,6 +67,8 @@ def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
         yield from _aligned([("last value", *runs), *rows])
     elif rehearsal.baselines:
         yield "note: the script pools no number to compare; add a call such as group.average({'loss': loss})"
+    if rehearsal.of_own_models:
+        yield f"note: {OWN_MODELS_NOTE}"
     if rehearsal.baselines:
         yield f"together: {rehearsal.rows}"
     for each in rehearsal.baselines:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions
-from p2pfl.app.runs.verdict_lines import HELD_OUT, training_rows_note, verdict_lines
+from p2pfl.app.runs.verdict_lines import HELD_OUT, OWN_MODELS_NOTE, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
@@ -50,6 +50,7 @@ class Result:
     measured_on: str = ""  # for a simulated script and its baselines: a sentence on the rows behind the numbers
     is_baseline: bool = False
     pooled: frozenset[str] = frozenset()  # for the course of a script: the metrics that the script has named
+    of_own_models: frozenset[str] = frozenset()  # those that it has pooled within rounds of gossip; see OWN_MODELS
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -85,7 +86,10 @@ class Result:
     def verdict(self) -> list[str]:
         """The sentences of the verdict. A run without one has at most a note on the rows that it was measured on."""
         note = self.rows_note(self.metrics)
-        return verdict_lines(self.report) or [f"note: {note}"] * bool(note)
+        lines = verdict_lines(self.report) or [f"note: {note}"] * bool(note)
+        if self.of_own_models and self.rehearsal is None:  # a simulation says so in its summary
+            return [*lines, f"note: {OWN_MODELS_NOTE}"]
+        return lines
 
     def rows_note(self, metrics: Iterable[str]) -> str:
         """A sentence if an earlier release has measured one of these metrics on training rows, or else empty."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from p2pfl.app.terminal.console import Display
 
 __all__ = [
-    "HELD_OUT", "WARNING", "as_block", "common_hash", "means_note", "print_verdict",
+    "HELD_OUT", "OWN_MODELS", "OWN_MODELS_NOTE", "WARNING", "as_block", "common_hash", "means_note", "print_verdict",
     "training_rows_note", "verdict_lines", "verdict_value",
 ]  # fmt: skip
 
@@ -21,6 +21,11 @@ WARNING = "WARNING: "
 """The start of a line that warns."""
 HELD_OUT = "clients_measure_held_out_rows"
 """The entry of report.json that earlier releases lack. Their clients could measure training rows."""
+OWN_MODELS = "the sites' own models, not an agreed one"
+"""What a script measures within its rounds in gossip. Each may fit its own site far better than their mean does."""
+OWN_MODELS_NOTE = (
+    f"in gossip, the numbers pooled within rounds describe {OWN_MODELS}; to score the final model, pool after the loop"
+)
 
 
 def common_hash(report: Mapping[str, Any]) -> str:

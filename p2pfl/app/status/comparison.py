@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
-from p2pfl.app.runs.verdict_lines import verdict_value
+from p2pfl.app.runs.verdict_lines import OWN_MODELS, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
 from p2pfl.host.status.words import as_sentence, counted, listed, number, short
 from p2pfl.learn.specs import CLIENT
@@ -115,6 +115,8 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
             sentence, detail = "Training rows cannot tell which run is better", ""
         detail = f"{detail} Note: {note}.".lstrip()
+    if in_gossip := [names[result.name] for result in results if goal.by in result.of_own_models]:
+        detail = f"{detail} In {', '.join(in_gossip)}, {short(goal.by)} describes {OWN_MODELS}.".lstrip()
     if note := unranked_note(results, goal):
         sentence, detail = f"{short(goal.by)} in {len(runs)} runs", f"{detail} {note}."
         runs = [replace(run, reached=None, best=None) for run in runs]

@@ -8,11 +8,15 @@ from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
 
-from p2pfl.app.runs.group_runs import group_runs, rows_of_history
+from msgspec.structs import replace
+
+from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.group_runs import group_runs, names_in_rounds, rows_of_history
 from p2pfl.app.runs.rehearsal_text import summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL, Rehearsal
 from p2pfl.app.runs.script_folders import course_runs, is_launched, member_folder, members_in, read_rehearsal
 from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.verdict_lines import OWN_MODELS
 from p2pfl.app.status.stored_group import group_result, group_status
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryReader
@@ -56,6 +60,7 @@ def script_result(folder: Path, name: str) -> Result:
         group=status,
         rehearsal=rehearsal,
         measured_on=rehearsal.rows,
+        of_own_models=frozenset(rehearsal.of_own_models),
     )
 
 
@@ -72,7 +77,7 @@ def with_baselines(result: Result) -> list[Result]:
             metrics = {number["name"]: number["value"] for number in each.history}
             rows = [{**rows[-1], "round": result.rows[-1]["round"], "metrics": metrics}]
         own = dataclasses.replace(result, name=each.name, rows=rows, report=report, measured_on=each.rows)
-        results.append(dataclasses.replace(own, rehearsal=None, is_baseline=True))
+        results.append(dataclasses.replace(own, rehearsal=None, is_baseline=True, of_own_models=frozenset()))
     return results
 
 
@@ -113,6 +118,8 @@ def _of_course(folder: Path, name: str) -> Result:
     report = {**result.report}
     if len(result.verdict) == 1:  # without a warning, it says only that p2pfl has no rows to measure the model on
         report["verdict"] = {}
+    if CourseShape(result.config).flow == "peers":
+        result = dataclasses.replace(result, of_own_models=names_in_rounds(reader.history.numbers()))
     return dataclasses.replace(result, report=report, rows=[rows[round] for round in sorted(rows)], pooled=pooled)
 
 
@@ -133,6 +140,8 @@ def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeSt
 
 def _summary(rehearsal: Rehearsal) -> GroupSummary:
     loops = _loops(rehearsal.history, [site.name for site in rehearsal.sites])
+    if rehearsal.of_own_models:
+        loops = [replace(loop, models=OWN_MODELS) if loop.loop else loop for loop in loops]
     return GroupSummary(
         unit="step" if loops and loops[0].loop is None else "round",
         step=max((each["step"] for each in rehearsal.history), default=0),

@@ -39,6 +39,8 @@ def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[
         lines = _aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows])
         if len(curves) < len(loop.curves):
             lines.append(f"and {len(loop.curves) - len(curves):,} more; p2pfl report lists them")
+        if loop.models:
+            lines.append(f"these describe {loop.models}")
         absent = [(name, missed) for name, _, missed in counted_rows(loop) if missed != "none"]
         yield lines + [
             one_line(f"{name} was not counted in {unit}{'s' * (not at.isdecimal())} {at}") for name, at in absent

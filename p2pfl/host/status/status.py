@@ -167,6 +167,8 @@ class PooledLoop(Struct, frozen=True):
     curves: list[PooledCurve]
     """The 200 that were pooled last, with losses first."""
     members: list[CountedMember]
+    models: str = ""
+    """The models that its numbers describe, if the sites have no global one."""
 
 
 class GroupSummary(Struct, kw_only=True):

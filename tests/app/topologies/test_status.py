@@ -1,13 +1,19 @@
-"""The status of a script's course names the sites that are late or dead."""
+"""The status of a script's course names the sites that are late or dead, and the models behind its curves."""
 
 import asyncio
+from html import unescape
 
 import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.app.commands.main import main
+from p2pfl.app.runs.verdict_lines import OWN_MODELS
 from p2pfl.app.status.board import StatusBoard
+from p2pfl.app.status.comparison import comparison_of
+from p2pfl.app.status.stored import read_result, status_of
 from p2pfl.app.status.text import status_text
+from p2pfl.rounds.stopping import Goal
 
 pytestmark = pytest.mark.slow
 STAR = {"topology.family": "star"}
@@ -34,12 +40,13 @@ def watch(monkeypatch, tmp_path):
                     await asyncio.sleep(30)
                 await round.average()
                 await group.average({"loss": 0.5})
+            await group.average({"test_loss": 0.5})
 
     def run(topology, straggler, killed=None):
         trace = tmp_path / "trace.csv"
         trace.write_text("0,0,1" if killed is None else f"{killed},30,0\n{killed},40,1")
         settings = topology | {"availability.trace": str(trace)}
-        p2pfl.simulate(script, arguments=[straggler], train_seconds=10, settings=settings)
+        p2pfl.simulate(script, arguments=[straggler], train_seconds=10, settings=settings, folder=tmp_path / "run")
         return seen[0]
 
     monkeypatch.setattr(StatusBoard, "begin", begin_watched)
@@ -78,3 +85,24 @@ def test_a_ring_names_a_neighbour_that_dies_after_its_last_model(watch, straggle
     status = watch(RING, straggler, killed=1)
     assert missing(status) == ["site-1"]
     assert [phrase.text for phrase in status.sentence if phrase.urgent] == ["site-1"]
+
+
+@pytest.mark.parametrize("topology", [RING, STAR], ids=["ring", "star"])
+def test_only_the_curves_of_rounds_in_gossip_are_said_to_describe_own_models(watch, topology, tmp_path, capsys):
+    live = watch(topology, straggler=1)
+    texts = {"live page": live.curve_title, "live status": status_text(live)}
+    folders = {"simulation": tmp_path / "run", "site": tmp_path / "run/site-0/state"}
+    for name, folder in folders.items():
+        page = tmp_path / "report.html"
+        assert main(["report", str(folder), "--html", str(page)]) == 0
+        texts[f"table of a {name}"] = capsys.readouterr().out
+        texts[f"charts of a {name}"] = unescape(page.read_text()).partition("<svg")[0]
+    simulation, site = (read_result(folder, name) for name, folder in folders.items())
+    within, after = status_of(simulation).group.pooled
+    texts["view of a simulation"] = within.models
+    texts["view of a site"] = status_of(site).curve_title
+    texts["summary"] = " ".join(simulation.simulation_summary)
+    texts["comparison"] = comparison_of([simulation, site], Goal("loss")).detail
+    assert {name: OWN_MODELS in text for name, text in texts.items()} == dict.fromkeys(texts, topology is RING)
+    assert not after.models
+    assert "test_loss" not in simulation.of_own_models | site.of_own_models

@@ -11,9 +11,13 @@ from p2pfl.app.runs.rehearsals import Baseline
 from p2pfl.app.simulation.scripts.record import GroupRecord
 from p2pfl.group.status.pooled import MEAN, PooledNumber
 
-__all__ = ["ROWS_TOGETHER", "alone_baseline", "pooled_baseline"]
+__all__ = ["ROWS_IN_GOSSIP", "ROWS_TOGETHER", "alone_baseline", "pooled_baseline"]
 
 ROWS_TOGETHER = "the group's model, measured on the rows that the script gives each site, and then added or averaged"
+ROWS_IN_GOSSIP = (
+    "each site's own model within rounds, and its final model after them, measured on the rows that the script gives "
+    "that site, and then added or averaged"
+)
 _ROWS_ALONE = (
     "each site's own model, measured only on the rows that the script gives that site, and then added or averaged"
 )

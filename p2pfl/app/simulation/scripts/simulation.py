@@ -16,8 +16,9 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.group_runs import names_in_rounds
 from p2pfl.app.runs.rehearsals import REHEARSAL, Baseline, Rehearsal
-from p2pfl.app.simulation.scripts.baselines import ROWS_TOGETHER, alone_baseline, pooled_baseline
+from p2pfl.app.simulation.scripts.baselines import ROWS_IN_GOSSIP, ROWS_TOGETHER, alone_baseline, pooled_baseline
 from p2pfl.app.simulation.scripts.fork_server import serving
 from p2pfl.app.simulation.scripts.member import COURSE_NODES, GroupPlan
 from p2pfl.app.simulation.scripts.notes import equal_updates, less_training, shared_files
@@ -138,6 +139,8 @@ class ScriptSimulation:
 
     def _rehearsal(self, baselines: list[Baseline], *, has_ended: bool) -> Rehearsal:
         record = self.record
+        course = self._settings.course_settings
+        is_gossip = bool(course) and CourseShape(course).flow == "peers"
         return Rehearsal(
             script=str(self._script),
             seed=self._settings.seed,
@@ -145,7 +148,8 @@ class ScriptSimulation:
             means=record.means,
             sites=record.summaries(),
             history=record.history,
-            rows=ROWS_TOGETHER,
+            rows=ROWS_IN_GOSSIP if is_gossip else ROWS_TOGETHER,
+            of_own_models=sorted(names_in_rounds(record.history)) if is_gossip else [],
             baselines=baselines,
             member=max(record.sites, key=lambda site: (site.reached, site.ended_at is not None)).folder,
             has_ended=has_ended,

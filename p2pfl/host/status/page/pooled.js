@@ -40,7 +40,8 @@ function withChosenCurve(status) {
   return [{
     ...status,
     ...(isCurrent ? { round: Math.max(status.round, loop.last) } : { state: "finished", round: loop.last, rounds: null }),
-    isPooled: true, group: { unit }, metric: title, curve_title: title,
+    isPooled: true, group: { unit }, metric: title,
+    curve_title: loop.models && curve.name !== MEAN ? `${title} of ${loop.models}` : title,
     curve: curve.points.map((point) => ({ ...point, low: null, high: null })),
     members: loop.members.map((member) => ({ ...member, state: stateOf(member.name) })),
   }, chooser];

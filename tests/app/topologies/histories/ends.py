@@ -4,10 +4,11 @@ from itertools import pairwise
 
 import numpy as np
 
-from tests.app.topologies.histories.plan import IDLE_SECONDS, ROUNDS
+from tests.app.topologies.histories.plan import FEWEST_MASKED, IDLE_SECONDS, ROUNDS
 from tests.app.topologies.histories.record import Breach, Note, is_close, rounds_in
 
 _NOT_FINAL = r"final model|training ends after|was stopped after"
+_SHORTAGE_SECONDS = 60  # for which too few sites wait, before their loops end
 _DIAL_SECONDS = 35  # the longest pause between two dials, and a handshake
 
 
@@ -59,13 +60,26 @@ def _judge_exit(record, site):
             yield Breach("a site that leaves is not told of finish()", note)
 
 
+def _has_run_short(record, final):
+    """Whether a loop was given up, with a warning, as too few remained beside a site that has left or has no weight."""
+    plan = record.plan
+    willing = plan.weighted - {note.site for note in record.of("left")}
+    if willing == set(plan.sites) or not record.was_warned(final, "too few sites are left"):
+        return False
+    for fault in plan.faults:
+        if fault.begin < final.time < fault.end + _SHORTAGE_SECONDS:
+            willing = willing & set(fault.nodes) if final.site in fault.nodes else willing - set(fault.nodes)
+    return len(willing & plan.cluster_of(final.site)) < FEWEST_MASKED
+
+
 def _judge_length(record):
     plan = record.plan
     last = max(record.of("final"), key=lambda note: rounds_in(note.model), default=None)
     if last is None:
         return
     rounds = rounds_in(last.model)
-    if rounds < min((rounds_in(note.model) for note in record.of("break", "finish")), default=ROUNDS):
+    least = min((rounds_in(note.model) for note in record.of("break", "finish")), default=ROUNDS)
+    if rounds < least and not _has_run_short(record, last):
         yield Breach("the run ends early", last)
     most = ROUNDS
     if not plan.faults and len(plan.stoppers) == len(plan.sites):

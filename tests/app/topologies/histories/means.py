@@ -117,6 +117,8 @@ def _judge_contributors(record, note):
         results = record.of("mean", "pooled", site=note.site, start=note.start)
         earlier = [each.contributors for each in results[: results.index(note)]]
         is_true = note.contributors in (set(), sites_in(note.model[rounds - 1]) & cluster, *earlier[-1:])
+        if not rounds and plan.topology == "peers":  # there, the first weights are a result too, and come from one site
+            is_true = is_true or len(note.contributors) == 1
     elif plan.column.is_gossip and not _is_own_mixture(record, note):
         is_true = note.contributors <= inside
     else:

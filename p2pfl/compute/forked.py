@@ -230,7 +230,7 @@ class _Order(msgspec.Struct, array_like=True):
 
 
 class _Trained(msgspec.Struct, array_like=True, tag=True):
-    num_examples: int
+    num_examples: int | float  # with `float` alone, a count would be decoded as a float
     loss: float
     steps: int
     sound: bool  # all weights are finite; checked here because they are in this process's cache

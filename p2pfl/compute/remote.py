@@ -44,7 +44,7 @@ __all__ = [
 ]  # fmt: skip
 
 Array = npt.NDArray[Any]
-_Trained = tuple[Array, int, float, int, Array | None]  # parameters, examples, loss, steps and memory
+_Trained = tuple[Array, float, float, int, Array | None]  # parameters, examples, loss, steps and memory
 Answer = _Trained | SentOutcome
 
 

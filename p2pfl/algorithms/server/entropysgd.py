@@ -66,7 +66,7 @@ class Wandering(Training):
         size = learner.model.layout.trainable_numel
         at = mean = received
         losses: list[Tensor] = []
-        sizes: list[int] = []
+        sizes: list[float] = []
         for number, batch in enumerate(by_batch(learner, round)):
             found = await batch.fit(at, round, drift=(at - received).mul_(pull), train=step, use=f"batch {number}")
             at = found.params.clone()

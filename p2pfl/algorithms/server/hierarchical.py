@@ -102,6 +102,9 @@ class Edge(Remembering):
     a script cannot take back a round that it has trained.
     """
 
+    nested_waits = 1
+    """In a script's course: see Pace."""
+
     def __init__(
         self,
         learner: Learner,
@@ -132,7 +135,7 @@ class Edge(Remembering):
 
     async def run(self, node: Node) -> None:
         node.agree(self._learner.schema, *self._clients.strategy.down.schemas, *self._clients.strategy.up.schemas)
-        self._clients.follow_script(node)
+        self._clients.follow_script(node, self.nested_waits)
         if self._clients.sites is not None:
             self._saved_key = str((await self._saved()).get("key", ""))
         if self._over.is_set() or self._saved_key:
@@ -307,11 +310,15 @@ def _roles_of(context: SeatContext) -> tuple[object, ...]:
         deadline_seconds=context.settings.deadline_seconds * rounds,
         most_examples=context.settings.most_examples * together,
     )
+    server: Server | Edge
     if parent is None:
         _check(context)
         strategy = optimized(averaging(context.learner), context)
-        return (Server(context.learner, settings, children, context.stop, context.journal, strategy),)
-    return (Edge(context.learner, settings, children, parent, context.journal, _level(context, context.seat)),)
+        server = Server(context.learner, settings, children, context.stop, context.journal, strategy)
+    else:
+        server = Edge(context.learner, settings, children, parent, context.journal, _level(context, context.seat))
+    server.nested_waits = rounds
+    return (server,)
 
 
 def _level(context: SeatContext, seat: int) -> _Level:

@@ -171,6 +171,8 @@ class Pace:
         """
         self.patience = 0.0
         """The least time for a linked peer's answer, as a group's user has set it. It may be infinite."""
+        self.nested_waits = 1
+        """Multiplies a linked peer's time. It is above 1 for edge servers, which first wait for their own clients."""
         self._rejoin_seconds = rejoin_seconds
         self._deadline_seconds = deadline_seconds
         self._full_credit = REJOIN_SECONDS if is_patient else _CREDIT_SECONDS
@@ -300,7 +302,7 @@ class Pace:
             seconds = max(seconds, self.limit(is_known=len(record.answers) >= _ROUNDS_TO_KNOW))
         else:
             seconds = allowed_seconds(record.pace, call, others_seconds, self._least_seconds)
-        return max(self.patience, record.leniency * seconds)
+        return self.nested_waits * max(self.patience, record.leniency * seconds)
 
     def _allowed_by_rounds(self, timings: int, others_seconds: float = 0.0) -> float:
         """`allowed_seconds` for work whose pace is that of the recent rounds, and which was timed so often."""

@@ -29,7 +29,7 @@ class ClientRecord(msgspec.Struct, frozen=True, array_like=True):
 
     seconds: float
     """The time from the request to the answer. If no answer came, the client would have needed at least this long."""
-    num_examples: float = 0
+    num_examples: int | float = 0  # with `float` alone, a restored state would be saved with other bytes
     loss: float | None = None
     round: int = 0
 

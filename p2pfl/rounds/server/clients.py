@@ -136,8 +136,11 @@ class Clients:
         self.sites: ScriptSites | None = None
         """Only in a script's course."""
 
-    def follow_script(self, node: Node) -> None:
-        """In a script's course, treat the clients as a group treats its members. Call it before the first round."""
+    def follow_script(self, node: Node, nested_waits: int) -> None:
+        """In a script's course, treat the clients as a group treats its members. Call it before the first round.
+
+        `nested_waits`: see Pace.
+        """
         if (steering := steering_of(node)) is None:
             return
         if "exclude_after" in steering.lifted_limits:
@@ -145,6 +148,7 @@ class Clients:
         if "most_examples" in steering.lifted_limits:
             self.rules = replace(self.rules, most_examples=math.inf)
         self.sites = ScriptSites(node, steering, self.seats, self.pace, self.rules.rejoin_seconds)
+        self.pace.nested_waits = nested_waits
         self.overdue.on_free = node.notify_change
         node.spawn(self.sites.follow())
 

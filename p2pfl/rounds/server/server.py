@@ -354,6 +354,9 @@ class Leader(ABC):
 class Server(Leader):
     """A server that is not elected."""
 
+    nested_waits = 1
+    """In a script's course: see Pace."""
+
     def __init__(  # noqa: PLR0913 - the last two are options, given by their names
         self,
         learner: Learner,
@@ -408,7 +411,7 @@ class Server(Leader):
 
     async def _run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
-        self._clients.follow_script(node)
+        self._clients.follow_script(node, self.nested_waits)
         if self._round:
             await self._clients.reassemble(node)
         else:

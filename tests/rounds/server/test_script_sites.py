@@ -316,3 +316,15 @@ def test_a_restarted_edge_goes_on_without_a_dead_site(at):
     dead, *alive = course.below(1)
     course.play(course.away(dead, at), course.away(1, at, at + 2))
     assert course.seats() == [[1, 2]] * 3 and course.seats(1)[-1] == alive
+
+
+@pytest.mark.parametrize("patience", [0, 1000])
+def test_a_root_outwaits_an_edge_that_waits_for_a_hung_site(patience):
+    async def during(seat, round):
+        if round == 3 and seat in course.below(1):
+            await asyncio.sleep(4000 if seat == course.below(1)[0] else 5)
+
+    course = Steered(6, "hierarchical", rounds=4)
+    course.patience = patience
+    course.during = during
+    assert course.play().seats() == [[1, 2]] * 4

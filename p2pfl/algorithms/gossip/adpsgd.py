@@ -111,21 +111,25 @@ class AdpsgdNode(AsyncGossip):
         linked = await node.meet(self._neighbors, at_least=0)
         if not linked:
             node.emit(UpdateMissing(round + 1, "every neighbour", "none is linked", "lost"))
+            await self._note_mean(node, round, ())
             return None
         draw = Random(seed_of(self._learner.seed, "pairs", self._learner.seat, self._rounds_run))
         peer, sent = draw.choice(linked), self.params
         try:
-            with self._holding(self._neighbor(peer)):
+            seat = self._neighbor(peer)
+            with self._holding(seat):
                 async with asyncio.timeout(self._settings.patience_seconds):
                     answer = await peer.ask(Swap(await self._learner.encoded(sent)))
             theirs = await self._learner.decoded(answer.params)
             towards = await self._judged(peer, sent, theirs)
         except (LinkError, RemoteError, RemoteProtocolError, TimeoutError) as error:
             node.emit(UpdateMissing.because(round + 1, peer.name, error))
+            await self._note_mean(node, round, ())
             return None
         layout = self._learner.model.layout
         await self._move(lambda now: now + (towards - with_statistics(layout, sent, now)) * self._share(peer))
         self.exchanges += 1
+        await self._note_mean(node, round, () if towards is sent else [seat])  # see `_judged`
         due = self._settings.is_due(self._learner.seat, round)
         return await offload(len(sent), consensus_distance, sent, [theirs]) if due else None
 
@@ -133,6 +137,8 @@ class AdpsgdNode(AsyncGossip):
         """The weight of a neighbour's model in the mean with ours."""
         counts = self.row_counts
         if counts is None or peer.seat is None:
+            return 0.5
+        if not counts.rows or not counts.of(peer.seat):  # see RowCounts.weighted
             return 0.5
         return counts.of(peer.seat) / (counts.rows + counts.of(peer.seat))
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -66,7 +67,10 @@ class EpidemicNode(AsyncGossip):
         fitted = await self._training.fit(node, self._learner, self.params, round)
         trained = self.params if fitted is None else fitted.params
         heard = await self._exchange(node, round, trained)
-        self.params = await self._mean(node, round, trained, heard)
+        sound = await finite_models(node, round, heard)
+        passed = await self._screened(node, trained, sound)
+        self.params = await self._mean(trained, passed)
+        await self._note_mean(node, round, passed)
         await self._close(node, round, fitted, trained, heard.values())
 
     async def _exchange(self, node: Node, round: int, trained: Tensor) -> dict[int, Tensor]:
@@ -80,10 +84,8 @@ class EpidemicNode(AsyncGossip):
         self._round = round + 1
         return self._mailbox.pop(round, {})
 
-    async def _mean(self, node: Node, round: int, trained: Tensor, heard: dict[int, Tensor]) -> Tensor:
-        """The mean of our own model and all finite ones that pass a robust rule, added in the order of seats."""
-        sound = await finite_models(node, round, heard)
-        passed = await self._screened(node, trained, sound)
+    async def _mean(self, trained: Tensor, passed: Mapping[int, Tensor]) -> Tensor:
+        """The mean of our own model and these, added in the order of seats."""
         if self.row_counts is not None:
             row = self._weighted(dict.fromkeys(passed, 1 / (1 + len(passed))))
             return await offload(len(trained), averaged, trained, own_weight(row), row, passed)

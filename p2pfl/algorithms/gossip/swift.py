@@ -122,6 +122,7 @@ class SwiftNode(AsyncGossip):
             await offload(len(before), lambda: averaged.add_(trained).sub_(start))
         self._statistics = trained[self._learner.model.layout.trainable_numel :].clone()
         self.params = averaged
+        await self._note_mean(node, round, letters)
         await self._close(node, round, fitted, before, [letter.params for letter in letters.values()])
 
     def _shown(self, params: Tensor) -> Tensor:

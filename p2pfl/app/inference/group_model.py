@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from p2pfl.app.course.run_files import FIRST_LAYOUT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.run_folder import read_mark
-from p2pfl.app.runs.script_folders import course_runs, member_folder
+from p2pfl.app.runs.script_folders import course_runs, member_folder, members_in
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.group.calls.lineage import is_replaced
 from p2pfl.group.calls.results import GroupState, StepResult
@@ -29,6 +29,7 @@ from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Laid
+from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.text import joined
@@ -64,7 +65,7 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
         runs = ", ".join(str(each.parent) for each in course_runs(path))
         require(len(course_runs(path)) <= 1, f"{path} has several runs; name one of {runs}")
         require(round is None and loop is None, f"{path} has only its latest model; leave out round and loop")
-        return _course_model(member)
+        return _course_model(_with_final_model(path, member))
     run = _only_run(member)
     try:
         state = run.state()
@@ -160,7 +161,6 @@ def _course_model(folder: Path) -> StoredModel:
     journal = Journal(Folder(folder), "" if mark is None else mark.run)
     first = _first_layout(journal)
     shape = CourseShape(object_of(folder / "course.json"))
-    description = "the final model"
     warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
     try:
         arrays = load_file(folder / "model.safetensors")
@@ -176,7 +176,8 @@ def _course_model(folder: Path) -> StoredModel:
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
     else:
-        warnings += _agreement_warnings(shape, journal)
+        description, doubts = _described_end(shape, folder)
+        warnings += doubts
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
     specs = [spec_of(name, array) for name, array in arrays.items()]
     tensors = Tensors(specs, [bytes_of(array).data for array in arrays.values()])
@@ -184,15 +185,35 @@ def _course_model(folder: Path) -> StoredModel:
     return StoredModel(folder, tensors, f"{description}, in float32", warnings, [])
 
 
-def _agreement_warnings(shape: CourseShape, journal: Journal) -> list[str]:
-    """After a crash or a split, the final model of gossip can differ between the sites."""
-    if shape.flow != "peers" or shape.settings.finish != "agree":
-        return []
-    kept = journal.kept(JournalEntry.AGREED)
-    members = 1 if kept is None else int(kept["members"])
-    if members >= shape.seats:
-        return []
-    return [f"this final model is the mean of only {members} of {shape.seats} sites; the others may have another one"]
+def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
+    """The description of the model that a node has ended with, and its warnings. In gossip, sites can end apart."""
+    if shape.flow != "peers":
+        return "the final model", []
+    if shape.settings.finish != "agree":
+        return "this site's own last model", []
+    members = max(1, _agreed_members(folder))
+    if not is_final(members, shape.seats):
+        description = "this site's own last model" if members == 1 else "the final model of a minority, not of the run"
+        return description, [EndedInMinority(members, shape.seats).sentence]
+    if members < shape.seats:
+        lack = f"this final model is the mean of only {members} of {shape.seats} sites; the others may have another one"
+        return "the final model", [lack]
+    return "the final model", []
+
+
+def _agreed_members(folder: Path) -> int:
+    """The number of sites in the mean with which a node in gossip has ended; 0 if it has ended with none."""
+    if not (folder / "model.safetensors").exists():
+        return 0
+    kept = Journal(Folder(folder), "").kept(JournalEntry.AGREED)
+    return 0 if kept is None else int(kept["members"])
+
+
+def _with_final_model(path: Path, chosen: Path) -> Path:
+    """The run folder of the site whose model most sites have agreed on, if a path has several sites. Else `chosen`."""
+    folders = (folder for member in members_in(path) for folder in course_runs(member))
+    of_same_run = [folder for folder in folders if folder.parent.name == chosen.parent.name]
+    return max([chosen, *of_same_run], key=_agreed_members)
 
 
 @dataclass(frozen=True, slots=True)

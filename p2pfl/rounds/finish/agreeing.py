@@ -30,12 +30,14 @@ from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore
-from p2pfl.rounds.finish.events import AgreedInPart, ModelAgreed, ModelRefused, NotAgreed
+from p2pfl.rounds.finish.events import AgreedInPart, EndedInMinority, ModelAgreed, ModelRefused, NotAgreed, is_final
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import MAX_COUNT, Rank, Stance, Wave, WaveTree
 from p2pfl.rounds.gossip.node import awaited_until
+from p2pfl.rounds.gossip.round_weights import MOST_WEIGHT, check_weight
 from p2pfl.rounds.gossip.row_counts import MOST_ROWS
 from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.steering import Steering, steering_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -55,11 +57,13 @@ class MeanOfModels(Message, reveals=Reveals.OWN_MODEL):
 
     members: int = 1
     params: Tensors | None = None
-    rows: int = 0
-    """Of these nodes together, if the course weighs by them."""
+    rows: int | float = 0
+    """Of these nodes together, if the course weighs by them. Only the weights of scripts are floats."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.rows <= MOST_ROWS:
+        if isinstance(self.rows, float):
+            check_weight(self.rows)
+        elif not 0 <= self.rows <= MOST_ROWS:
             raise ImpossibleValue(f"rows is {self.rows}; it must lie in 0 to {MOST_ROWS}")
         if not 0 < self.members <= MAX_COUNT:
             raise ImpossibleValue(f"members is {self.members}; it must lie in 1 to {MAX_COUNT}")
@@ -89,7 +93,7 @@ class FetchLastModel(Request[MeanOfModels], reveals=Reveals.NOTHING):
 class _Mean:
     vector: Tensor
     members: int
-    rows: int = 0
+    rows: float = 0
 
 
 class Agreeing:
@@ -115,13 +119,22 @@ class Agreeing:
         self._awaited: dict[Peer, float] = {}  # neighbours, with the time until which they count
         self._refused: set[Peer] = set()
         self._judge: Plausibility | None = None
+        self._steering: Steering | None = None
 
-    async def agree(self, node: Node, own: Tensor, loss: Callable[[Tensor], Awaitable[float]], rows: int = 0) -> Tensor:
+    @property
+    def _script_patience(self) -> float:
+        """The seconds that a script adds to each wait. They may grow at any time."""
+        return 0.0 if self._steering is None else self._steering.patience
+
+    async def agree(
+        self, node: Node, own: Tensor, loss: Callable[[Tensor], Awaitable[float]], rows: float = 0
+    ) -> Tensor:
         """The model to end with: the agreed one, or else `own`, which is reported.
 
         `loss`: see Plausibility. `rows`: the weight of `own`, if the course weighs by rows.
         """
         node.agree(self._parts.schema)
+        self._steering = steering_of(node)
         self._own = _Mean(own, 1, rows) if await offload(len(own), is_finite, own) else None
         self._judge = None if self._own is None else Plausibility(own, self._robust.byzantine, loss)
         self._tree = WaveTree(node.id)
@@ -135,11 +148,19 @@ class Agreeing:
             with node.waiting("the agreement on the final model"):
                 if node.members.is_open:  # which may have left this node without a neighbour
                     await wait_while(node, lambda: not self._neighbors(), self._settings.rejoin_seconds)
-                async with asyncio.timeout(3 * patience):
-                    problem = await self._negotiate(node, patience)
+                async with asyncio.timeout(3 * patience) as limit:
+                    problem = await self._negotiate(node, patience, limit)
         except TimeoutError:
             problem = f"there was no agreement in {3 * patience:g} s; for stragglers, raise course.finish_seconds"
         self._announce(node, ended=True)
+        self._report(node, problem)
+        return own if self._result is None else self._result[1].vector
+
+    def _report(self, node: Node, problem: str) -> None:
+        members = 1 if self._result is None else self._result[0].members
+        if self._steering is not None and not is_final(members, self._seats):
+            node.emit(EndedInMinority(members, self._seats))
+            return
         if self._result is not None and (rank := self._result[0]).members > 1:
             node.emit(ModelAgreed(rank.members, rank.digest))
             if rank.members < self._seats and not (problem or node.members.is_open):
@@ -148,19 +169,22 @@ class Agreeing:
             problem = problem or "this node has agreed with no other node, and keeps its own model"
         if problem:
             node.emit(NotAgreed(problem))
-        return own if self._result is None else self._result[1].vector
 
-    async def _negotiate(self, node: Node, patience: float) -> str:
+    async def _negotiate(self, node: Node, patience: float, limit: asyncio.Timeout) -> str:
         """Work until all neighbours have our result, or will never take it. Returns the problem, if there is one.
 
         After `patience`, the tree is built without neighbours that have not finished their rounds, and after twice
         this time without those that hold it up.
         """
         clock = asyncio.get_running_loop().time
-        stages = clock() + patience, clock() + 2 * patience
+        began = clock()
         gathered: tuple[Wave, _Mean | None] | None = None
         while True:
             looked, now = node.changes, clock()
+            start = began + self._script_patience
+            stages = start + patience, start + 2 * patience
+            if self._script_patience:
+                limit.reschedule(start + 3 * patience if math.isfinite(start) else None)
             stances = self._look(node)
             if (offering := self._best_offer(stances)) is not None:
                 await self._fetch(offering)
@@ -192,7 +216,8 @@ class Agreeing:
         now, members = asyncio.get_running_loop().time(), (node.members.last_at(seat) for seat in self._neighbors())
         peers = [node.peer(member.id) for member in members if member is not None]
         peers += [peer for peer in self._awaited if not peer.connected]
-        ends = {peer: awaited_until(peer, self._settings.rejoin_seconds) for peer in peers if peer not in self._refused}
+        seconds = max(self._settings.rejoin_seconds, self._script_patience)
+        ends = {peer: awaited_until(peer, seconds) for peer in peers if peer not in self._refused}
         self._awaited = {peer: end for peer, end in ends.items() if end > now}
         heard = ((peer, *self._heard[peer]) for peer in self._awaited if peer in self._heard)
         return {peer: stance for peer, link, stance in heard if link is not None and link is peer.active}
@@ -348,12 +373,18 @@ class Agreeing:
                 answer = await peer.ask(request)
             if answer.params is not None:
                 vector = await offload(self._parts.numel, self._parts.vector, answer.params)
-                return _Mean(vector, answer.members, answer.rows if self._settings.weights == "examples" else 0)
+                return _Mean(vector, answer.members, self._rows_in(answer))
         except (RemoteError, RemoteProtocolError, TimeoutError) as error:
             self._refuse(peer, str(error) or "it does not answer in time; for slow links, raise course.finish_seconds")
         except LinkError:
             pass  # `_look` finds that its stance no longer holds
         return None
+
+    def _rows_in(self, answer: MeanOfModels) -> float:
+        """The weight of a neighbour's mean. Only a script's course takes floats, which older nodes would refuse."""
+        if self._settings.weights != "examples":
+            return 0
+        return min(int(answer.rows), MOST_ROWS) if self._steering is None else float(answer.rows)
 
     async def _answer(self, peer: Peer, mean: _Mean | None) -> MeanOfModels:
         """Only neighbours get a model. Others break no rule by asking: the neighbours of an open course change."""
@@ -380,9 +411,8 @@ def _mean_of(means: Iterable[_Mean]) -> _Mean | None:
             total = each
         else:
             members = total.members + each.members
-            share, rows = each.members / members, 0
-            if total.rows:
-                rows = min(total.rows + each.rows, MOST_ROWS)
-                share = each.rows / rows
+            rows = total.rows + each.rows
+            rows = min(rows, MOST_WEIGHT if isinstance(rows, float) else MOST_ROWS)  # a message holds no more
+            share = each.rows / rows if rows else each.members / members
             total = _Mean(torch.lerp(total.vector, each.vector, share), min(members, MAX_COUNT), rows)
     return total

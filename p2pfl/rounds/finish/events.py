@@ -7,7 +7,20 @@ from dataclasses import dataclass, field
 
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["AgreedInPart", "FinalModelMeasured", "ModelAgreed", "ModelRefused", "NotAgreed"]
+__all__ = [
+    "AgreedInPart",
+    "EndedInMinority",
+    "FinalModelMeasured",
+    "ModelAgreed",
+    "ModelRefused",
+    "NotAgreed",
+    "is_final",
+]
+
+
+def is_final(members: int, seats: int) -> bool:
+    """Whether a mean of so many sites is the final model of a script's run. Only one side of a split has a majority."""
+    return 2 * members > seats
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +46,26 @@ class AgreedInPart(Trouble):
             f"WARNING: this final model is the mean of only {self.members} of {self.seats} nodes. The missing nodes "
             "may have ended with a different model, so compare the hashes of the final models"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class EndedInMinority(Trouble):
+    """A script's site ends with a model that is not the run's; see `is_final`."""
+
+    members: int
+    seats: int
+
+    @property
+    def sentence(self) -> str:
+        """The warning, which an export of that model repeats."""
+        return (
+            f"this is not the run's final model: only {self.members} of {self.seats} sites agreed on it, since the "
+            "others had ended or were out of reach. To get the run's model, use p2pfl export or p2pfl.load_run on the "
+            "folder of a site that has ended without this warning"
+        )
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class FinalModel:
         settings, gossip = self._settings, self._gossip
         params = gossip.kept if isinstance(gossip, Stepping) else gossip.params
         if self.agreeing is not None:
-            rows = 0 if gossip.row_counts is None else gossip.row_counts.rows
+            rows = 0 if gossip.row_counts is None else gossip.row_counts.final_weight(node)
             agreed = await self.agreeing.agree(node, self._sent(params), self._loss, rows)
             params = self._whole(params, agreed)
         personal, last = gossip.personal if isinstance(gossip, Stepping) else None, settings.rounds - 1

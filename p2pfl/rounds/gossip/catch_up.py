@@ -40,6 +40,7 @@ __all__ = ["CatchUp", "Lead", "NeighbourRounds", "Pull", "Pulled", "WentOnAlone"
 _FEW_ROUNDS = 3  # a node catches up if its neighbour is further ahead than this
 _MEET_SECONDS = 2.0  # time to meet all neighbours; fixed in the middle of a course, since some may be gone for good
 _PULL_SECONDS = 60.0  # time for a neighbour to send its model, before the next one is asked
+_FIRST_WEIGHTS_SECONDS = 200.0  # time for a script's site to fetch a large first model, before its neighbours begin
 _ANY_ROUND = -64  # so far behind that the answer contains the model
 
 
@@ -126,6 +127,8 @@ class CatchUp:
     """The node's model, in the form in which neighbours send theirs."""
     follows: bool = True
     """False for a node that takes no model here, and only asks whether the course has begun."""
+    is_scripted: bool = False
+    """Whether the neighbours repeat their last round for this node, and may end early; see ScriptNeighbours."""
 
     async def begin(self, seats: Collection[int]) -> Lead | None:
         """Connect to the neighbours. Returns their state if this node is late.
@@ -152,6 +155,8 @@ class CatchUp:
                 if loop.time() >= last:
                     break
                 patience = min(patience, last - loop.time())
+            elif self.is_scripted and loop.time() >= last + _FIRST_WEIGHTS_SECONDS:
+                break  # all scripts have reached their loops, so a neighbour that never shows up has died
         if not linked:
             node.emit(WentOnAlone(round + 1, tuple(sorted(wanted))))
         return None
@@ -180,7 +185,7 @@ class CatchUp:
         """Take the model of the first neighbour that is ahead, and not far beyond all others."""
         reached = reached_by((each.round for each in answers.values()), liars=int(len(answers) > 1))
         for peer, said in answers.items():
-            if self._is_ahead(said.round) and reached > self.round and said.round <= reached + _FEW_ROUNDS:
+            if self._is_worth_following(said) and reached > self.round and said.round <= reached + _FEW_ROUNDS:
                 found = said if said.params is not None else await self._ask(peer, self.round)
                 if found is not None and (model := await self._model(found)) is not None:
                     return self._lead(min(found.round, reached + _FEW_ROUNDS), model, [peer], len(answers) > 1)
@@ -206,7 +211,14 @@ class CatchUp:
         seed = seed_of(self.learner.seed, "catch up", self.learner.seat, reached)
         return self._lead(reached, await offload(len(self.own), robust, updates, spec, seed), models)
 
+    def _is_worth_following(self, said: Pulled) -> bool:
+        if self.is_scripted and said.params is not None:  # it is far ahead, or has ended, perhaps before `stop`
+            return said.round > self.round + 1
+        return self._is_ahead(said.round)
+
     def _is_ahead(self, round: int) -> bool:
+        if self.is_scripted and round == self.round + 1:  # this node can still make that round
+            return False
         return round > self.round + (0 if round >= self.stop else _FEW_ROUNDS)
 
     def _lead(self, round: int, model: Tensor, peers: Iterable[Peer], confirmed: bool = True) -> tuple[int, Lead]:
@@ -275,6 +287,10 @@ class NeighbourRounds:
     def forget(self, seat: int) -> None:
         """Drop the round of a former neighbour."""
         self._rounds.pop(seat, None)
+
+    def round_of(self, seat: int) -> int:
+        """The round of a neighbour's last message; -1 if it has sent none."""
+        return self._rounds.get(seat, -1)
 
     def reached(self, seat: int, round: int) -> bool:
         """Whether a neighbour has reached this round. It then sends nothing more for earlier rounds."""

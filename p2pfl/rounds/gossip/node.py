@@ -30,7 +30,7 @@ from p2pfl.rounds.gossip.group_pace import GroupPace
 from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.steering import STEERED_END, run_steered
+from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -57,6 +57,8 @@ class GossipTraining:
         """The number of repeated rounds so far. Each repetition draws new batches."""
         self.fails = False
         """Whether the last training failed."""
+        self.weight = 0.0
+        """The number of examples in the last training, or the weight that a script has given it; 0 if it failed."""
         self.row_counts: RowCounts | None = None
         """Gets the rows of each training, if the course weighs by them."""
         self._succeeded = False
@@ -76,10 +78,12 @@ class GossipTraining:
             fitted = await training
         except (ComputeError, PlanUsed) as error:
             self._failure, self.fails = error, True
+            self.weight = 0.0
             if not (self.repeats and isinstance(error, PlanUsed)):  # a node that waits for others then only mixes
                 node.emit(UpdateMissing.because(round + 1, node.name, error))
             return None
         self._succeeded, self.fails = True, False
+        self.weight = float(fitted.num_examples)
         if self.row_counts is not None:
             await self.row_counts.count(node, fitted.num_examples)
         return fitted
@@ -204,6 +208,14 @@ class Gossiping:
         """The weights of the neighbours' models, by seat, from those that they have if all sites count the same."""
         return row if self.row_counts is None else self.row_counts.weighted(row)
 
+    async def _note_mean(self, node: Node, round: int, others: Iterable[int]) -> None:
+        """Tell a script whose models `params` has from this round. Those with the weight 0 have added nothing."""
+        counts = None if self.mixes_in_step else self.row_counts  # in step, `others` has no such site
+        seats = {seat for seat in others if counts is None or counts.of(seat)}
+        if self._training.weight:
+            seats.add(self._learner.seat)
+        await note_mean(node, MadeMean(round, sorted(seats), 0.0, self.params))
+
     @property
     def _neighbors(self) -> tuple[int, ...]:
         return self._fixed_neighbors if self._overlay is None else self._overlay.seats
@@ -241,6 +253,7 @@ class Gossiping:
             if not await run_steered(node, self._round, run_round):
                 self._stopped = STEERED_END
                 self._stop = self._round
+                node.notify_change()  # a neighbour's request may wait for the round that will not come
             lead = await self._behind(node)
         await self._part(node)
         self._end(node)

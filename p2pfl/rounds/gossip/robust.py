@@ -47,24 +47,30 @@ class RobustMixer(Mixer):
         sound = await finite_models(node, round, heard)
         spec = self._settings.defence.without(len(heard) - len(sound))
         if not _suffice(node, spec, round, len(sound) + 1) or not sound:
-            return MixedModel(shared.clone(), heard, 1)
+            return MixedModel(shared.clone(), heard, 1, unused=heard.keys())
         _, row = self._shares(round, sound)
-        mixed = await on_thread_if(shared.numel() >= LARGE, self._withstanding, spec, round, shared, sound, row)
-        return MixedModel(mixed, heard, len(sound) + 1)
+        mixed, used = await on_thread_if(shared.numel() >= LARGE, self._withstanding, spec, round, shared, sound, row)
+        return MixedModel(mixed, heard, len(sound) + 1, unused=heard.keys() - used)
 
     def _withstanding(
         self, spec: RobustSpec, round: int, shared: Tensor, heard: Mapping[int, Tensor], row: Mapping[int, float]
-    ) -> Tensor:
-        """Apply the robust rule to our model and those of the neighbours. `row`: their mixing weights, by seat."""
+    ) -> tuple[Tensor, set[int]]:
+        """Apply the robust rule to our model and those of the neighbours. `row`: their mixing weights, by seat.
+
+        Also returns the seats that it has used. Only the rules by distance tell which ones they leave out.
+        """
         own = self._learner.seat
         if spec.rule not in BY_DISTANCE:
             everybody = [vector for _, vector in sorted([*heard.items(), (own, shared)], key=lambda each: each[0])]
-            return robust(Updates(everybody, shared), spec, seed_of(self._learner.seed, "robust", own, round))
+            return robust(Updates(everybody, shared), spec, seed_of(self._learner.seed, "robust", own, round)), set(
+                heard
+            )
         updates = Updates(list(heard.values()), shared)
         distances = updates.products().diagonal().sqrt()
         shares = torch.tensor([row[seat] for seat in heard], dtype=torch.float64)
         weights = _by_distance(spec, round / self._settings.rounds, shared, distances, shares)
-        return updates.made(lambda block: weights @ block)
+        used = {seat for seat, weight in zip(heard, weights.tolist(), strict=True) if weight}
+        return updates.made(lambda block: weights @ block), used
 
 
 class ModelScreen:

@@ -479,7 +479,9 @@ class Sampled(Gossiping, ABC):
 
 def _mean(node: Node, round: int, models: dict[int, Trained], rows: RowCounts | None = None) -> Tensor | None:
     """The mean of all finite models, weighted by any `rows`, and added in the order of seats. None if there is none."""
-    total, count = None, 0
+    if rows is not None and not any(map(rows.of, models)):
+        rows = None  # all are scripts with the weight 0, and pass on the model that they have got
+    total, count = None, 0.0
     for seat, (model, _) in sorted(models.items()):
         if is_finite(model):
             weight = 1 if rows is None else rows.of(seat)
@@ -488,7 +490,7 @@ def _mean(node: Node, round: int, models: dict[int, Trained], rows: RowCounts | 
         else:
             reason = "its model has NaN or infinite numbers"
             node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
-    return None if total is None else total.div_(count)
+    return None if total is None or not count else total.div_(count)
 
 
 def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: type[Sampled]) -> Algorithm:

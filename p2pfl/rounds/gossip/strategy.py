@@ -13,6 +13,7 @@ A strategy can have a state. It is committed with the round, and survives a rest
 
 from __future__ import annotations
 
+import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
@@ -26,18 +27,20 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Remembering, RoleState, as_tensor
 from p2pfl.rounds.client_events import StoppedEarly
 from p2pfl.rounds.common_settings import CommonSettings
-from p2pfl.rounds.gossip.catch_up import Lead
+from p2pfl.rounds.gossip.catch_up import CatchUp, Lead
 from p2pfl.rounds.gossip.node import Gossiping, consensus_distance, neighborhood
+from p2pfl.rounds.gossip.script_neighbours import ScriptNeighbours
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.running_statistics import GossipStatistics
 from p2pfl.rounds.server.server import Best
-from p2pfl.rounds.steering import MadeMean, note_mean
+from p2pfl.rounds.steering import steering_of
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import diagnosed
 from p2pfl.topology.graph import Topology
@@ -61,6 +64,13 @@ class MixedModel(NamedTuple):
     """Metrics to report with the round."""
     hidden: Collection[int] = ()
     """The neighbours whose models are in it without being visible."""
+    unused: Collection[int] = ()
+    """The neighbours in `heard` whose own models are not in it."""
+
+    @property
+    def seats(self) -> set[int]:
+        """The other sites whose models are in it."""
+        return set(self.heard).difference(self.unused).union(self.hidden)
 
 
 class Adapt(Remembering):
@@ -181,6 +191,7 @@ class Stepping(Gossiping, ABC):
         # for the last graph, which is often used again
         self._row: tuple[Topology | None, dict[int, float]] = (None, {})
         self._node: Node | None = None
+        self._script: ScriptNeighbours | None = None  # only in the course of a script
         self._goal = settings.aim if isinstance(settings, MixingSettings) else Goal()
         self._goal = replace(self._goal, of_clients=learner.is_judged_by_clients)
         self._best = Best(self._goal)
@@ -212,7 +223,27 @@ class Stepping(Gossiping, ABC):
             self._goal.check_direction(self._learner.metrics.own)
         self._node = node
         node.agree(self._learner.schema, *self._steps.parts.schemas)
+        if (steering := steering_of(node)) is not None:
+            self._script = ScriptNeighbours(node, steering, self._neighbors, self._settings, self._clock, self._pace)
+            self._script.move_to(self._round)
+            node.spawn(self._script.outbox.serve())
         await self._run_rounds(node, self._run_round)
+
+    def _catching_up(self, node: Node) -> CatchUp:
+        return replace(super()._catching_up(node), is_scripted=self._script is not None)
+
+    async def _greet(self, node: Node, round: int, greeted: asyncio.Event) -> None:
+        if self._script is None:
+            await super()._greet(node, round, greeted)
+        else:
+            self._script.tell_done(round)  # by the outbox, or it would overtake the last model on a new link
+            greeted.set()
+
+    async def _outlast(self, node: Node, neighbors: Mapping[int, Peer]) -> None:
+        if self._script is None:
+            await super()._outlast(node, neighbors)
+        else:
+            await self._script.outlast(self._ended)
 
     def state(self) -> RoleState:
         rare: RoleState = {"alone": self._lone, "stopped": self._stopped}
@@ -253,7 +284,9 @@ class Stepping(Gossiping, ABC):
         if self._settings.is_steered:
             self._steer(metrics, due=due, is_deserted=bool(self._ended) and 2 * (mixture.members - 1) < expected)
         final = bool(self._stopped) or self._round == self._settings.rounds
-        await note_mean(node, MadeMean(round, (self._learner.seat, *heard, *mixture.hidden), 0.0, self.params))
+        if self._script is not None:
+            self._script.move_to(self._round)
+            await self._note_mean(node, round, mixture.seats)
         await self._durable.commit(node, self._round, self.state(), metrics, final=final)
         node.emit(RoundEnded(round + 1, mixture.members, metrics))
         if self._stopped:
@@ -292,6 +325,8 @@ class Stepping(Gossiping, ABC):
         self._round = lead.round
         self.params = self.statistics.restored(self._steps.adopt(self.params, lead.params), self.params)
         self._steps.restart()
+        if self._script is not None:
+            self._script.move_to(self._round)
 
     def mixing_weights(self) -> dict[int, float]:
         """The weights of the neighbours' models in the latest round, by seat."""

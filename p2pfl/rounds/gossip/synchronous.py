@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,21 +20,30 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.pace import hang_up
 from p2pfl.offload import HUGE, offload
+from p2pfl.rounds.gossip.bridge import Bridge
 from p2pfl.rounds.gossip.catch_up import Lead, links
 from p2pfl.rounds.gossip.equivocation_monitor import EquivocationMonitor
 from p2pfl.rounds.gossip.node import RoundsDone, finite_models
+from p2pfl.rounds.gossip.round_weights import ModelWeight, RoundWeight, RoundWeights
+from p2pfl.rounds.gossip.script_neighbours import ScriptNeighbours
 from p2pfl.rounds.gossip.settings import MixingSettings
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping, averaged
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.payload import Payload
+from p2pfl.rounds.steering import steering_of
 from p2pfl.topology.graph import Topology
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["Mail", "Mixer", "Model", "SignedModel"]
+__all__ = ["Mail", "Mixer", "Model", "ModelFollows", "SignedModel"]
 
 _ROUNDS_AHEAD = 64  # models of neighbours that are further ahead are dropped
+# The shares of a round's time limit after which a node sends its model without the weights that it waits for, and a
+# bridge its mean without the models. Each leaves time for the next step.
+_WEIGHTS_SHARE = 0.5
+_BRIDGE_SHARE = 0.75
 _NAMED = 8  # a wait names at most so many neighbours
 Mail = Tensor | Tensors  # a huge model stays encoded until its round mixes it
 
@@ -61,6 +70,12 @@ class SignedModel(Model, reveals=Reveals.OWN_MODEL):
     """A model with its sender's signed statement; see `equivocation.Statement`."""
 
     signature: str
+
+
+class ModelFollows(Message, reveals=Reveals.NOTHING):
+    """The sender's model of this round follows on this link, even if later messages overtake it."""
+
+    round: int
 
 
 def summed(shared: Tensor, own: float, row: dict[int, float], heard: dict[int, Tensor]) -> Tensor:
@@ -98,10 +113,15 @@ class Mixer(Stepping):
         self._awaited: set[int] = set()  # neighbours whose models the current round still waits for
         self._mailbox: defaultdict[int, dict[int, Mail]] = defaultdict(dict)  # round -> seat -> model
         self._checking: list[tuple[int, int]] = []  # (round, seat) of received models that are being checked
+        self._round_weights = RoundWeights()
+        self._own_weight: ModelWeight | None = None  # of the current round, if a script's sites have weights
+        self._announced: dict[tuple[int, int], Connection | None] = {}  # by round and seat; see ModelFollows
 
     async def _mixture(self, node: Node, round: int, shared: Tensor) -> MixedModel:
         """Send our model to this round's neighbours, and mix it with theirs."""
         heard = await self._exchange(node, round, shared)
+        if self._script is not None:
+            return await self._script_mixture(node, round, shared, heard)
         return MixedModel(await self._mix(node, round, shared, heard), heard, len(heard) + 1)
 
     def _follow(self, lead: Lead) -> None:
@@ -124,9 +144,13 @@ class Mixer(Stepping):
     async def _exchange(self, node: Node, round: int, shared: Tensor) -> dict[int, Tensor]:
         """Send our model to this round's neighbours, and return their models, by seat."""
         graph, box = self._graph(round), self._mailbox[round]
-        await self._settle_rows(node, round)
-        ours = await self._ours(node, round, shared)
-        await self._hear_in_time(node, graph, box, ours)
+        if (script := self._script) is None:
+            await self._settle_rows(node, round)
+            ours = await self._ours(node, round, shared)
+            await self._hear_in_time(node, graph, box, ours)
+        else:
+            with node.waiting(lambda: self._awaited_models(node, script.awaited), kind="models"):
+                await self._script_exchange(node, script, round, shared)
         del self._mailbox[round]
         self._round = round + 1
         convicts = () if self._watch is None else self._watch.convicts
@@ -141,8 +165,12 @@ class Mixer(Stepping):
             elif seat not in box and self._is_missed(node, seat, round):
                 cause: Cause = "late" if node.hears(seat) else "lost"
                 node.emit(UpdateMissing(round + 1, f"seat {seat}", "it is not linked, or late", cause))
+        return await self._opened(node, round, box)
+
+    async def _opened(self, node: Node, round: int, box: dict[int, Mail]) -> dict[int, Tensor]:
+        """The decoded models, by seat. Those that are invalid are reported."""
         heard = {}
-        for seat, mail in box.items():
+        for seat, mail in list(box.items()):  # more may arrive meanwhile
             try:
                 heard[seat] = mail if isinstance(mail, Tensor) else await asyncio.to_thread(self._decoded, mail)
             except RemoteProtocolError as error:
@@ -155,10 +183,12 @@ class Mixer(Stepping):
             return
         seconds = self._settings.deadline_seconds or self._clock.deadline
         with node.waiting("the neighbours' numbers of rows", kind="models"), suppress(TimeoutError):
-            async with asyncio.timeout(seconds and seconds / 2):
+            async with asyncio.timeout(seconds and seconds * _WEIGHTS_SHARE):
                 await self.row_counts.settle(node, lambda seat: self._is_due(seat, round, audible=node.hears(seat)))
 
     def _weights(self, graph: Topology) -> dict[int, float]:
+        if self._own_weight is not None:
+            return self._round_weights.weighted(self._own_weight, super()._weights(graph))
         return self._weighted(super()._weights(graph))
 
     async def _hear_in_time(self, node: Node, graph: Topology, box: dict[int, Mail], ours: Model | RoundsDone) -> None:
@@ -166,7 +196,7 @@ class Mixer(Stepping):
         seconds = self._settings.deadline_seconds or self._clock.deadline
         self._awaited = set()
         try:
-            with node.waiting(lambda: self._awaited_models(node), kind="models"):
+            with node.waiting(lambda: self._awaited_models(node, self._awaited), kind="models"):
                 async with asyncio.timeout(seconds and seconds + self._settings.round_seconds):
                     await self._hear(node, graph, box, ours)
         except TimeoutError:
@@ -175,12 +205,12 @@ class Mixer(Stepping):
         else:
             self._clock.note(asyncio.get_running_loop().time() - self._clock.began)
 
-    def _awaited_models(self, node: Node) -> str:
+    def _awaited_models(self, node: Node, awaited: Collection[int]) -> str:
         """Words for what the round waits for. They name the neighbours, once these are few."""
         models = f"the models of round {self._round + 1}"
-        if not 0 < len(self._awaited) <= _NAMED:
+        if not 0 < len(awaited) <= _NAMED:
             return models
-        names = ", ".join(seat_called(seat, node.members) for seat in sorted(self._awaited))
+        names = ", ".join(seat_called(seat, node.members) for seat in sorted(awaited))
         return f"{models} from {names}"
 
     async def _ours(self, node: Node, round: int, shared: Tensor) -> Model | RoundsDone:
@@ -237,15 +267,19 @@ class Mixer(Stepping):
 
     async def _tell_apart(self, node: Node, peers: Iterable[Peer], ours: Model | RoundsDone) -> None:
         """Send each neighbour its own vector. A slow neighbour does not delay the others."""
+        by_seat = {peer.seat: peer for peer in peers if peer.seat is not None}
+        async with asyncio.TaskGroup() as group:
+            async for seat, theirs in self._each_apart(by_seat, ours):
+                group.create_task(node.tell_all([by_seat[seat]], theirs))
+
+    async def _each_apart(self, seats: Iterable[int], ours: Model | RoundsDone) -> AsyncIterator[tuple[int, Model]]:
+        """The message for each of these neighbours, if they get different vectors."""
         assert isinstance(ours, Model), "signed models must be the same for all neighbours"
         parts = self._steps.parts
         shared = await offload(parts.numel, parts.vector, ours.params, finite=False)
-        async with asyncio.TaskGroup() as group:
-            for peer in peers:
-                assert peer.seat is not None, "neighbours have seats"
-                vector = await offload(parts.numel, self._steps.to, shared, peer.seat)
-                theirs = Model(ours.round, await offload(parts.numel, parts.tensors, vector))
-                group.create_task(node.tell_all([peer], theirs))
+        for seat in seats:
+            vector = await offload(parts.numel, self._steps.to, shared, seat)
+            yield seat, Model(ours.round, await offload(parts.numel, parts.tensors, vector))
 
     def _is_missed(self, node: Node, seat: int, round: int) -> bool:
         """Whether to report that a neighbour's model has not arrived."""
@@ -261,7 +295,7 @@ class Mixer(Stepping):
         if message.round < self._round:
             return  # it missed the deadline
         seat = self._sender(message, peer)
-        self._pace.note(seat, message.round)
+        self._note_round(seat, message.round)
         self._take(message.round, seat, self._read(message))
 
     @SignedModel.handler
@@ -272,7 +306,7 @@ class Mixer(Stepping):
         seat = self._sender(message, peer)
         vector = self._read(message)
         if message.round >= self._round:
-            self._pace.note(seat, message.round)
+            self._note_round(seat, message.round)
         self._checking.append((message.round, seat))
         try:
             await self._watch.check(peer, message.round, message.params, message.signature)
@@ -283,6 +317,11 @@ class Mixer(Stepping):
             self._checking.remove((message.round, seat))
         if message.round >= self._round:
             self._take(message.round, seat, vector)
+
+    def _note_round(self, seat: int, round: int) -> None:
+        """Note the round of a model. In a script's course, the news that its sender has gone on may come first."""
+        if self._script is None or not self._pace.reached(seat, round):
+            self._pace.note(seat, round)
 
     def _sender(self, message: Model, peer: Peer) -> int:
         """The seat of a model's sender. Raises RemoteProtocolError if this node or round is not allowed."""
@@ -308,8 +347,141 @@ class Mixer(Stepping):
         """Store a received model, unless it is too far ahead. `_mix` checks later whether it is finite."""
         if stored := round < self._round + _ROUNDS_AHEAD:
             self._mailbox[round][seat] = vector
-        if seat in self._awaited and self._node is not None:
+        if self._script is not None and self._node is not None:
+            self._node.notify_change()
+        elif seat in self._awaited and self._node is not None:
             self._awaited.discard(seat)
             if not self._awaited:  # waking the node for every single model would cost as much as the mixing
                 self._node.notify_change()
         return stored
+
+    # -- in the course of a script; see script_neighbours.py and round_weights.py ----------------------------------
+
+    @property
+    def _kept_rounds(self) -> range:
+        return range(self._round, self._round + _ROUNDS_AHEAD)
+
+    @RoundWeight.handler
+    def round_weight(self, message: RoundWeight, peer: Peer) -> None:
+        seat = self._neighbor(peer)
+        if steering_of(peer.node) is not None and message.round in self._kept_rounds:
+            self._round_weights.of_sites[message.round][seat] = message.weight
+            peer.node.notify_change()
+
+    @ModelWeight.handler
+    def model_weight(self, message: ModelWeight, peer: Peer) -> None:
+        seat = self._neighbor(peer)
+        if not all(0 <= each < self._schedule.n for each in message.seats):
+            raise RemoteProtocolError("received a mean of seats that the course does not have")
+        if steering_of(peer.node) is not None and message.round in self._kept_rounds:
+            self._round_weights.of_models[message.round][seat] = message
+
+    @property
+    def _has_bridges(self) -> bool:
+        """Whether a mean of several vectors can be sent in place of one. If not, a site with 0 mixes as an equal."""
+        is_plain = type(self.parts) is Payload and not self._steps.apart and self._watch is None
+        return is_plain and self.row_counts is not None
+
+    def _bridge(self, round: int) -> Bridge | None:
+        """None unless this node is a bridge in this round."""
+        if self._training.weight or not self._has_bridges:
+            return None
+        graph = self._graph(round)
+        return Bridge(self._round_weights, round, graph, self._learner.seat, super()._weights(graph))
+
+    def _unheard(self, round: int) -> set[int]:
+        """The neighbours whose models of this round are still to come, if they are there."""
+        senders = self._graph(round).senders(self._learner.seat)
+        absent = (seat for seat in senders if seat not in self._mailbox[round])
+        return {seat for seat in absent if self._is_due(seat, round, audible=True) or (round, seat) in self._announced}
+
+    @RoundsDone.handler
+    def standing(self, message: RoundsDone, peer: Peer) -> None:
+        """A model of these rounds that was not announced again on this link will not come."""
+        super().standing(message, peer)
+        for (round, seat), link in list(self._announced.items()):
+            if seat == peer.seat and round <= message.round and link is not peer.active:
+                del self._announced[round, seat]
+
+    @ModelFollows.handler
+    def model_follows(self, message: ModelFollows, peer: Peer) -> None:
+        self._announced[message.round, self._neighbor(peer)] = peer.active
+        kept = self._kept_rounds
+        self._announced = {(round, seat): link for (round, seat), link in self._announced.items() if round in kept}
+
+    async def _script_exchange(self, node: Node, script: ScriptNeighbours, round: int, shared: Tensor) -> None:
+        """Send our weight and our model, and wait for those of the neighbours."""
+        receivers = self._graph(round).neighbors(self._learner.seat)
+        script.begin_waiting()
+        await self._exchange_weights(script, round, receivers)
+        if (bridge := self._bridge(round)) is None:
+            await self._post(script, receivers, self._own_weight, await self._ours(node, round, shared))
+        else:
+            await self._pass_on(node, script, bridge, round, shared)
+        # Without the wait for our own model to leave, a slow one-way link would queue the models of all rounds.
+        await script.wait_to_mix(lambda: self._unheard(round).union(filter(script.outbox.is_sending, receivers)))
+
+    async def _exchange_weights(self, script: ScriptNeighbours, round: int, receivers: Collection[int]) -> None:
+        if self.row_counts is None:
+            return
+        weights = self._round_weights
+        weight = self._training.weight
+        script.outbox.post(round, receivers, weights.begin(round, weight))
+        await script.wait_for(lambda: self._unheard(round).difference(weights.of_sites[round]), _WEIGHTS_SHARE)
+        self._own_weight = weights.label(round, weight, self.row_counts.fixed_row)
+
+    async def _post(
+        self, script: ScriptNeighbours, to: Collection[int], label: ModelWeight | None, ours: Model | RoundsDone
+    ) -> None:
+        """Post all at once, so that a cancelled round announces no model that never comes."""
+        letters = dict.fromkeys(to, ours)
+        if self._steps.apart:
+            letters = {seat: theirs async for seat, theirs in self._each_apart(to, ours)}
+        if label is not None:
+            script.outbox.post(ours.round, to, label)
+        if isinstance(ours, Model):
+            script.outbox.post(ours.round, to, ModelFollows(ours.round))
+        for seat, letter in letters.items():
+            script.outbox.post(ours.round, [seat], letter)
+
+    async def _pass_on(self, node: Node, script: ScriptNeighbours, bridge: Bridge, round: int, own: Tensor) -> None:
+        """Send each neighbour its mean as soon as the models for it are there, since another bridge may wait for it."""
+        unserved = set(self._graph(round).neighbors(self._learner.seat))
+
+        def lacking(receiver: int) -> set[int]:
+            return script.expected(self._unheard(round) & bridge.sources(receiver))
+
+        def missing() -> set[int]:
+            return self._unheard(round) if all(map(lacking, unserved)) else set()
+
+        while unserved:
+            await script.wait_for(missing, _BRIDGE_SHARE)
+            receiver = min(unserved, key=lambda seat: len(lacking(seat)))
+            sources = bridge.sources(receiver)
+            alike = sorted(seat for seat in unserved if bridge.sources(seat) == sources)
+            heard = await self._opened(node, round, self._mailbox[round])
+            label, mean = await offload(len(own), bridge.mean, own, heard, sources)
+            await self._post(script, alike, label, await self._ours(node, round, mean))
+            unserved.difference_update(alike)
+
+    async def _script_mixture(self, node: Node, round: int, shared: Tensor, heard: dict[int, Tensor]) -> MixedModel:
+        """Mix the usable models, and name the sites whose training is in the result."""
+        heard = await finite_models(node, round, heard)
+        if self.row_counts is None:
+            return MixedModel(await self._mix(node, round, shared, heard), heard, len(heard) + 1)
+        # Not before now: a round that an early end cancels must not change this site's weight in the final model.
+        await self.row_counts.keep(node, self._training.weight)
+        if (bridge := self._bridge(round)) is not None:
+            label, mean = await offload(len(shared), bridge.mean, shared, heard, heard.keys())
+            return MixedModel(mean, heard, len(heard) + 1, hidden=label.seats, unused=heard.keys())
+        labels = self._round_weights.of_models[round]
+        for seat in sorted(heard.keys() - labels.keys()):
+            reason = "its model has come without a weight; install the same p2pfl on all hosts"
+            node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
+            del heard[seat]
+        if self._has_bridges:
+            heard = {seat: model for seat, model in heard.items() if labels[seat].weight or labels[seat].carried}
+        mixed = await self._mix(node, round, shared, heard)
+        bridged = [seat for sender in heard for seat in labels[sender].seats]
+        zeros = [seat for seat in heard if not labels[seat].weight]
+        return MixedModel(mixed, heard, len(heard) + 1, hidden=bridged, unused=zeros)

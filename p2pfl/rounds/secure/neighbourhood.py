@@ -13,6 +13,7 @@ the others go on without it after a pause; see `LeftOutSeats`. On other graphs t
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -34,7 +35,7 @@ from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload, unhurried
 from p2pfl.privacy.packing import low_bits, pack, packed_bytes, sign_extended, unpack
 from p2pfl.privacy.recorded_sums import label_of
-from p2pfl.rounds.algorithm import RoleState, SeatContext
+from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.partial import PartialSharing
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
@@ -65,6 +66,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
 _LEFT_OUT = "left_out"
+_SHOWN = "shown"
 _NONCE_BYTES = 16
 _FLOAT_ERROR = 2.0**-21  # relative; from scaling in float32, and from rounding the mean to it
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
@@ -152,11 +154,17 @@ class SummingMixer(Stepping):
             self._recall(kept)
 
     def state(self) -> RoleState:
-        return {**super().state(), _LEFT_OUT: msgspec.json.encode(self._left_out).decode()}
+        state = {**super().state(), _LEFT_OUT: msgspec.json.encode(self._left_out).decode()}
+        is_patient = self._script is not None and self._script.steering.patience > 0
+        if is_patient and self._round - 1 in self._shown:  # a neighbour that has no sum yet waits out our restart
+            state[_SHOWN] = self._shown[self._round - 1]
+        return state
 
     def resume(self, state: RoleState) -> None:
         super().resume(state)
         self._recall(state)
+        if _SHOWN in state:
+            self._shown[self._round - 1] = as_tensor(state[_SHOWN])
 
     def _recall(self, state: Mapping[str, object]) -> None:
         """Take a stored record, unless ours is newer. Older releases stored none, and left nobody out."""
@@ -199,11 +207,37 @@ class SummingMixer(Stepping):
         node.agree(words_schema(session.terms.ring, collector.size))
         try:
             with node.waiting(f"the sum of round {round + 1}", kind="models"):
-                self._check_own(round, await self._enlist(node, collector))
-                return await self._add_up(node, collector, encoding, shared)
-        except (AggregationAborted, RemoteProtocolError) as error:
-            node.emit(AggregationFailed(round + 1, str(error)))
+                await self._await_trainings(node, round)
+                async with self._session_limit():
+                    self._check_own(round, await self._enlist(node, collector))
+                    return await self._add_up(node, collector, encoding, shared)
+        except (AggregationAborted, RemoteProtocolError, TimeoutError) as error:
+            node.emit(AggregationFailed(round + 1, str(error) or "a neighbour has stopped answering"))
             return HoodSum(shared, frozenset(), 0.0)
+
+    def _session_limit(self) -> asyncio.Timeout:
+        """A script's node may be silent for an hour without losing its links, so a frozen one would hold up a sum."""
+        if self._script is None or self._clock.deadline is None:
+            return asyncio.timeout(None)
+        seconds = self._clock.deadline + self._script.steering.patience
+        return asyncio.timeout(seconds if math.isfinite(seconds) else None)
+
+    async def _await_trainings(self, node: Node, round: int) -> None:
+        """In a script's course, wait until all neighbours have trained and are linked.
+
+        A neighbour gives its keys only once in a round. If they were asked for now, any restart or broken link before
+        the slowest one has trained would cost the sum.
+        """
+        if self._script is None:
+            return
+
+        def is_missing(seat: int) -> bool:
+            return node.at(seat) is None or not self._pace.reached(seat, round)
+
+        senders = self._schedule.at(round).senders(self._seat)
+        self._script.begin_waiting()
+        self._script.tell_done(round)
+        await self._script.wait_to_mix(lambda: filter(is_missing, senders))
 
     def _check_own(self, round: int, absent: tuple[int, ...]) -> None:
         """Raise AggregationAborted unless our sum may do without these seats.
@@ -241,6 +275,9 @@ class SummingMixer(Stepping):
         senders = self._schedule.at(round).senders(self._seat)
         missing: dict[int, Exception] = dict.fromkeys(senders, LinkError("it is not linked"))
         peers = {peer: seat for seat in senders if (peer := node.at(seat)) is not None}
+        if self._script is not None:  # the time for those that have not trained is over
+            missing |= dict.fromkeys(peers.values(), TimeoutError())
+            peers = {peer: seat for peer, seat in peers.items() if self._pace.reached(seat, round)}
         asking = node.ask_all(peers, JoinSum(collector.session.nonce, round))
         with suppress(TimeoutError):
             async with asyncio.timeout(self._deadline), asking as replies:

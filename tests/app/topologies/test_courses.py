@@ -415,10 +415,10 @@ def test_a_round_and_its_call_wait_for_a_dead_site_once_together(tmp_path):
 
 
 def test_a_call_does_not_wait_long_for_a_site_whose_mean_needs_the_others_to_go_on(tmp_path):
-    """The restarted site waits for models that its neighbours have sent, until they send the next ones."""
+    """The restarted site gets the models again that its neighbours have sent while it was down."""
     settings = RING | outage(tmp_path, "2,15,0", "2,23,1")
     outcome = run(counting, settings, arguments=[4, lambda group, _: group.sum(1)])
-    assert outcome.results[0][1] == {0: 4, 1: 3, 2: 4, 3: 4} and outcome.virtual_seconds < 120
+    assert outcome.results[0][1] == {0: 4, 1: 4, 2: 4, 3: 4} and outcome.virtual_seconds < 70
 
 
 def test_check_reads_the_course_file_of_a_script(tmp_path, capsys):

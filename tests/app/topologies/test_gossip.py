@@ -1,0 +1,202 @@
+"""The engine of gossip under a script: what it waits for, how it weighs, and what it calls final."""
+
+import asyncio
+import math
+import time
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.app.inference.group_model import stored_model
+from p2pfl.errors import ImpossibleValue
+from p2pfl.node.node import Node
+from p2pfl.node.waits.pace import hang_up
+from p2pfl.rounds.finish.agreeing import MeanOfModels
+from p2pfl.rounds.gossip import node as gossip_node
+from p2pfl.rounds.gossip.round_weights import ModelWeight, RoundWeight
+from p2pfl.rounds.gossip.row_counts import SiteWeight
+from p2pfl.rounds.gossip.synchronous import Mixer, Model
+from p2pfl.rounds.steering import Steering
+from tests.app.simulation.test_scripts import outage
+
+pytestmark = pytest.mark.slow
+RING = {"topology.family": "ring", "unmasked": True}
+MASKED = {"topology.family": "full", "course.weights": "equal"}  # so no pooled call keeps the sites in step
+
+
+class Mean(NamedTuple):
+    seats: set[int]
+    marks: np.ndarray
+
+
+@pytest.fixture
+def means(monkeypatch):
+    """The means that the nodes have noted, by round and seat."""
+    found = {}
+    note_mean = gossip_node.note_mean
+
+    async def noting(node, mean):
+        found[mean.round, node.seat] = Mean(set(mean.seats), mean.params.numpy().copy())
+        await note_mean(node, mean)
+
+    monkeypatch.setattr(gossip_node, "note_mean", noting)
+    return found
+
+
+def be_patient(monkeypatch, seconds):
+    monkeypatch.setattr(Steering, "patience", property(lambda _: seconds, lambda *_: None), raising=False)
+
+
+def run(settings, weights, before=lambda *_: None, after=lambda *_: None, **more):
+    """`weights` has a row for each round. In round r, site i adds 1 to the entry [r, i] of the model."""
+
+    def function():
+        marks = np.zeros(np.shape(weights), np.float32)
+        with p2pfl.Group() as group:
+            for round in group.rounds(marks, len(weights)):
+                marks[round.number, group.index] += 1
+                before(group, round.number)
+                round.average(float(weights[round.number][group.index]))
+                after(group, round.number)
+        return marks
+
+    return p2pfl.simulate(function, nodes=len(weights[0]), train_seconds=10, settings=settings, **more)
+
+
+def check_seats(means, sites):
+    assert means
+    for (round, _), mean in means.items():
+        assert mean.seats == set(np.flatnonzero(mean.marks.reshape(-1, sites)[round] > 1e-5))
+
+
+def pool(group, round):
+    group.sum(1)
+
+
+@pytest.mark.parametrize("fault", ["lost", "overtaken"])
+def test_a_model_is_mixed_although_its_sender_has_ended_the_round(fault, means, monkeypatch):
+    tell_all = Node.tell_all
+    held = []
+
+    async def later(node, peers, message):
+        await asyncio.sleep(1)
+        if fault == "lost":
+            hang_up(peers)
+        else:
+            await tell_all(node, peers, message)
+
+    async def faulty(node, peers, message):
+        if isinstance(message, Model) and node.seat == 2 and not held:
+            held.append(node.spawn(later(node, peers, message)))
+            return []
+        return await tell_all(node, peers, message)
+
+    monkeypatch.setattr(Node, "tell_all", faulty)
+    outcome = run(RING, np.ones((2, 4)), after=pool)
+    assert held and all(len(mean.seats) == 3 for mean in means.values()) and outcome.virtual_seconds < 30
+
+
+def test_a_site_that_is_two_rounds_behind_waits_for_no_model_that_is_gone(tmp_path):
+    times = {}
+
+    def after(group, round):
+        times[round, group.index] = time.monotonic()
+        time.sleep(200 * (round == 2 and group.index != 2))
+
+    run(RING | outage(tmp_path, "2,15,0", "2,50,1"), np.ones((4, 4)), after=after)
+    assert times[2, 2] < times[2, 1] + 100
+
+
+@pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
+def test_a_site_that_returns_after_an_early_end_trains_no_more(settings, means, tmp_path):
+    def after(group, round):
+        if round == 2:
+            group.finish()
+
+    settings = settings | {"course.rejoin_seconds": 100} | outage(tmp_path, "2,15,0", "2,70,1")
+    outcome = run(settings, np.ones((9, 4)), after=after)
+    assert [round for round, seat in means if seat == 2] == [0] and outcome.virtual_seconds < 100
+
+
+WEIGHTS = {
+    "fractions": [1e-12, 2.5e-12, 4e-12, 1.5e-12],
+    "tokens": [4e15, 8e15, 6e15, 1e15],
+    "opposite zeros": [0, 1, 2, 0, 3, 4],
+    "zeros in a row": [0, 0, 1, 3, 0, 0],
+}
+
+
+@pytest.mark.parametrize("name", WEIGHTS)
+def test_each_round_is_in_the_final_model_with_the_exact_weights(name, means):
+    weights = np.array([WEIGHTS[name]] * 2)
+    for final in run(RING, weights).results:
+        np.testing.assert_allclose(final, weights / weights[0].sum(), atol=1e-6)
+    check_seats(means, len(weights[0]))
+    assert all(len(mean.seats) > 1 for mean in means.values())
+    if name == "opposite zeros":
+        assert means[0, 2].marks[4] == pytest.approx(1 / 3 * 3 / 5)
+
+
+def test_on_a_full_graph_changing_weights_give_the_means_of_a_server(means):
+    weights = np.array([[1, 2, 3, 4, 5], [1e9, 0.5, 2e9, 0, 1], [0, 0, 1, 0, 3]])
+    run({**RING, "topology.family": "full"}, weights)
+    for seat in range(5):
+        np.testing.assert_allclose(means[2, seat].marks, (weights.T / weights.sum(1)).T.ravel(), atol=1e-6)
+
+
+@pytest.mark.parametrize("name", ["adpsgd", "epidemic", "swift", "choco"])
+def test_other_algorithms_name_no_site_with_the_weight_0(name, means):
+    results = run({"course.name": name, "unmasked": True}, [[0.5, 0, 0.25, 0.25]] * 2).results
+    assert np.isfinite(results).all() and any(len(mean.seats) > 1 for mean in means.values())
+    assert all(1 not in mean.seats and (seat in mean.seats or seat == 1) for (_, seat), mean in means.items())
+
+
+@pytest.mark.parametrize("weight", [-1.0, math.nan, math.inf])
+def test_an_impossible_weight_is_refused(weight):
+    for kind, fields in ((RoundWeight, [0]), (ModelWeight, [0, 1.0]), (SiteWeight, []), (MeanOfModels, [1, None])):
+        with pytest.raises(ImpossibleValue):
+            kind(*fields, weight)
+
+
+def test_a_model_that_is_not_finite_is_named_in_no_mean(means, monkeypatch):
+    ours = Mixer._ours
+
+    async def spoilt(self, node, round, shared):
+        return await ours(self, node, round, shared * (math.nan if node.seat == 2 else 1))
+
+    monkeypatch.setattr(Mixer, "_ours", spoilt)
+    run(RING, [[1, 1, 1, 0]])
+    assert means[0, 1].seats == {0, 1} and means[0, 3].seats == {0}
+
+
+@pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
+@pytest.mark.parametrize("fault", ["dead", "slow"])
+def test_with_patience_a_site_that_is_back_in_time_misses_nothing(settings, fault, means, monkeypatch, tmp_path):
+    def before(group, round):
+        time.sleep(2000 * (fault == "slow" and (round, group.index) == (1, 2)))
+
+    be_patient(monkeypatch, math.inf if fault == "dead" else 2100)
+    away = outage(tmp_path, "2,15,0", "2,400,1") if fault == "dead" else {}
+    outcome = run(settings | away, np.ones((3, 4)), before)
+    np.testing.assert_allclose(outcome.results, 0.25, atol=1e-5)
+    assert [len(mean.seats) for mean in means.values()] == [3 if settings is RING else 4] * 12
+
+
+@pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
+def test_a_dead_site_gets_the_patience_once(settings, means, monkeypatch, tmp_path):
+    be_patient(monkeypatch, 200)
+    outcome = run(settings | outage(tmp_path, "2,15,0"), np.ones((4, 4)))
+    check_seats(means, 4)
+    assert 215 < outcome.virtual_seconds < 300
+
+
+def test_a_site_that_ends_apart_says_so_and_the_run_exports_the_model_of_the_majority(tmp_path, caplog):
+    settings = RING | outage(tmp_path, "1,15,0", "6,15,0")
+    results = run(settings, np.ones((2, 7)), folder=tmp_path / "run").results
+    assert "not the run's final model: only 1 of 7" in caplog.text
+    apart = stored_model(tmp_path / "run" / "site-0" / "state")
+    assert "final" not in apart.description and "p2pfl export" in apart.warnings[0]
+    [stored] = p2pfl.load_run(tmp_path / "run").values()
+    np.testing.assert_array_equal(stored, results[3])

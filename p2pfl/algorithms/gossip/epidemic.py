@@ -67,8 +67,7 @@ class EpidemicNode(AsyncGossip):
         fitted = await self._training.fit(node, self._learner, self.params, round)
         trained = self.params if fitted is None else fitted.params
         heard = await self._exchange(node, round, trained)
-        sound = await finite_models(node, round, heard)
-        passed = await self._screened(node, trained, sound)
+        passed = await self._usable(node, round, trained, heard)
         self.params = await self._mean(trained, passed)
         await self._note_mean(node, round, passed)
         await self._close(node, round, fitted, trained, heard.values())
@@ -83,6 +82,10 @@ class EpidemicNode(AsyncGossip):
                     await node.change()
         self._round = round + 1
         return self._mailbox.pop(round, {})
+
+    async def _usable(self, node: Node, round: int, trained: Tensor, heard: dict[int, Tensor]) -> Mapping[int, Tensor]:
+        """The finite models that pass a robust rule, by seat."""
+        return await self._screened(node, trained, await finite_models(node, round, heard))
 
     async def _mean(self, trained: Tensor, passed: Mapping[int, Tensor]) -> Tensor:
         """The mean of our own model and these, added in the order of seats."""

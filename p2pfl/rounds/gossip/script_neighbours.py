@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 from p2pfl.node.node import Node
 from p2pfl.node.waits.deadlines import change_by
+from p2pfl.node.waits.lateness import FIRST_SECONDS
 from p2pfl.node.waits.pace import hang_up
+from p2pfl.node.waits.polling import next_poll
 from p2pfl.rounds.clock import RoundClock
-from p2pfl.rounds.gossip.catch_up import NeighbourRounds
+from p2pfl.rounds.gossip.catch_up import NeighbourRounds, links
 from p2pfl.rounds.gossip.node import RoundsDone
 from p2pfl.rounds.gossip.outbox import RoundOutbox
 from p2pfl.rounds.gossip.settings import GossipSettings, MixingSettings
@@ -24,6 +28,10 @@ from p2pfl.rounds.steering import Steering
 __all__ = ["ScriptNeighbours"]
 
 _RELINK_SECONDS = 3.0  # enough to replace a broken link; if only one end mixed, the mean of all models would shift
+_LOOK_SECONDS = 3.0  # between two pings of a neighbour; longer than a round trip
+_PAUSE_MARGIN = 1.5  # over a usual round, since a script may train on its event loop
+_FIRST_MARGIN = 10  # over this node's own training, until a round is timed; RoundClock has the same over rounds
+_FIRST_PAUSE_SECONDS = 300.0  # in the first round, a script may also download and compile there
 
 
 class ScriptNeighbours:
@@ -50,7 +58,8 @@ class ScriptNeighbours:
         self._deadline_seconds = settings.deadline_seconds if isinstance(settings, MixingSettings) else 0.0
         self._now = asyncio.get_running_loop().time
         self._began = self._now()  # the waits of the present round
-        self._has_trained = False
+        self._training_seconds: float | None = None  # of the last training since this node has started
+        self._freezes: Counter[int] = Counter()  # by seat
         self._missed_since: dict[int, float] = {}  # by seat
         self._given_up: dict[int, int] = {}  # by seat: the round in which that neighbour hangs
 
@@ -67,12 +76,48 @@ class ScriptNeighbours:
     @property
     def limit_seconds(self) -> float:
         """The time that a linked neighbour gets in a round, beyond the patience."""
-        return (self._deadline_seconds or self._clock.deadline or math.inf) + self._settings.round_seconds
+        first = max(FIRST_SECONDS, _FIRST_MARGIN * (self._training_seconds or 0.0))
+        return (self._deadline_seconds or self._clock.deadline or first) + self._settings.round_seconds
 
-    def begin_waiting(self) -> None:
-        """Call it after the training. All waits of a round count from then, so a neighbour is waited for only once."""
+    def mixing(self, round: int) -> AbstractContextManager[None]:
+        """The part of a round after its training. All its waits count from now, so nobody is waited for twice."""
         self._began = self._now()
-        self._has_trained = True
+        self._training_seconds = self._began - self._clock.began
+        return self.watching(self._settings.rejoin_seconds if round else _FIRST_PAUSE_SECONDS)
+
+    @contextmanager
+    def watching(self, least_seconds: float) -> Iterator[None]:
+        """Give up frozen neighbours during the block. Their links would last an hour, as a script may hold the GIL."""
+        usual = max(self._clock.usual, self._training_seconds or 0.0)
+        seconds = max(least_seconds, _PAUSE_MARGIN * usual, _LOOK_SECONDS)
+        watches = [self._node.spawn(self._watch(seat, seconds)) for seat in self._seats]
+        try:
+            yield
+        finally:
+            for watch in watches:
+                watch.cancel()
+
+    async def _watch(self, seat: int, seconds: float) -> None:
+        silent_seconds = 0.0  # counted in looks, since this node hears nobody while its own loop is blocked
+        heard = None
+        while True:
+            await next_poll(self._node, _LOOK_SECONDS)
+            link = links(self._node, [seat]).get(seat)
+            if link is None:
+                continue
+            silent_seconds = silent_seconds + _LOOK_SECONDS if heard == (link, link.bytes_heard) else 0.0
+            heard = link, link.bytes_heard
+            # Each time doubles the limit, for a slow script that blocks its loop in every training.
+            if silent_seconds > max(seconds * 2 ** self._freezes[seat], self.steering.patience):
+                self._freezes[seat] += 1
+                self._give_up(seat, f"nothing was heard for {silent_seconds:.0f} s")
+            else:
+                link.probe()
+
+    def _give_up(self, seat: int, reason: str) -> None:
+        """Wait for a neighbour no more until it moves to another round."""
+        self._given_up[seat] = self._pace.round_of(seat)
+        hang_up([self._node.at(seat)], reason)
 
     def expected(self, seats: Iterable[int]) -> set[int]:
         """Those of these neighbours that are linked, or still have time to return within a round."""
@@ -92,8 +137,8 @@ class ScriptNeighbours:
         if not self.awaited:
             self._clock.note(self._now() - self._clock.began)
         elif not self._deadline_seconds:
-            self._given_up |= {seat: self._pace.round_of(seat) for seat in self.awaited}
-            hang_up(map(self._node.at, sorted(self.awaited)))
+            for seat in sorted(self.awaited):
+                self._give_up(seat, "it took far longer than recent rounds; to wait longer, pass patience=")
 
     async def outlast(self, ended: Collection[int]) -> None:
         """Wait until all neighbours are among the `ended` ones, since they may still need this node's last model."""
@@ -110,7 +155,7 @@ class ScriptNeighbours:
             looked = self._node.changes
             now = self._now()
             # A node that restarts after its last round cannot tell a dead neighbour from one that has finished.
-            patience = self.steering.patience if self._has_trained else 0.0
+            patience = 0.0 if self._training_seconds is None else self.steering.patience
             self._note_absences()
             ends = {seat: self._expected_until(seat, max(away_seconds, patience)) for seat in missing()}
             self.awaited = {seat for seat, end in ends.items() if end > now}

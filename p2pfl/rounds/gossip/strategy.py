@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -232,6 +233,10 @@ class Stepping(Gossiping, ABC):
     def _catching_up(self, node: Node) -> CatchUp:
         return replace(super()._catching_up(node), is_scripted=self._script is not None)
 
+    async def _part(self, node: Node) -> None:
+        with nullcontext() if self._script is None else self._script.watching(self._settings.rejoin_seconds):
+            await super()._part(node)
+
     async def _greet(self, node: Node, round: int, greeted: asyncio.Event) -> None:
         if self._script is None:
             await super()._greet(node, round, greeted)
@@ -271,7 +276,8 @@ class Stepping(Gossiping, ABC):
         given = await offload(len(before), steps.give, before, trained)
         shared = await offload(len(given), self.statistics.into, given, trained)
         mix = self._rounded_mixture if steps.parts.halved and steps.averages else self._mixture
-        mixture = await mix(node, round, shared)
+        with nullcontext() if self._script is None else self._script.mixing(round):
+            mixture = await mix(node, round, shared)
         heard, expected = mixture.heard, len(self._graph(round).senders(self._learner.seat))
         self._lone += mixture.members == 1 and bool(expected or self._overlay)
         self.params = await offload(len(shared), self._next_model, before, trained, given, mixture)

@@ -412,7 +412,6 @@ class Mixer(Stepping):
     async def _script_exchange(self, node: Node, script: ScriptNeighbours, round: int, shared: Tensor) -> None:
         """Send our weight and our model, and wait for those of the neighbours."""
         receivers = self._graph(round).neighbors(self._learner.seat)
-        script.begin_waiting()
         await self._exchange_weights(script, round, receivers)
         if (bridge := self._bridge(round)) is None:
             await self._post(script, receivers, self._own_weight, await self._ours(node, round, shared))

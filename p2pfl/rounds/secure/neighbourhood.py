@@ -13,7 +13,6 @@ the others go on without it after a pause; see `LeftOutSeats`. On other graphs t
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -208,19 +207,11 @@ class SummingMixer(Stepping):
         try:
             with node.waiting(f"the sum of round {round + 1}", kind="models"):
                 await self._await_trainings(node, round)
-                async with self._session_limit():
-                    self._check_own(round, await self._enlist(node, collector))
-                    return await self._add_up(node, collector, encoding, shared)
-        except (AggregationAborted, RemoteProtocolError, TimeoutError) as error:
-            node.emit(AggregationFailed(round + 1, str(error) or "a neighbour has stopped answering"))
+                self._check_own(round, await self._enlist(node, collector))
+                return await self._add_up(node, collector, encoding, shared)
+        except (AggregationAborted, RemoteProtocolError) as error:
+            node.emit(AggregationFailed(round + 1, str(error)))
             return HoodSum(shared, frozenset(), 0.0)
-
-    def _session_limit(self) -> asyncio.Timeout:
-        """A script's node may be silent for an hour without losing its links, so a frozen one would hold up a sum."""
-        if self._script is None or self._clock.deadline is None:
-            return asyncio.timeout(None)
-        seconds = self._clock.deadline + self._script.steering.patience
-        return asyncio.timeout(seconds if math.isfinite(seconds) else None)
 
     async def _await_trainings(self, node: Node, round: int) -> None:
         """In a script's course, wait until all neighbours have trained and are linked.
@@ -235,7 +226,6 @@ class SummingMixer(Stepping):
             return node.at(seat) is None or not self._pace.reached(seat, round)
 
         senders = self._schedule.at(round).senders(self._seat)
-        self._script.begin_waiting()
         self._script.tell_done(round)
         await self._script.wait_to_mix(lambda: filter(is_missing, senders))
 

@@ -197,7 +197,8 @@ async def test_what_is_not_finite_is_left_out_and_told(spreader):
     told = []
     node = type("Node", (), {"emit": staticmethod(told.append)})
     x = torch.zeros(3)
-    mean = await spreader._mean(node, 0, x, {1: torch.full((3,), math.nan), 2: torch.full((3,), 4.0)})
+    usable = await spreader._usable(node, 0, x, {1: torch.full((3,), math.nan), 2: torch.full((3,), 4.0)})
+    mean = await spreader._mean(x, usable)
     assert mean.tolist() == [2.0] * 3 and x.tolist() == [0.0] * 3
     assert [(type(event), event.peer) for event in told] == [(UpdateMissing, "seat 1")]
 

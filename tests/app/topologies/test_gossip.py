@@ -192,6 +192,24 @@ def test_a_dead_site_gets_the_patience_once(settings, means, monkeypatch, tmp_pa
     assert 215 < outcome.virtual_seconds < 300
 
 
+@pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
+@pytest.mark.parametrize("patience", [0, 250])
+def test_a_frozen_site_is_left_out_unless_it_thaws_within_the_patience(settings, patience, means, monkeypatch):
+    note_mean = gossip_node.note_mean
+
+    async def freezing(node, mean):
+        network, loop = node.transport.network, asyncio.get_running_loop()
+        if mean.round == 0 and node.seat != 2:
+            loop.call_later(5, network.partition, "site-2", f"site-{node.seat}")
+            loop.call_later(205, network.heal, "site-2", f"site-{node.seat}")
+        await note_mean(node, mean)
+
+    monkeypatch.setattr(gossip_node, "note_mean", freezing)
+    be_patient(monkeypatch, patience)
+    run(settings, np.ones((2, 4)))
+    assert (2 in means[1, 1].seats) == bool(patience)
+
+
 def test_a_site_that_ends_apart_says_so_and_the_run_exports_the_model_of_the_majority(tmp_path, caplog):
     settings = RING | outage(tmp_path, "1,15,0", "6,15,0")
     results = run(settings, np.ones((2, 7)), folder=tmp_path / "run").results

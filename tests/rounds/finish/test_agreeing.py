@@ -196,7 +196,7 @@ def test_a_linked_node_that_falls_silent_holds_nobody_for_ever(method):
 
 def announcing(vector):
     def change(role):
-        async def negotiate(node, patience):
+        async def negotiate(node, patience, limit):
             await role._take(node, _Mean(vector(role._own.vector), 1000))
             role._announce(node)
             await asyncio.sleep(100)

@@ -27,6 +27,7 @@ from p2pfl.group.calls.screening import PlainScreen, changes_of
 from p2pfl.group.calls.step_messages import (
     BeginSum,
     CheckMembers,
+    EndCall,
     FetchTree,
     FirstTree,
     GiveUpSums,
@@ -193,7 +194,15 @@ class StepMaker:
             return False
         for peer in requests:
             self.reports.pop(peer.id, None)
-        await self._ask(requests, _ignore)
+        unanswered = dict(requests)
+
+        async def take(peer: Peer, version: StateVersion) -> None:
+            del unanswered[peer]
+
+        await self._ask(requests, take)
+        for peer in unanswered:
+            if peer is not self.own and peer.id not in self.reports:
+                self._node.spawn(_ask_for_report(peer))
         return True
 
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
@@ -516,6 +525,16 @@ class StepMaker:
         for peer, error in replies.failed.items():
             self._failures[peer.id] = f"{peer.name}: {with_pronoun(peer.name, str(error))}"
         return [*errors, *replies.failed.values()]
+
+
+async def _ask_for_report(member: Peer) -> None:
+    """Have a member report again, however long it is frozen.
+
+    A request that is given up is cancelled, so its member may never learn that its report was dropped. Each would then
+    wait for the other. This request names no call, since the leader must decide anew when the member is back.
+    """
+    with suppress(P2pflError):  # a new link or a new leader gets a new report anyway
+        await member.ask(EndCall("", "passed"))
 
 
 async def _ignore(peer: Peer, version: StateVersion) -> None:

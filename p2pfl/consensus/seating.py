@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from p2pfl.consensus.actions import Claim, Ticket
+from p2pfl.consensus.quorums import majority
 
 __all__ = ["MOST_SEATS", "Lineup", "Seating", "changed_voters"]
 
@@ -125,6 +126,10 @@ def changed_voters(voters: Mapping[str, int], present: Mapping[str, int], term: 
     """
     absent = [peer for peer in voters if peer not in present]
     if absent and len(voters) > _FEWEST_VOTERS:
+        # Without a majority, as just after a restart, the change would be signed by voters that are absent now. If it
+        # voted out one of these in place of a dead one, the living could be left without a majority.
+        if len(voters) - len(absent) < majority(len(voters)):
+            return dict(voters)
         return {peer: seat for peer, seat in voters.items() if peer != absent[0]}
     new = [(peer, seat) for peer, seat in present.items() if seat not in voters.values()]
     return {**voters, **dict(new if term == 1 else new[:1])}

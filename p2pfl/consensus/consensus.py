@@ -104,6 +104,8 @@ class Consensus:
         """The saved changes of voters. A driver sets it before `start`."""
         self.next_indexes: Callable[[], str] = str
         """Gives `Certificate.indexes` for this leader's next round."""
+        self.unproven_rounds = 0
+        """The rounds that a member has last claimed without a proof for this one; 0 once this one learns a round."""
         self.seat = seat
         self.is_open = is_open
         self.leadership: Leadership | None = None
@@ -444,6 +446,7 @@ class Consensus:
             self.chain = chain or self.chain
             if voter.rounds != self.voter.rounds:
                 self._refused.clear()
+                self.unproven_rounds = 0
             before = self.voters
             self.voter = voter
             if self.voters != before:
@@ -500,6 +503,8 @@ class Consensus:
             tenure = self._tenure
             if tenure is not None and (certificate.term > tenure.term or certificate.round > tenure.first_round):
                 self._forget_leader()  # another member has led since this one was elected
+        elif voter != self.voter:
+            self.unproven_rounds = certificate.round + 1
         return self._state()
 
     def _chain_to(self, certificate: Certificate, source: Claim) -> Generator[_Pause, Any, VoterChain | None]:

@@ -336,6 +336,11 @@ class ConsensusDriver:
         """The certificate to certify first, because it may already be committed."""
         return self._machine.pending
 
+    @property
+    def unproven_rounds(self) -> int:
+        """See Consensus.unproven_rounds."""
+        return self._machine.unproven_rounds
+
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
         """Record a committed round that a member reports. Raises a P2pflError if it does not deliver the state."""
         await self._call(VoterState, self._machine.learn, await self._claim(peer), certificate)

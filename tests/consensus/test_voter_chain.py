@@ -55,6 +55,15 @@ def test_a_round_without_a_signed_way_to_its_voters_is_ignored(certificate, chai
     assert not learns(certificate, chain)
 
 
+def test_a_member_knows_of_an_unproven_round_until_it_learns_one():
+    bench = Bench(4, size=5, is_open=True)
+    bench.ask(3, Follow(1, LATE))
+    assert bench.machine.unproven_rounds == LATE.round + 1
+    bench.chain = CHAIN
+    bench.ask(3, Follow(1, LATE))
+    assert not bench.machine.unproven_rounds
+
+
 class Shower:
     """A member that shows this chain."""
 

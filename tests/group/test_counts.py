@@ -13,7 +13,7 @@ from p2pfl.app.status.stored_group import group_status
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status import watching
 from p2pfl.group.status.counts import MeansCounted
-from p2pfl.group.status.notices import RoundsAbandoned
+from p2pfl.group.status.notices import LoopLeftAlone, RoundsAbandoned
 from p2pfl.group.status.watching import GROUP_STATUS
 from tests.group.members import Hosts
 from tests.group.sites import Sites, both_ways, now
@@ -103,8 +103,8 @@ async def test_policies_that_leave_too_few_end_the_rounds_with_that_reason():
     sites = Sites(Hosts(4, policy=Policy(require="secure-sum")), 4)
     sites.breaks = {3: 2}
     await sites.hosts.outcomes()
-    assert sites.hosts.troubles == [RoundsAbandoned(2, 4)] * 3
-    assert all("policies" in str(each) for each in sites.hosts.troubles)
+    assert sites.hosts.troubles == [LoopLeftAlone(), *[RoundsAbandoned(2, 4)] * 3]
+    assert all("policies" in str(each) for each in sites.hosts.told(RoundsAbandoned))
 
 
 @pytest.mark.smoke

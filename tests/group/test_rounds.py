@@ -22,7 +22,15 @@ from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.status.notices import MeanLost, OldResult, RoundsAbandoned, RunFinished, RunJoined, WeightsDiscarded
+from p2pfl.group.status.notices import (
+    LoopLeftAlone,
+    MeanLost,
+    OldResult,
+    RoundsAbandoned,
+    RunFinished,
+    RunJoined,
+    WeightsDiscarded,
+)
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.disclosures import SumDiscloses
@@ -479,7 +487,7 @@ async def test_a_member_that_has_left_alone_can_come_back(tmp_path):
     started(hosts, Counting(3, {2: 1}))
     assert await hosts.tasks[2] == 1
     hosts.start(2, Counting(3))
-    assert await hosts.outcomes() == [3] * 3 and kinds(hosts) == [RunJoined]
+    assert await hosts.outcomes() == [3] * 3 and kinds(hosts) == [LoopLeftAlone, RunJoined]
 
 
 @pytest.mark.parametrize("leavers", [2, 3])
@@ -501,7 +509,7 @@ async def test_the_rounds_end_with_a_warning_once_too_many_have_left(leavers):
     began = now()
     hosts = Hosts(4)
     assert (await hosts.run(program))[leavers:] == [(2, True)] * (4 - leavers)
-    assert hosts.troubles == [RoundsAbandoned(2, 9)] * (4 - leavers)
+    assert hosts.troubles == [LoopLeftAlone()] * leavers + [RoundsAbandoned(2, 9)] * (4 - leavers)
 
 
 @pytest.mark.parametrize(("early", "rounds"), [(1, 4), (2, 2)])

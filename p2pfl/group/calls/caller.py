@@ -25,7 +25,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
-from p2pfl.group.calls.lineage import Stamp, is_replaced
+from p2pfl.group.calls.lineage import Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
@@ -59,6 +59,7 @@ from p2pfl.text import plain
 __all__ = ["GroupCaller"]
 
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
+_NO_VERSION = -1  # no result follows it, since their versions begin with 1
 _RETRY_SECONDS = 0.5
 _SHORT_WORK_SECONDS = 0.02  # less than a usual round trip, and enough for a script's thread to make its next call
 
@@ -86,6 +87,7 @@ class GroupCaller(CallAdder):
         self._has_entered = False
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
+        self._stamp: Stamp | None = None  # that of the last state that `_note_fork` has seen
         self._seen = 0  # the version of the newest result when the last call ended
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
         self._is_noted = False  # by another node that led, and knew no later result
@@ -136,6 +138,7 @@ class GroupCaller(CallAdder):
 
     def settle(self) -> None:
         state = self._commits.state
+        self._note_fork()
         self._note_state()
         pledge = self._pledge
         if pledge is not None and pledge.step != state.sums:
@@ -150,6 +153,14 @@ class GroupCaller(CallAdder):
             outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call) or self._kept(call)
         ) is not None:
             self._end(call, outcome)
+
+    def _note_fork(self) -> None:
+        """A value that was given in a replaced past is in no result of the new one, even if the versions fit."""
+        state = self._commits.state
+        call = self._open_call
+        if call is not None and call.given_at is not None and is_replaced(state.lineage, self._stamp):
+            call.given_at = _NO_VERSION
+        self._stamp = stamp_of(state.lineage, state.version)
 
     def _forgery(self) -> RemoteProtocolError | None:
         if not self.history.models.contradict(self._commits.state):
@@ -295,7 +306,8 @@ class GroupCaller(CallAdder):
             self._reported = None
             return
         status = self._status
-        if self._reported != (news := (lead, leader.active, status, self.timer.timings, self.fewest)):
+        news = (lead, leader.active, status, self._commits.state.stamp_name, self.timer.timings, self.fewest)
+        if self._reported != news:
             self._reported = news
             await self._tell(leader, self._report_of(status, lead.term))
 
@@ -316,6 +328,7 @@ class GroupCaller(CallAdder):
             worked_seconds=self.timer.worked_seconds,
             pace=self.timer.summary,
             patience=self.steps.sent_patience,
+            stamp=self._commits.state.stamp_name,
         )
         if (call := self._open_call) is None:
             return report

@@ -177,6 +177,11 @@ class GroupState:
         """The number of all sums. It names the next one in the members' pledges."""
         return self.step + self.losses + self.openings
 
+    @property
+    def stamp_name(self) -> int | None:
+        """The name in this state's `Stamp`, which tells it from another one of the same version."""
+        return self.lineage[-1].name if self.lineage else None
+
     def loss_of(self, sessions: Collection[str]) -> LostSum | None:
         return next((each for each in self.lost if each.session in sessions), None)
 

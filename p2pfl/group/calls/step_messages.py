@@ -147,6 +147,8 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """The largest that the sender knows of; None for no limit, which JSON cannot express."""
     revealed_step: int = -1
     """That of `revealed`; see `GroupState.sums`."""
+    stamp: int | None = None
+    """See `GroupState.stamp_name`. After a restored backup, two states can have the same version."""
 
 
 class LoopAnswer(Message, tag="group/looping", reveals=Reveals.NODE):

@@ -108,7 +108,7 @@ class StepLeader:
             self._departures.note_return(peer.id)
         self._node.notify_change()
         state = self._commits.state
-        return StateVersion(state.version, self.sent_patience, stamp=state.lineage[-1].name if state.lineage else None)
+        return StateVersion(state.version, self.sent_patience, stamp=state.stamp_name)
 
     async def lead(self) -> None:
         """Lead whenever this node is elected, until this is cancelled."""
@@ -158,9 +158,7 @@ class StepLeader:
     async def _go_on(self, term: int) -> str:
         """Do the next thing. If there is none, say what is waited for."""
         members = self._members()
-        version = self._commits.state.version
-        known = {peer: self.maker.reports[peer.id] for peer in members if peer.id in self.maker.reports}
-        reports = {peer: each for peer, each in known.items() if (each.term, each.status.version) == (term, version)}
+        reports = self._present_reports(members, term)
         if await self._finish_loop(reports) or await self._end(reports, overtaken(reports), "passed"):
             return ""
         stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
@@ -189,6 +187,17 @@ class StepLeader:
             return self._all_sites.awaited or _words_for(awaited, self.patience)
         self._calls.restart()
         return self._obstacle() or await self._serve(heeded, calls)
+
+    def _present_reports(self, members: Iterable[Peer], term: int) -> Reports:
+        """The reports for this term and state. A member with another past would add a value from another model."""
+        state = self._commits.state
+        stamps = (state.stamp_name, None)  # earlier releases send none
+        known = {peer: self.maker.reports[peer.id] for peer in members if peer.id in self.maker.reports}
+        return {
+            peer: report
+            for peer, report in known.items()
+            if report.term == term and report.status.version == state.version and report.stamp in stamps
+        }
 
     def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:
         """The reports of the members that have a say in where a loop goes on."""

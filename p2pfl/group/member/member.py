@@ -21,9 +21,10 @@ from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import FOUNDER, Commits, loss_of_state
 from p2pfl.group.calls.departures import GRACE_SECONDS, Departures
 from p2pfl.group.calls.own_pace import WorkTimer
-from p2pfl.group.calls.results import GroupState, LoopEnd
+from p2pfl.group.calls.results import GroupState, LoopEnd, StepResult
 from p2pfl.group.calls.step_messages import AskLoop
 from p2pfl.group.member.admission import Admitter
+from p2pfl.group.member.forks import ForkWatch
 from p2pfl.group.member.gone_hosts import SHORT_ID
 from p2pfl.group.member.indexes import IndexKeeper, OwnIndex
 from p2pfl.group.member.runs import RESTORE, GroupSeat, ProgramEnd
@@ -31,6 +32,7 @@ from p2pfl.group.member.site import GroupSite
 from p2pfl.group.status.attendance import GroupAttendance, SeatedMember
 from p2pfl.group.status.board import GroupBoard
 from p2pfl.group.status.counts import means_counted, member_names
+from p2pfl.group.status.notices import LoopLeftAlone
 from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.watching import watched
@@ -48,6 +50,7 @@ _GATHERING_SECONDS = 30.0  # for the listed hosts that have not started yet, bef
 _LINGERING_SECONDS = 300.0  # the same for one that is still in another run, such as the fold before
 _LINGERING = "in another run; it has up to five minutes"
 _REGAINING = "this member gets it again once another host is started in this run"
+_FINISHED_WITHOUT = "if they have finished, start them again to get the model, or run `p2pfl export` on a folder there"
 _LEAVING_SECONDS = 5.0  # for each goodbye to be answered
 _FOUNDING_SECONDS = 5.0  # for linked hosts to become voters; each takes a few round trips
 _NEWS_SECONDS = 1.0  # for them to hear of that, since nobody answers the news of a commit
@@ -150,6 +153,8 @@ class GroupMember:
         self.caller.steps.hear_patience(site.patience)
         self._admitter = admitter
         self._seat = seat
+        self._forks = ForkWatch(self.node, self.commits, str(run))
+        self._has_told_of_finish = False
         self._tasks: list[asyncio.Task[None]] = []
         self._older_models = run.older_models(journal)
         if self._older_models is not None:
@@ -185,6 +190,8 @@ class GroupMember:
             holders = self._names(self.commits.consensus.seats.keys() - self.ids)
             start = f"start {' or '.join(holders)}; " if holders else ""
             return f" (its folder has lost the last state; {start}if no host has it, {RESTORE})"
+        if self._forks.is_outnumbered:
+            return f" ({self._forks.difference})"
         if not self.commits.consensus.lacks_quorum:
             return ""
         if self._admitter.has_rival(self._seat):
@@ -198,7 +205,7 @@ class GroupMember:
         why = "" if voters.issuperset(self.ids) else ", since hosts that were away have no vote yet"
         start = f"start {some}{joined(self._names(missing)) if missing else 'the missing hosts'}{why}"
         cure = f"restart all others with every host's present address in peers, and gone={self._to_declare(missing)}"
-        return f" ({start}; if they are lost for good, {cure})"
+        return f" ({start}; {_FINISHED_WITHOUT}; if they are lost for good, {cure})"
 
     def _names(self, ids: set[str]) -> list[str]:
         seated = self.attendance.seated
@@ -252,7 +259,7 @@ class GroupMember:
         roles = [commits.consensus, commits.replica, commits.slicer, caller, caller.steps, caller.departures]
         roll_call = GroupRollCall(node, commits, caller.steps)
         indexes = IndexKeeper(own, self.hosts, commits.consensus)
-        roles += [spreader, SpreadSumMember(spreader, caller), roll_call, indexes]
+        roles += [spreader, SpreadSumMember(spreader, caller), roll_call, indexes, self._forks]
         self.site.step = lambda: commits.state.step + 1
         node.add(*roles)
         try:
@@ -267,6 +274,8 @@ class GroupMember:
             self._start(self._keep_older_models())
             self._start(self._raise_trouble())
             self._start(self._note_returns())
+            self._start(self._forks.watch())
+            self._start(self._watch_left_loops())
             self._start(caller.keep_hosts_bound())
             self._admitter.consensus = commits.consensus
             self.site.dialling.consensus = commits.consensus
@@ -333,11 +342,16 @@ class GroupMember:
             is_heard = self.caller.is_heard or (self.caller.departures.is_deserted and commits.is_current)
             return is_heard and node.id in consensus.seats
 
+        def may_begin() -> bool:
+            if self._forks.is_outnumbered:  # the program would take a model that the others have replaced
+                return False
+            return is_member() or (self.has_finished and consensus.lacks_quorum)
+
         await wait_while(node, lambda: not commits.is_current, SETTLE_SECONDS)  # until its saved state is read
         if self.has_finished:
             await self._await_stayers()
             await wait_while(node, lambda: not is_member(), SETTLE_SECONDS)
-        await self.until(lambda: is_member() or (self.has_finished and consensus.lacks_quorum))
+        await self.until(may_begin)
 
     @property
     def _is_leaderless(self) -> bool:
@@ -439,6 +453,8 @@ class GroupMember:
         stayers = await self._stayers()
         if stayers:
             self.script.end_loop("break alone")
+            if not self.has_finished:  # otherwise its script has only loaded the model again
+                self._tell_of_finish()
         await self._keep_program_end(loops, stayers)
         consensus = self.commits.consensus
         nbytes = sum(len(result.content) for result in self.state.results.values())
@@ -448,6 +464,26 @@ class GroupMember:
                 await wait_while(node, lambda: departures.can_give_up_vote, _HANDOVER_SECONDS)
             await tell_end(node, consensus, _LEAVING_SECONDS, nbytes, None)  # they may have only endorsed the change
         await self._keep_program_end(loops, stayers)
+
+    async def _watch_left_loops(self) -> None:
+        """Notice a mean of a loop that this member has left. Its script may wait in a later call for a long time."""
+        while not self._has_told_of_finish:
+            seen = self.state.newest_version
+            await self.node.change()  # `Commits.catch_up` notifies of each new state
+            newest = self.state.newest
+            if newest is not None and newest.version > seen and self._is_mean_of_stayers(newest):
+                self._tell_of_finish()
+
+    def _is_mean_of_stayers(self, result: StepResult) -> bool:
+        if result.call.operation != "round.average" or result.call.position.stage >= self.caller.position.stage:
+            return False
+        # A mean that was under way can still end after all have left, or after `finish`.
+        return self.node.seat not in result.seats and self.caller.history.finish_of(result) is None
+
+    def _tell_of_finish(self) -> None:
+        if not self._has_told_of_finish:
+            self._has_told_of_finish = True
+            self.node.emit(LoopLeftAlone())
 
     async def _stayers(self) -> tuple[str, ...]:
         """See ProgramEnd."""

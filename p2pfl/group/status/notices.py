@@ -11,9 +11,9 @@ from p2pfl.node.events import Event, Trouble
 
 __all__ = [
     "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "LaterLoopBegun",
-    "MeanLost", "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer", "ResultsForgotten",
-    "RoundsAbandoned", "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights", "VarianceNegative",
-    "WeightsDiscarded", "ZeroUpdate",
+    "LoopLeftAlone", "MeanLost", "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer",
+    "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights",
+    "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 _KEEP = f"{KEEP_LOCAL} everywhere, or leave it out of your pytree"
@@ -100,6 +100,17 @@ class RoundsAbandoned(Trouble):
         return (
             f"WARNING: training ends after {self.rounds} of {self.count} rounds, because too few sites are left to "
             f"average: {self.cause}. The model has the last weights of the unfinished run. To resume, {self.cure}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class LoopLeftAlone(Trouble):
+    """This member's script has left a loop in which others go on, as by `break` or a caught Ctrl-C."""
+
+    def __str__(self) -> str:
+        return (
+            "WARNING: this site has left the loop before the others. That does not end their run, so this site's "
+            "model may not be the final one. To end the run for all sites, call group.finish()"
         )
 
 

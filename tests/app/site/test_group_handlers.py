@@ -37,6 +37,7 @@ from p2pfl.group.calls.step_messages import (
 )
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.group.member.admission import Admit, Admitter
+from p2pfl.group.member.forks import CommittedPast, ComparePasts, ForkWatch
 from p2pfl.group.member.index_table import IndexClaim
 from p2pfl.group.member.indexes import ClaimIndex, IndexKeeper
 from p2pfl.group.status.attendance import GroupAttendance, NoteExcuse
@@ -54,7 +55,9 @@ from p2pfl.wire.reveals import Reveals
 from tests.group.members import Hosts, until
 
 pytestmark = pytest.mark.slow
-ROLES = (Admitter, GroupAttendance, Departures, GroupCaller, GroupRollCall, IndexKeeper, PieceSlicer, StepLeader)
+ROLES = (
+    Admitter, GroupAttendance, Departures, ForkWatch, GroupCaller, GroupRollCall, IndexKeeper, PieceSlicer, StepLeader,
+)  # fmt: skip
 MEMBERS = 4
 PLANTED = np.full(600, 1234.567, np.float32)
 DISCLOSED = {
@@ -75,6 +78,7 @@ FROM_MEMBERS = {
     ClaimIndex: (Share, lambda at: ClaimIndex(IndexClaim("", ()))),
     DemandAllSites: (Share, lambda at: DemandAllSites()),
     AskLoop: (Share, lambda at: AskLoop(1)),
+    ComparePasts: (Share, lambda at: ComparePasts(CommittedPast())),
     ReportStatus: (Share, lambda at: at[ReportStatus]),
     Conclude: (Share, lambda at: Conclude(at.role(GroupCaller)._consensus.committed)),
     FetchSlice: (HoldAndReveal, lambda at: FetchSlice(at.slice)),

@@ -120,6 +120,18 @@ def test_a_site_that_returns_after_an_early_end_trains_no_more(settings, means, 
     assert [round for round, seat in means if seat == 2] == [0] and outcome.virtual_seconds < 100
 
 
+@pytest.mark.parametrize("settings", [RING, MASKED], ids=["ring", "masked"])
+def test_an_early_end_reaches_sites_that_are_in_the_next_round(settings):
+    def after(group, round):
+        if group.index == 0:
+            time.sleep(50)
+            group.finish()
+
+    outcome = run(settings, [[1, 1, 1, 1], [9, 1, 0, 5], [1, 1, 1, 1]], after=after)
+    np.testing.assert_allclose(np.array(outcome.results)[:, 0], 0.25, atol=1e-5)
+    assert outcome.virtual_seconds < 65
+
+
 WEIGHTS = {
     "fractions": [1e-12, 2.5e-12, 4e-12, 1.5e-12],
     "tokens": [4e15, 8e15, 6e15, 1e15],
@@ -208,6 +220,16 @@ def test_a_frozen_site_is_left_out_unless_it_thaws_within_the_patience(settings,
     be_patient(monkeypatch, patience)
     run(settings, np.ones((2, 4)))
     assert (2 in means[1, 1].seats) == bool(patience)
+
+
+def test_with_patience_a_site_that_restarts_after_its_own_sum_still_adds_to_the_others(means, monkeypatch, tmp_path):
+    def before(group, round):
+        time.sleep(60 * ((round, group.index) == (0, 0)))
+
+    be_patient(monkeypatch, 500)
+    away = outage(tmp_path, "4,15,0", "4,30,1")  # it is no neighbour of the slow site
+    run({**MASKED, "topology.family": "torus", **away}, np.ones((2, 9)), before)
+    assert [len(mean.seats) for mean in means.values()] == [5] * 18
 
 
 def test_a_site_that_ends_apart_says_so_and_the_run_exports_the_model_of_the_majority(tmp_path, caplog):

@@ -209,8 +209,9 @@ class MemoryNetwork:
 
     def _release(self, links: Iterable[MemoryLink]) -> None:
         for link in links:
-            if not self.muted.holds(*link.path):
-                link.release()
+            for end in (link, link.peer):  # an end that was closed meanwhile is not listed, but its packets are due
+                if not self.muted.holds(*end.path):
+                    end.release()
 
     def split(self, sides: Callable[[str], int] | None) -> None:
         """Break all links between peers on different sides, and block new ones. None ends that."""

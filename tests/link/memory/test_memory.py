@@ -131,6 +131,20 @@ async def test_partition_is_silent_and_heals_without_loss() -> None:
     assert [p.head for p in await other.received(5)] == [b"0", b"1", b"2", b"3", b"4"]
 
 
+async def test_the_end_of_a_link_during_a_partition_arrives_after_it() -> None:
+    network = MemoryNetwork()
+    near, far = await linked(network)
+    near.start(Inbox())
+    far.start(other := Inbox())
+    network.partition("bob", "alice")
+    near.abort(LinkTruncated("given up"))
+    await asyncio.sleep(1)
+    assert not other.errors
+    network.heal("alice", "bob")
+    await asyncio.sleep(1)
+    assert [type(error) for error in other.errors] == [LinkTruncated]
+
+
 async def test_abort_in_a_partition_is_told_to_one_end_only() -> None:
     network = MemoryNetwork()
     near, far = await linked(network)

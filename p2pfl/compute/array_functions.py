@@ -108,7 +108,7 @@ class ArrayFunctions:
         layout: ArrayLayout,
         *,
         corrects: bool = False,
-        takes_floats: bool = True,
+        takes_floats: bool = False,
     ) -> None:
         """`corrects`: whether `fit` has a parameter `correction`, and applies it.
         `takes_floats`: whether it may return any weight in place of its number of examples, as a script does.

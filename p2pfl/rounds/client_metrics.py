@@ -108,7 +108,7 @@ def _finite(rating: Rating, names: Iterable[str]) -> dict[str, float]:
     return {name: value for name, value in found.items() if value is not None and abs(value) < _HUGE}
 
 
-def weighted_mean(weighted: Iterable[tuple[float | None, int]]) -> float | None:
+def weighted_mean(weighted: Iterable[tuple[float | None, float]]) -> float | None:
     """The weighted mean of the values that are not None. The sum is exact, so the order does not matter."""
     there = [(value, weight) for value, weight in weighted if value is not None and weight > 0]
     total = sum(weight for _, weight in there)

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.node.node import Node
-from p2pfl.rounds.messages import Finish
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -49,8 +48,6 @@ class Steering:
         """The shortest wait for a dead or slow site, in seconds. Whoever raises it calls `notify_change`."""
         self.lifted_limits: Collection[str] = ()
         """The settings of [course] that have no effect; see `ScriptCourse.lifted_limits`."""
-        self.result: Finish | None = None
-        """The final model. The root server sets it before it sends that model to its clients."""
         self.is_used = False
         """Whether this node's rounds can be ended."""
         self._end = math.inf

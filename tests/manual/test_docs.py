@@ -204,7 +204,7 @@ def test_no_page_sends_a_user_to_a_source_file() -> None:
 def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() -> None:
     text = (ROOT / "CHANGELOG.md").read_text("utf-8")
     releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)\n\n(.*)", text, re.MULTILINE)
-    assert len(releases) == text.count("\n## ") - text.startswith("# Changelog\n\n## Unreleased\n")
+    assert len(releases) == text.count("\n## ") - text.partition("\n## ")[2].startswith("Unreleased\n")
     versions = [tuple(map(int, version.split("."))) for version, _ in releases]
     assert versions == sorted(set(versions), reverse=True)
     for (_, start), (before, _) in itertools.pairwise(releases):

@@ -70,7 +70,7 @@ class ApflClient(Training):
         copy = received
         own, alpha = learner.model.initial if self._own is None else self._own, self._alpha
         losses: list[Tensor] = []
-        sizes: list[int] = []
+        sizes: list[float] = []
         for number, batch in enumerate(by_batch(learner, round)):
             mixed = _mixture(learner, copy, own, alpha)
             found = await batch.fit(copy, round, train=self._train, use=f"batch {number}")

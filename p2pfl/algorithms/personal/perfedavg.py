@@ -63,7 +63,7 @@ class Meta(Training):
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         params, lr = received, self._step.rate(round)
         losses: list[Tensor] = []
-        sizes: list[int] = []
+        sizes: list[float] = []
         batches = list(by_batch(learner, round))
         for number, batch in enumerate(batches):
             second, third = (batches[(number + ahead) % len(batches)] for ahead in (1, 2))

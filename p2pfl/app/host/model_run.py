@@ -55,6 +55,7 @@ from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.client import Trainer
+from p2pfl.rounds.steering import steering_of
 
 if TYPE_CHECKING:
     from p2pfl.rounds.election.course_consensus import CourseConsensus
@@ -229,7 +230,8 @@ class ModelRun(SeatRun):
                 self.node.emit(MeasuredLocally(round + 1, {"train_loss": result.loss}))
 
         fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
-        functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks)
+        is_script = steering_of(self.node) is not None
+        functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks, takes_floats=is_script)
         functions.observed = self._soundness.watch.observe
         return OwnCompute(
             functions=functions,

@@ -27,6 +27,7 @@ from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.app.terminal.words import command_line
 from p2pfl.consensus.events import LeaderElected
 from p2pfl.errors import CourseError
+from p2pfl.journal.json_lines import object_of
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.node.events import CourseEnded, Event, Observer, RoundEnded
 from p2pfl.node.flow.statistics import NodeStatistics
@@ -177,7 +178,9 @@ def print_saved_report(
 def _tell(display: Display, folder: RunFolder, results: Mapping[str, Any]) -> None:
     display.row("report", **results, folder=str(folder.path))
     if is_course_run(folder.path) and "divergence" not in results:  # the scripts measure the model, and may go on
-        display.line(outcome_line(results))
+        is_gossip = CourseShape(object_of(folder.path / "course.json")).flow == "peers"
+        # A site of gossip may have ended apart from the others, so its model need not be the final one.
+        display.line(f"this site ends with the model {results['model_hash']}" if is_gossip else outcome_line(results))
         return
     print_outcome(display, results, results.get("metrics", {}), folder.path)
     display.line(f"next: {command_line('view', folder.path)}")

@@ -193,7 +193,7 @@ def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
         return "this site's own last model", []
     members = max(1, _agreed_members(folder))
     if not is_final(members, shape.seats):
-        description = "this site's own last model" if members == 1 else "the final model of a minority, not of the run"
+        description = "this site's own last model" if members == 1 else "the last model of a minority"
         return description, [EndedInMinority(members, shape.seats).sentence]
     if members < shape.seats:
         lack = f"this final model is the mean of only {members} of {shape.seats} sites; the others may have another one"

@@ -24,7 +24,7 @@ from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.app.topologies.seat import ScriptSeat, at_home
-from p2pfl.errors import require
+from p2pfl.errors import CourseError, require
 from p2pfl.group.places.variables import COURSE_TABLES
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.status.words import number
@@ -60,7 +60,7 @@ def coordinator_command(arguments: list[str], preset: Preset) -> int:
     home = course_home(folder, "")
     if home.exists() and given.fresh:
         sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
-    if RunHome(home).facts.has_left:
+    if RunHome(home).facts.is_done:
         sys.stderr.write(f"{folder} has a finished run; for a new one, add --fresh, and give the sites another run=\n")
         return Exit.DONE
     shared = {each.name for each in fields(NodeOptions)} & {each.name for each in fields(given)}
@@ -101,6 +101,11 @@ class _CoordinatorProgram:
                 if not options.peers:
                     self._show_command()
                 await seat.coordinate()
+        if not seat.meeting.is_over:
+            raise CourseError("all scripts have left before the last round; to resume the run, start all nodes again")
+        if owed := seat.home.facts.owed:
+            names = seat.places.names(owed)
+            display.line(f"{names} may lack the final model; to hand it out, start this command again, and then theirs")
         display.line(f"next: {command_line('view', options.runs.parent.parent)}")
 
     def _show_command(self) -> None:
@@ -122,7 +127,7 @@ async def coordinate_trial(
     course: ScriptCourse, options: NodeOptions, new_process: Callable[[NodeOptions], NodeProcess]
 ) -> None:
     """Be such a node in a simulated or launched run, unless that is over."""
-    if not RunHome(options.runs).facts.has_left:
+    if not RunHome(options.runs).facts.is_done:
         with closing(new_process(options)) as process:
             seat = ScriptSeat(course, options, process)
             async with seat.running(trains=False):

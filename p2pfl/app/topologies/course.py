@@ -12,6 +12,7 @@ import numpy as np
 from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.script_tables import USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
+from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
@@ -77,6 +78,14 @@ class ScriptCourse:
     @property
     def is_asynchronous(self) -> bool:
         return isinstance(self._config.course, AsyncSettings)
+
+    @property
+    def can_be_patient(self) -> bool:
+        """Whether a round can wait for a missing site as long as a script's `patience` says."""
+        config = self._config
+        if isinstance(config.course, FedAvgSettings):
+            return config.course.hears_all and not self.is_asynchronous
+        return self.shape.entry.mixes and not ALGORITHMS[config.course.name].streams(config.course, config.compress)
 
     @property
     def returns_means(self) -> bool:

@@ -15,7 +15,7 @@ from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.app.topologies.coordinator import coordinate_trial
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.loop import CourseLoop
-from p2pfl.app.topologies.messages import ScriptPlace, ScriptStage
+from p2pfl.app.topologies.messages import ScriptStage
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.seat import ScriptSeat, at_home
 from p2pfl.errors import ConfigError, UserError, require
@@ -40,7 +40,6 @@ _REPLACEMENTS = {  # of what works only among peers: with a server, and in gossi
     "bits": ("--course.secagg.bits, or [compress] with --unmasked", "--course.secagg.packed or --course.name choco"),
     "overlap": ("--course.name fedbuff", "--course.name gossip-diloco"),
     "outliers": ("[course.robust]", "[course.robust]"),
-    "patience": ("--course.rejoin-seconds and --course.min-clients", "--course.deadline-seconds"),
     "gone": ("--gone at the server", "nothing, since gossip needs no majority"),
 }
 
@@ -54,7 +53,11 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         require(options.node is None, "a course cannot use a node of your own; let the Group make its node")
         self._course = ScriptCourse(self._tables(), masked=options.masked)
         self._policy = given_policy(options.policy)
-        self._refuse(patience=options.patience, gone=options.gone and self._policy.require != "all-sites")
+        self._refuse(gone=options.gone and self._policy.require != "all-sites")
+        require(
+            not options.patience or self._course.can_be_patient,
+            "patience is given, but this course waits for nobody, by its algorithm, deadline or quorum; leave it out",
+        )
         if self._course.shape.noise.plain:
             checked_policy(self._policy, is_masked=self._course.is_masked, has_folder=True)
         self._folder = Path(options.folder or "").expanduser()
@@ -119,7 +122,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             f"{shape.algorithm} hooks into the optimizer, which a Group cannot on several ranks; use p2pfl.join",
         )
         program = await self.admitted()
-        is_first = program.place.stage is ScriptStage.BEFORE
+        is_first = program.report.place.stage is ScriptStage.BEFORE
         require(is_first, "a run in this topology has one loop of rounds; give each loop a Group with its own run=")
         self._backend = CourseLoop(program, settings)
         return self._backend
@@ -138,6 +141,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         process = self._process(options)
         self._stack.callback(process.close)
         self._seat = ScriptSeat(self._course, options, process)
+        self._seat.meeting.hear_patience(self._options.patience)
         self._seat.policy.has_own_noise = self._course.shape.noise.plain  # GroupNoise then keeps those rules
         await self._stack.enter_async_context(self._seat.running(trains=True))
         self._start_coordinators()
@@ -216,14 +220,18 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     async def _leave(self, program: CourseProgram, error: type[BaseException] | None) -> None:
         if error is not None:
             return
-        if self._backend is None or program.place.stage is not ScriptStage.AFTER:
+        if self._backend is None or program.report.place.stage is not ScriptStage.AFTER:
             raise ConfigError("the topology has had no effect, since only group.rounds uses it; leave out its options")
-        program.go_on()
-        program.move_to(ScriptPlace(ScriptStage.LEFT))
-        for peer, told in program.letters():  # before the goodbye
-            await self.node.tell_all([peer], told)
-        await self._seat.leave()
-        await self._backend.tell_if_behind()
+        seat = self._seat
+        report = program.report
+        report.confirm_exit()
+        with self.node.waiting(lambda: f"the other sites to leave the loop or go on{seat.advice()}"):
+            await seat.until(lambda: seat.meeting.is_over or report.has_left_alone)
+        await report.say_goodbye()
+        if seat.meeting.is_over or seat.is_server:  # a server that trains must stay for the others
+            await seat.leave()
+        if seat.meeting.is_over:
+            await self._backend.tell_if_behind()
         await self._seat.until(lambda: all(each.is_set() for each in self._coordinators))
 
 

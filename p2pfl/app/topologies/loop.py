@@ -2,58 +2,64 @@
 
 from __future__ import annotations
 
-import asyncio
-import math
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
-from safetensors.numpy import load_file
 
-from p2pfl.app.client.weight_checks import WeightChecks
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.host.joining.driver import OwnCode
-from p2pfl.app.runs.script_folders import COURSE_RUN
-from p2pfl.app.topologies.messages import MeanReturned, ScriptPlace, ScriptStage
+from p2pfl.app.topologies.mean_watch import MeanWatch
+from p2pfl.app.topologies.means import MeanRecord
+from p2pfl.app.topologies.messages import LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.program import CourseProgram
+from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, Trainings
 from p2pfl.app.topologies.vector import CourseVector
-from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import LinkClosed, require
+from p2pfl.errors import require
+from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.local.state import LoopPlace
+from p2pfl.group.loop.accidents import OwnSample
 from p2pfl.group.loop.backend import GlobalModel, RoundMean, require_same_layout
+from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.program import LastResult, copy_tree
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.learn.arrays import Floats
+from p2pfl.group.loop.training_checks import TrainingChecks
+from p2pfl.group.loop.update_checks import VarianceCheck
+from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
+from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.corrected import MeasuredSteps
-from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.steering import MadeMean
+from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.values import TreeAddend
-from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["CourseLoop"]
 
 _UNENDED = "unended-round"
 _ROUND_BYTES = 8
-_BEYOND_CALLS = 1 << 32
 
 
-class _SiteModel(NamedTuple):
-    content: Vector
-    rounds: int
+class _SentUpdate(NamedTuple):
+    """The facts that a round keeps of its update until the mean has come."""
 
-
-class _AskedTraining(NamedTuple):
-    start: _SiteModel
-    weights: dict[str, Floats]  # the course reads the update from these arrays
-    correction: Correction | None
-    answer: asyncio.Future[tuple[int, float]]  # the examples and the steps; cancelled if the course goes on
+    is_taken: bool
+    """Whether the course has still waited for it."""
+    sample: OwnSample | None
+    """None if it adds nothing."""
+    mean_weight: float
+    idle: set[int]
+    """For these two, see `CourseProgram.pool_weights`."""
 
 
 class CourseLoop:
@@ -63,21 +69,28 @@ class CourseLoop:
         self.node = program.seat.node
         self.noise = program.noise
         self.form: FlatTree[Any]
-        self.common: _SiteModel  # once it is open, like the next three
+        self.common: SiteModel  # once it is open, like the next six
         self._model: SharedModel
         self._vector: CourseVector
-        self._checks: WeightChecks
+        self._trainings: Trainings
+        self._checks: TrainingChecks
+        self._watch: MeanWatch
+        self._statistics: tuple[int, ...]
         self._program = program
+        self._report = program.report
         self._seat = program.seat
         self._course = program.seat.course
         self._home = program.seat.home
         self._settings = settings
         self._has_only_masks = self._course.is_masked and self._course.shape.noise.plain
-        self._asked: list[_AskedTraining] = []
-        self._training: _AskedTraining | None = None  # the one that the script has got
+        self._round = -1  # the script's present one
+        self._training: AskedTraining | None = None  # of that round; None if a restart only repeats it
         self._steps: MeasuredSteps | None = None
-        self._reached = 0  # the rounds that the script has begun, if it gets each; a course may end by itself
-        self._final: _SiteModel | None = None
+        self._record = MeanRecord()  # of the script's last round
+        self._lost_round: int | None = None  # until it is trained again
+        self._unshifted: SiteModel | None = None  # the true start of a round that is repeated after a lost mean
+        self._mixed: MadeMean | None = None  # the last mean of a site in gossip
+        self._final: SiteModel | None = None
         self._has_averaged = False  # in the script's present round
         self._has_finished = False  # by a call of this script
 
@@ -99,89 +112,108 @@ class CourseLoop:
         with self._program.turn():
             yield
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms) -> None:
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
         own = self._course.rounds_for(self._settings.count)
         self.form = form
-        self.common = first = _SiteModel(form.layout.joined(addend.content), 0)
-        self._vector = vector = await offload(form.layout.numel, CourseVector, form.layout, first.content, terms)
-        self._checks = WeightChecks(vector)
-        self._program.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
+        self.common = SiteModel(form.layout.joined(addend.content), 0)
+        self._vector = await offload(form.layout.numel, CourseVector, form.layout, self.common.content, terms)
+        self._trainings = Trainings(self._program, self._vector)
+        await self._begin_checks(checks, terms.statistics)
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
         rounds = await self._seat.planned()
         cure = "keep that, or give all sites another name in run="
         require(rounds == own, f"this script's loop has {own} rounds, but its run has begun with {rounds}; {cure}")
-        self.node.agree((TensorSpec(MODEL, "f32", (vector.layout.numel,)),))
+        self.node.agree((TensorSpec(MODEL, "f32", (self._vector.layout.numel,)),))
         code = OwnCode(
-            fit=self._fit,
+            fit=self._trainings.fit,
             score=None,
-            check=vector.check,
+            check=self._vector.check,
             entered=lambda *_: None,
-            first=partial(vector.first, first.content),
+            first=partial(self._vector.first, self.common.content),
             hooks=self._model.module is not None,
         )
-        self._seat.start(partial(self._seat.run_course, code))
+        self._seat.steering.on_lost = self._note_lost
+        if not self._course.has_server:
+            self._seat.steering.on_mean = self._note_mixed
+        self._seat.start(partial(self._seat.run_course, code, self._vector.layout))
         if self._course.ignores_weights and not self._course.scales_changes:
             self._program.warn(
                 "this course cannot weight its sites, so it ignores the weight in round.average. To accept that, set "
                 "course.weights to 'equal'"
             )
 
-    async def _fit(
-        self, weights: dict[str, Floats], round: int, correction: Correction | None = None
-    ) -> tuple[dict[str, Floats], int, dict[str, float], float]:
-        """The course's training function."""
-        start = await self._site_model(weights, round)
-        self._checks.check_given(weights, round)
-        asked = _AskedTraining(start, weights, correction, asyncio.get_running_loop().create_future())
-        self._asked.append(asked)
-        self.node.notify_change()
+    async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
+        layout = self.form.layout
+        run = self._home.facts.run
+        checking = partial(VarianceCheck, layout, self.common.content, (), WIDE_BITS, overshoots=True)
+        scale = OutlierScale(Journal(self._home.disk, run), run)
+        checks.begin(statistics, await offload(layout.numel, checking), scale)
+        self._checks = checks
+        self._statistics = statistics
+        self._watch = MeanWatch(self._seat, checks)
+
+    def _note_lost(self, round: int) -> None:
+        self._lost_round = round
+        self.node.emit(MeanLost(round))
+
+    async def _note_mixed(self, mean: MadeMean) -> None:
+        self._mixed = mean
+        await self._seat.means.note(mean)
+
+    # -- the start of a round ----------------------------------------------------------------------------------------
+
+    async def round_after(self, last: int | None) -> int | None:
+        if last is not None:
+            self._end_round()
+            self._report.end_half()
+        own_first = self.common
+        with self._awaiting_model():
+            await self._seat.until(self._has_news)
+        self._training = None if self._program.shortage else self._trainings.due
+        self.common = await self._newest_model()
+        self._has_averaged = False
+        number = None if self._training is None else self.common.rounds
+        if last is None:
+            await self._check_first(own_first)
+            if (repeated := await self._round_to_repeat()) is not None:
+                self._training = None
+                number = repeated
+            self._report.tell(place=ScriptPlace(ScriptStage.LOOP), first_round=number, joins=False)
+        if number is not None:
+            self._round = number
+            self._lost_round = None
+            self._report.move_to(ScriptPlace(ScriptStage.LOOP, number))
+            self._program.names.begin_round()
+        return number
+
+    @contextmanager
+    def _awaiting_model(self) -> Iterator[None]:
+        self._report.tell(awaits_model=True)
+        model = "the server's next model" if self._course.has_server else "the model of the run"
+        is_mixing = not self._course.has_server and self._round >= 0  # gossip itself names the awaited neighbours
         try:
-            await wait_while(self.node, lambda: not (asked.answer.done() or self._is_skipped(asked)), None)
-            examples, steps = asked.answer.result() if asked.answer.done() else (1, 0)
-        except LinkClosed:  # after a failed training, gossip would commit its other rounds without any
-            await asyncio.Future()
+            with nullcontext() if is_mixing else self.node.waiting(lambda: model + self._seat.advice()):
+                yield
         finally:
-            asked.answer.cancel()
-            self._asked = [each for each in self._asked if each is not asked]
-        return weights, examples, {}, steps
+            self._report.tell(awaits_model=False)
 
-    def _is_skipped(self, asked: _AskedTraining) -> bool:
-        """Whether no script makes this training, although the course needs it to reach its end."""
-        if self._home.facts.end is None:
-            return False
-        round = asked.start.rounds
-        can_stop = self._course.has_server or self._seat.steering.is_used
-        if can_stop and round // self._course.trainings >= math.ceil(self._end / self._course.trainings):
-            return False
-        return round >= self._end or self._program.left_after is not None
+    def _has_news(self) -> bool:
+        """Whether the course has asked for a training or has ended, or the adder has given the loop up."""
+        verdict = self._report.verdict
+        if verdict is not None and verdict in SHORTAGE_WORDS:
+            self._program.shortage = verdict
+        return bool(self._trainings.due or self._seat.meeting.is_over or self._program.shortage)
 
-    async def _site_model(self, weights: Mapping[str, Floats], rounds: int) -> _SiteModel:
-        return _SiteModel(await offload(self.form.layout.numel, self._vector.content, weights), rounds)
+    async def _newest_model(self) -> SiteModel:
+        """That of the next training, or the final one. Call it while `_has_news` holds."""
+        if self._program.shortage is not None:
+            return self.common
+        due = self._trainings.due
+        return await self._final_model() if due is None else due.start
 
-    # -- rounds ------------------------------------------------------------------------------------------------------
-
-    @property
-    def _due(self) -> _AskedTraining | None:
-        return next((each for each in self._asked if not (each.answer.done() or self._is_cut(each.start))), None)
-
-    def _is_cut(self, start: _SiteModel) -> bool:
-        """Whether an early end leaves out the round that starts from this model."""
-        return self._home.facts.end is not None and start.rounds >= self._end
-
-    async def _next_model(self) -> _SiteModel:
-        """That of the next training, or the final one."""
-        self._program.tell(awaits_model=True)
-        try:
-            with self.node.waiting("the server's next model") if self._course.has_server else nullcontext():
-                await self._seat.until(lambda: self._due or self._seat.meeting.is_over)
-        finally:
-            self._program.tell(awaits_model=False)
-        return await self._final_model() if (due := self._due) is None else due.start
-
-    async def _final_model(self) -> _SiteModel:
+    async def _final_model(self) -> SiteModel:
         if self._final is None:
-            weights = await asyncio.to_thread(load_file, self._home.path / COURSE_RUN / "model.safetensors")
-            self._final = await self._site_model(weights, min(self._end, self._reached or self._end))
-            self._checks.check_variances(weights)
+            self._final = await self._trainings.site_model(await self._seat.desk.final_model(), self._end)
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
                 is_masked = self._course.is_masked
@@ -189,48 +221,45 @@ class CourseLoop:
                 self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
         return self._final
 
-    async def round_after(self, last: int | None) -> int | None:
-        if last is not None:
-            self._end_round()
-            self._leave_round(max(last, self._program.place.round) if self._has_averaged else last)
-        self.common = await self._next_model()
-        self._training = self._due
-        self._has_averaged = False
-        if last is None and (unended := self._unended()) is not None:
-            self.common = unended
-            self._training = None
-        elif self._training is None:
-            return None
-        self._program.move_to(ScriptPlace(ScriptStage.LOOP, self.common.rounds))
-        self._program.names.begin_round()
-        if self._course.is_in_step and self._training is not None:
-            self._reached = max(self._reached, self.common.rounds + 1)
-        return self.common.rounds
+    async def _check_first(self, own: SiteModel) -> None:
+        """Only a site that gets the first round as it is can compare. A compressed model differs anyway."""
+        if self.common.rounds or not self._course.config().compress.plain:
+            return
+        if not await offload(self.form.layout.numel, self._vector.is_same_model, own.content, self.common.content):
+            buffers = FirstBuffers(self.form.layout, own.content, self._statistics)
+            self._checks.note_replaced(buffers, self.common.content, is_resuming=False)
 
-    def _unended(self) -> _SiteModel | None:
-        """The start of a round that the course has from this site, but the saved local state has not.
+    async def _round_to_repeat(self) -> int | None:
+        """A round that has its mean, but which a restarted script runs again. That training is not sent.
 
-        The script then makes it again, for the sake of that state, and nothing is sent.
+        Either the saved local state lacks the round, or the others need this site in a call after its mean.
         """
         kept = self._home.disk.read(_UNENDED) or b""
-        rounds = int.from_bytes(kept[:_ROUND_BYTES])
-        if len(kept) != _ROUND_BYTES + self.form.layout.nbytes or rounds >= self.common.rounds:
+        unended = int.from_bytes(kept[:_ROUND_BYTES])
+        if len(kept) == _ROUND_BYTES + self.form.layout.nbytes and unended < self.common.rounds:
+            self.common = SiteModel(np.frombuffer(kept, np.uint8, offset=_ROUND_BYTES).copy(), unended)
+            return unended
+        if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
             return None
-        return _SiteModel(np.frombuffer(kept, np.uint8, offset=_ROUND_BYTES).copy(), rounds)
+        last = self.common.rounds - 1
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP, last, is_after_mean=True), joins=True)
+        with self.node.waiting(f"the other sites to end round {last + 1}"):
+            while self._report.verdict is None:
+                await self._seat.until(lambda: self._report.verdict, GRACE_SECONDS)
+                if not self.node.peers:  # then nobody waits for this site
+                    break
+        return last if self._report.verdict == "repeat" else None
 
     def _end_round(self) -> None:
         if self._has_averaged:
             (self._home.path / _UNENDED).unlink(missing_ok=True)
 
-    def _leave_round(self, round: int) -> None:
-        """Let no call of this round wait for this site, whose next round may be far off."""
-        if not self._course.is_in_step:
-            self._program.move_to(ScriptPlace(ScriptStage.LOOP, round, True, _BEYOND_CALLS))
-
     def note_loaded(self, model: GlobalModel) -> None:
         """A course keeps no record of it."""
 
     def note_training(self, *, is_first: bool) -> None:
+        if is_first:  # the wait for the others is no part of this script's pace
+            self._report.timer.begin_work()
         self._unhook()
         if self._training is not None and self._training.correction is not None:
             self._steps = MeasuredSteps(self._model.tree, *self._training.correction)
@@ -240,70 +269,110 @@ class CourseLoop:
             self._steps.remove()
         self._steps = None
 
+    # -- the mean ----------------------------------------------------------------------------------------------------
+
     def averaging(self) -> AbstractContextManager[None]:
         return self._program.turn()
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
-        seat, round = self._seat, self.common.rounds
-        is_sent = await self._send(read, weight)
-        self.common = await self._model_after(round, is_sent=is_sent)
+        before = self.common
+        self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
+        sent = await self._send(read, weight)
+        self._report.end_half()
+        self._report.tell(abstains=not weight)
+        with self._awaiting_model():
+            after = await self._model_after(sent)
+            is_lost = self._lost_round == self._round == after.rounds and after is not self._final
+            is_void = is_lost or self._seat.meeting.is_cut(self._round)
+            record = MeanRecord() if is_void or self._program.shortage else await self._fetch_record(sent)
+        if after is self._final and self._course.has_server and 0 < record.rounds < after.rounds:
+            after = self._final = after._replace(rounds=record.rounds)  # the course has ended by itself
+        if is_lost or self._program.shortage:  # the server shifts the model for a repeat, and that is no mean
+            self.common = self._unshifted = self._unshifted or before
+        else:
+            self.common = after
+            self._unshifted = None
         self._has_averaged = True
-        self._program.move_to(ScriptPlace(ScriptStage.LOOP, self.common.rounds - 1, True))
-        seats: tuple[int, ...] = ()
-        ids: tuple[str, ...] = ()
-        if seat.mean is not None and seat.mean.round == round:
-            seats, ids = seat.mean.seats, seat.mean.ids
-            if self._has_only_masks:
-                self._program.disclosures.note_sites(self.node, MODEL, ids)
-        elif is_sent and (self.common.rounds > round or self._course.is_asynchronous):
-            seats, ids = (seat.meeting.seat,), (self.node.id,)  # nobody tells it more
-        if seats:
-            seat.results.note_mean(round, seats)
-        elif self._training is None:  # a restart repeats this round, and sends nothing
-            ids = seat.ids_at(seat.results.seats_in_mean(round))
-        is_counted = bool(weight) and seat.meeting.seat in seats
-        self._program.last = LastResult(self.form, self.common.content, ids, is_counted)
+        self._record = record
+        self._move_past_mean(is_void=is_void)
+        is_counted = sent.is_taken and sent.sample is not None and self._seat.meeting.seat in record.seats
+        self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
+        await self._judge(before, record, sent.sample if is_counted else None)
         return RoundMean(self.common, is_counted)
 
-    async def _send(self, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
-        """Returns whether the course has still waited for this update."""
+    def _move_past_mean(self, *, is_void: bool) -> None:
+        """The calls that follow describe the loaded model. After a void round, that is the one of the round before."""
+        round = self.common.rounds - 1
+        if self._course.is_in_step:  # a straggler gets its own round's results, and adds nothing to a later one's
+            round = min(round, self._round)
+        place = ScriptPlace(ScriptStage.LOOP, round, is_after_mean=True)
+        if is_void:
+            self._report.tell(place=place)
+        else:
+            self._report.move_to(place)
+
+    async def _send(self, read: Callable[[], FlatTree[Any]], weight: float) -> _SentUpdate:
         self._seat.floors.admit_weight(weight)
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
-        numel, start, asked = form.layout.numel, self.common, self._training
+        start = self.common.content
         steps = self._steps.plain_steps() if self._steps is not None and weight else 0
         self._unhook()
         if weight:
-            await offload(numel, self._vector.check_update, addend.content)
-            if self._has_only_masks:
-                await self._program.disclosures.check_rows(self.node, form.layout, addend.content, start.content)
-        mean = await self._program.mean_weight(weight) if self._course.scales_changes else weight
-        if asked is None or self._is_cut(start):
-            return False
+            await offload(form.layout.numel, self._vector.check_update, addend.content)
+            await self._checks.check_update(addend.content, start, self._round, relies_on_masks=self._has_only_masks)
+        sent = _SentUpdate(False, None, weight, set())
+        if self._course.scales_changes and not self._seat.meeting.is_cut(self._round):
+            sent = _SentUpdate(False, None, *await self._program.pool_weights(weight))
+        asked = self._training
+        if asked is None or self._seat.meeting.is_cut(self._round):
+            return sent
         if self._settings.local:
-            await self._home.disk.write(_UNENDED, start.rounds.to_bytes(_ROUND_BYTES), start.content.data)
-        if weight:
+            await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), start.data)
+        if weight and sent.mean_weight:
             write = partial(self._vector.write, is_masked=self._course.is_masked)
-            await offload(numel, write, addend.content, asked.weights, weight / (mean or weight))
-            self._checks.note_update(asked.weights)
+            await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
+            sent = sent._replace(sample=await self._checks.sample(addend, start))
         if asked.answer.done():
-            return False
+            return sent
         asked.answer.set_result((weight, steps))
         self.node.notify_change()
-        return True
+        return sent._replace(is_taken=True)
 
-    async def _model_after(self, round: int, *, is_sent: bool) -> _SiteModel:
+    async def _model_after(self, sent: _SentUpdate) -> SiteModel:
         """Even after an early end, the script's last round ends with the final model."""
+        if sent.is_taken and self._course.returns_means:
+            self._report.move_to(ScriptPlace(ScriptStage.LOOP, self._round, is_after_mean=True))
+            fetching = self._seat.desk.fetch_mean(self._round + 1, self._vector.layout)
+            if (weights := await self._seat.result_of(fetching, unless=self._has_news)) is not None:
+                return await self._trainings.site_model(weights, self._round + 1)
+            if not (self._has_news() or self._seat.meeting.is_over_at_hub):  # its next round may be far off
+                self._report.move_to(self._report.place.beyond)
+        await self._seat.until(self._has_news)
+        return await self._newest_model()
+
+    async def _fetch_record(self, sent: _SentUpdate) -> MeanRecord:
+        """The record of this round's mean. It is empty if the course keeps none."""
         seat = self._seat
-        if is_sent and self._course.returns_means:
-            self._program.move_to(ScriptPlace(ScriptStage.LOOP, round, True))
-            await seat.until(lambda: (seat.mean and seat.mean.round >= round) or self._due or seat.meeting.is_over)
-            if isinstance(mean := seat.mean, MeanReturned) and mean.round == round:
-                params = np.frombuffer(mean.params[MODEL], "<f4")
-                return await self._site_model(self._vector.layout.views(params), round + 1)
-            if not (self._due or seat.meeting.is_over):
-                self._leave_round(round)
-        return await self._next_model()
+        if self._course.is_asynchronous:  # an update counts in some later mean, which has not been made yet
+            return MeanRecord()
+        record = await seat.result_of(seat.means.fetch(self._round))
+        assert record is not None, "only an error ends that wait"
+        if self._course.scales_changes:
+            record = record.without(sent.idle)
+            record = replace(record, weight=sent.mean_weight * record.members)
+        if record.seats and not seat.results.seats_in_mean(self._round):
+            seat.results.note_mean(self._round, record.seats)
+        if record.seats and self._has_only_masks:
+            self._program.disclosures.note_sites(self.node, MODEL, record.ids)
+        return record
+
+    async def _judge(self, before: SiteModel, record: MeanRecord, own: OwnSample | None) -> None:
+        after = self.common
+        mixed = self._mixed
+        if after is self._final and mixed is not None:  # the step to the agreed model of gossip is no site's accident
+            after = await self._trainings.site_model(self._vector.layout.views(mixed.params.numpy()), mixed.round + 1)
+        await self._watch.judge(before, after, record, own)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -316,17 +385,36 @@ class CourseLoop:
         if not was_entered:
             return
         self._end_round()
-        self._program.move_to(ScriptPlace(ScriptStage.AFTER))
+        rounds = self.common.rounds
+        count = self._settings.count
+        leaving = None
         if self.common is not self._final:
-            self._program.left_after = self.common.rounds
-        elif self.common.rounds < self._settings.count and not self._has_finished:
-            cause = "the course has ended" if self._home.facts.end is None else "a site has ended the loop"
-            self._program.warn(
-                f"this site stops after {self.common.rounds} of {self._settings.count} rounds, as {cause}"
-            )
+            leaving = LoopExit(self._report.place, rounds, self._company())
+        elif rounds < count and not self._has_finished:
+            cause = "the course has ended" if self._home.facts.end is None else "other sites have ended the run"
+            self._program.warn(f"this site stops after {rounds} of {count} rounds, as {cause}")
+        if leaving is not None and self._program.shortage is not None:
+            leaving = replace(leaving, is_settled=True, is_forced=True)
+            self.node.emit(RoundsAbandoned(rounds, count, *SHORTAGE_WORDS[self._program.shortage]))
+        self._report.tell(place=ScriptPlace(ScriptStage.AFTER), exit=leaving, joins=False)
+
+    def _company(self) -> tuple[int, ...]:
+        """See LoopExit. A few sites of a run in which all train, as on the small side of a split, do not end it."""
+        everybody = tuple(self._course.sites)
+        outcome = self._program.last_outcome
+        company = everybody
+        if outcome is not None and outcome.place.round == self._report.place.round:
+            company = outcome.callers
+        elif self._course.returns_means and self._has_averaged:
+            company = self._record.seats
+        is_sampled = not (self._course.is_in_step or self._course.is_asynchronous)
+        is_whole_round = is_sampled or 2 * len(company) > len(everybody)
+        return company if is_whole_round and self._seat.meeting.seat in company else everybody
 
     async def tell_if_behind(self) -> None:
         """Call it when the course is over. `break` could not wait for its final model."""
+        if self._report.has_left_alone:  # it has been told
+            return
         if not np.array_equal((await self._final_model()).content, self.common.content):
             self._program.warn(
                 "the script has left its loop without the run's final model; call group.finish() in place of break, "
@@ -334,6 +422,8 @@ class CourseLoop:
             )
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
+        if self._program.shortage is not None:
+            return
         model = "its model is loaded" if is_in_place else "its model is in `rounds.state`, not in your pytree"
         cure = "; pass another name in run= to begin a new run" * self._home.facts.has_left
         self._program.warn(f"the run has finished after {self._end} rounds, so the loop is skipped and {model}{cure}")

@@ -6,20 +6,22 @@ A script reads `group.index` and pools numbers before it has a model. The course
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import TypeVar
 
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.topologies.course import ScriptCourse
-from p2pfl.app.topologies.messages import RunNews, ScriptSeated, SeatScript
+from p2pfl.app.topologies.messages import PROTOCOL, RunNews, ScriptSeated, SeatScript
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
-from p2pfl.errors import ConfigError, LinkError, RemoteError, require
+from p2pfl.errors import ConfigError, LinkError, RemoteError, RemoteProtocolError, RemoteUnready, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
@@ -27,12 +29,14 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.text import plain
-from p2pfl.wire.message import Message
+from p2pfl.wire.message import Message, Request
 
 __all__ = ["ScriptMeeting", "ScriptWarning", "keep_told"]
 
+ReplyT = TypeVar("ReplyT", bound=Message)
 _ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
 _RUN_BYTES = 12
+_UPGRADE = "has an older release of p2pfl; upgrade it there, and start it again, and the run resumes"
 _ANEW = "begin anew: the sites with another run= or --folder, and a server or `launch` with --fresh"
 
 
@@ -68,6 +72,11 @@ class ScriptMeeting:
         self.home = home
         self.is_over = False
         """Whether the course has ended at this node."""
+        self.is_over_at_hub = False
+        self.is_closed = False
+        """Whether the server stops before the end, since all scripts have left."""
+        self.patience = 0.0
+        """The largest of any script."""
         self._options = options
         self._seats: SeatAllocator | None = None  # at the hub
         self._heard: dict[Peer, RunNews] = {}  # until `spread` takes it, which needs a seat
@@ -83,7 +92,28 @@ class ScriptMeeting:
 
     def seat_of(self, peer: Peer) -> int | None:
         """Until the course has begun, only the hub knows the seats."""
-        return peer.seat if self._seats is None else self._seats.seat_of(peer.id)
+        if peer.id == self.node.id:
+            return self.seat
+        if self._seats is not None:
+            return self._seats.seat_of(peer.id)
+        if peer.seat is None:  # a node that restarts claims no seat until its script reaches the loop
+            return self.node.members.former_seat(peer.id)
+        return peer.seat
+
+    def site_of(self, peer: Peer) -> int:
+        """The seat of a site that asks this node as its server. Raises RemoteProtocolError for any other question."""
+        seat = self.seat_of(peer)
+        if self.seat or not self.course.has_server or seat is None or seat not in self.course.sites:
+            raise RemoteProtocolError("only the server answers this, and only to its sites")
+        return seat
+
+    async def ask_hub(self, request: Request[ReplyT]) -> ReplyT:
+        """The hub's answer, however often it restarts or the link breaks."""
+        while True:
+            looked = self.node.changes
+            with suppress(LinkError, RemoteUnready):
+                return await self.node.peer(self.home.facts.hub).ask(request)
+            await change_by(self.node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
 
     async def take_seat(self, name: str | None) -> None:
         """`name`: that of the run in this node's script; None at a server. Raises ConfigError."""
@@ -94,7 +124,8 @@ class ScriptMeeting:
                 self._found(name)
             else:
                 former = self.home.former_seat()
-                await self._ask_hub(SeatScript(self.course.settings, name, self._options.name, wanted, former))
+                request = SeatScript(self.course.settings, name, self._options.name, wanted, former, PROTOCOL)
+                await self._ask_for_seat(request)
         if self.seat == 0:
             journal = Journal(self.home.disk, self.home.facts.run)
             self._seats = SeatAllocator("", self.course.shape.seats, 0, {}, node.members, journal, self._options.gone)
@@ -128,7 +159,7 @@ class ScriptMeeting:
         assert signer is not None, "a host has a key"
         self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings, name=name)
 
-    async def _ask_hub(self, request: SeatScript) -> None:
+    async def _ask_for_seat(self, request: SeatScript) -> None:
         node = self.node
         hub = 'a server whose course has model.name = "script"' if self.course.coordinators else "the first host"
         with node.waiting(f"a seat from {hub}"):
@@ -160,6 +191,8 @@ class ScriptMeeting:
         is_other_run = None not in (request.run, facts.name) and request.run != facts.name
         if self._seats is None or (is_other_run and self.is_over):  # the hub of the script's next run follows
             return ScriptSeated()
+        if request.protocol < PROTOCOL:
+            return ScriptSeated(refusal=f"the host that asks for a seat {_UPGRADE}")
         if said := disagreement(request.settings, facts.settings):
             return ScriptSeated(
                 refusal=f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
@@ -192,19 +225,32 @@ class ScriptMeeting:
             self.home.update(end=rounds)
             self.node.notify_change()
 
+    def is_cut(self, round: int) -> bool:
+        """Whether an early end leaves out this round, which counts from 0."""
+        end = self.home.facts.end
+        return end is not None and round >= end
+
+    def hear_patience(self, patience: float) -> None:
+        if patience > self.patience:
+            self.patience = patience
+            self.node.notify_change()
+
+    def own_news(self) -> RunNews:
+        facts = self.home.facts
+        patience = None if math.isinf(self.patience) else self.patience
+        return RunNews(facts.run, facts.rounds, facts.end, PROTOCOL, patience, self.is_over, self.is_closed)
+
     async def spread(self) -> None:
         """Take news, and keep all peers informed. Raises ConfigError if the hub has left this run."""
 
         @lru_cache(maxsize=1)
-        def to_all(relations: int, run: str, rounds: int | None, end: int | None) -> list[tuple[Peer, Message]]:
-            news = RunNews(run, rounds, end)
+        def to_all(relations: int, news: RunNews) -> list[tuple[Peer, Message]]:
             return [(peer, news) for peer in self.node.peers]
 
         def letters() -> list[tuple[Peer, Message]]:
             while self._heard:
                 self._take(*self._heard.popitem())
-            facts = self.home.facts
-            return to_all(self.node.relations, facts.run, facts.rounds, facts.end)
+            return to_all(self.node.relations, self.own_news())
 
         await keep_told(self.node, letters)
 
@@ -214,9 +260,19 @@ class ScriptMeeting:
             is_needed = peer.id == facts.hub and not (self.is_over or facts.has_left)
             require(not is_needed, f"the hub has begun another run than that in {self.home.path}; {_ANEW}")
             return
-        if news.rounds is not None and peer.id == facts.hub:
-            self.begin(news.rounds)
-        if news.end is not None and (peer.id == facts.hub or self.seat_of(peer) is not None):
+        if news.protocol < PROTOCOL:
+            if (ending := peer.line_ending()) is not None:
+                self.node.emit(ScriptWarning(plain(f"{peer.label} {_UPGRADE}{ending}")))
+            return
+        if peer.id == facts.hub:
+            self.is_over_at_hub = news.is_over
+            self.is_closed = news.is_closed
+            if news.rounds is not None:
+                self.begin(news.rounds)
+        elif self.seat_of(peer) is None:
+            return
+        self.hear_patience(math.inf if news.patience is None else news.patience)
+        if news.end is not None:
             self.end_after(max(0, news.end))
 
     @RunNews.handler

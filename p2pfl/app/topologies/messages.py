@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Literal
 
 import numpy as np
 
 from p2pfl.errors import ImpossibleValue
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.step_messages import Shortage
+from p2pfl.node.waits.lateness import MemberPace
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import widened
 from p2pfl.wire.message import Message, Request
@@ -16,14 +19,34 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "MOST_LEAVES", "MOST_NUMBERS", "CallAnswered", "CallOutcome", "MeanMade", "MeanReturned", "PlaceTold", "PooledCall",
-    "RunNews", "ScriptPlace", "ScriptSeated", "ScriptStage", "SeatScript",
+    "MOST_LEAVES",
+    "MOST_NUMBERS",
+    "PROTOCOL",
+    "AnswerCall",
+    "AskOutcome",
+    "CallOutcome",
+    "KnownOutcome",
+    "LoopExit",
+    "LoopVerdict",
+    "NewsTaken",
+    "PlaceTold",
+    "PooledCall",
+    "RevealedSum",
+    "RunNews",
+    "ScriptPlace",
+    "ScriptSeated",
+    "ScriptStage",
+    "SeatScript",
+    "Verdict",
 ]  # fmt: skip
 
+PROTOCOL = 1
+"""The version of these messages. 0.8.0 sends none, and ends a run for all when one site leaves its loop."""
 MOST_NUMBERS = 16_384
-"""Of a pooled pytree. That holds a confusion matrix of 128 classes, and an exact sum takes a tenth of a second."""
+"""Of a pooled pytree. That holds a confusion matrix of 128 classes, and the adder stores it as JSON."""
 MOST_LEAVES = 256
 """Their names must fit into the head of a message."""
+_BEYOND_CALLS = 1 << 32  # more than any script makes in a round
 
 
 class ScriptStage(IntEnum):
@@ -37,7 +60,10 @@ class ScriptStage(IntEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class ScriptPlace:
-    """The progress of a script. Calls at equal places are pooled."""
+    """The progress of a script. Calls at equal places are pooled.
+
+    A round has two *halves*, one before its mean and one after it.
+    """
 
     stage: ScriptStage = ScriptStage.BEFORE
     round: int = -1
@@ -47,6 +73,17 @@ class ScriptPlace:
     @property
     def is_in_round(self) -> bool:
         return self.round >= 0
+
+    @property
+    def half(self) -> ScriptPlace:
+        """The start of this half of a round, or of this stage."""
+        return replace(self, calls=0)
+
+    @property
+    def beyond(self) -> ScriptPlace:
+        """The place after all calls of this half. An algorithm that repeats a round's number goes on from there."""
+        passes = self.calls // _BEYOND_CALLS
+        return replace(self, calls=(passes + 1) * _BEYOND_CALLS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +115,11 @@ class PooledCall:
     def with_layout(self, layout: TreeLayout) -> PooledCall:
         return replace(self, leaves=layout.encoded.tobytes().decode())
 
+    def identity(self, place: ScriptPlace) -> CallId:
+        """The call as the group's sums and paces know it."""
+        position = Position(int(place.stage), place.round)
+        return CallId(self.operation, self.widened.layout.digest, self.name, position)
+
     def __str__(self) -> str:
         return f"group.{self.operation}" + f" with name={self.name!r}" * bool(self.name)
 
@@ -94,6 +136,24 @@ class CallOutcome:
     failure: str = ""
     unnamed_before: int | None = None
     """That of most sites, if they differ in it; see PlaceTold. Only those are in an unnamed call."""
+    idle: tuple[int, ...] = ()
+    """The seats that have made the call with the weight 0."""
+    left: tuple[int, ...] = ()
+    """The seats whose scripts have left the loop. In gossip, their nodes still pass models on."""
+    expected: tuple[int, ...] = ()
+    """The seats that should have made it: all, or those of a round that has only some."""
+    cause: Literal["too few", "lost", "overflow", "calls differ"] = "too few"
+    """The kind of the `failure`."""
+    is_provisional: bool = False
+    """Whether the call follows an unfinished loop. Its result is not stored, since the run may get another model."""
+
+    @property
+    def callers(self) -> tuple[int, ...]:
+        return (*self.seats, *self.idle)
+
+    @property
+    def absent(self) -> set[int]:
+        return set(self.expected).difference(self.callers)
 
 
 class ScriptSeated(Message, reveals=Reveals.COURSE):
@@ -113,6 +173,7 @@ class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="give this 
     seat: int | None
     former: int | None = None
     """My seat in my last run, which I prefer."""
+    protocol: int = 0
 
 
 class RunNews(Message, reveals=Reveals.NOTHING):
@@ -121,39 +182,116 @@ class RunNews(Message, reveals=Reveals.NOTHING):
     run: str
     rounds: int | None
     end: int | None
+    protocol: int = 0
+    patience: float | None = 0.0
+    """The largest that the sender has heard of. None stands for infinity, which JSON lacks."""
+    is_over: bool = False
+    """Whether the sender's course has ended."""
+    is_closed: bool = False
+    """Whether the sender stops before the end, since all scripts have left."""
 
 
-class PlaceTold(Message, reveals=Reveals.CALL):
-    """A script's place, for the node that adds. `adds`: whether it has a weight in the `call` that it waits in."""
+@dataclass(frozen=True, slots=True)
+class LoopExit:
+    """A script has left its loop early: by `break`, by an error, or since too few sites were left in it."""
+
+    place: ScriptPlace
+    rounds: int
+    """The rounds in the model with which it has left."""
+    company: tuple[int, ...]
+    """The seats that have seen the same numbers in that round, and so may leave at the same line."""
+    is_meant: bool = False
+    """Whether the script has gone on afterwards. Until then, an error may be on its way out of the group."""
+    is_settled: bool = False
+    """Whether it is known that this exit does not end the run."""
+    is_forced: bool = False
+    """Whether too few sites were left."""
+
+
+@dataclass(frozen=True, slots=True)
+class RevealedSum:
+    """A masked sum that a site has helped to reveal. Any later adder must finish this one, and begin no other."""
+
+    session: str
+    call: PooledCall
+    ids: tuple[str, ...]
+
+
+class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
+    """All that the adder knows of a script."""
 
     run: str
     place: ScriptPlace
+    adder: str = ""
+    """The id of the node that the sender obeys."""
     rounds: int | None = None
-    call: PooledCall | None = None
-    adds: bool = False
-    awaits_model: bool = False
-    unnamed_before: int | None = None
-    """The number of its unnamed calls in the round before, if it has run that; see group/calls/comparison.py."""
+    """Those of the course, once the script has reached its loop."""
     all_sites: int = 0
     """The number of sites that each sum must have, if its policy is all-sites."""
+    fewest: int = 1
+    """The sites of the smallest sum that it enters."""
+    pace: MemberPace = field(default_factory=MemberPace)
+    worked_seconds: float = 0.0
+    """For these two, see WorkTimer."""
+
+    call: PooledCall | None = None
+    """The call that it waits in."""
+    ticket: int = 0
+    """Counts the calls of this process."""
+    adds: bool = False
+    """Whether it has a weight in that call."""
+    held: RevealedSum | None = None
+    unnamed_before: int | None = None
+    """The number of its unnamed calls in the round before, if it has run that; see group/calls/comparison.py."""
+    ends: tuple[ScriptPlace, ...] = ()
+    """The places at which its last two halves of a round have ended. It has made no call from there on."""
+
+    first_round: int | None = None
+    """The first one that this process has run."""
+    joins: bool = False
+    """Whether it has restarted, and asks whether a call after the last mean still needs it."""
+    awaits_model: bool = False
+    abstains: bool = False
+    """Whether its last weight in `round.average` was 0."""
+    exit: LoopExit | None = None
+    has_final_model: bool = False
 
 
-class CallAnswered(Message, reveals=Reveals.POOLED):
-    """The outcome of the call that the receiver waits in. Its content travels apart."""
+Verdict = Literal["repeat", "go on", "alone"] | Shortage
+"""A script that joins must `repeat` the last round, or can `go on`. One that has left its loop has done so `alone`.
 
+A shortage ends the loop of a script that waits for a mean.
+"""
+
+
+class LoopVerdict(Message, reveals=Reveals.NOTHING):
+    """The adder's decision for the receiver's script, as long as that is at this place."""
+
+    place: ScriptPlace
+    verdict: Verdict
+
+
+class NewsTaken(Message, reveals=Reveals.NOTHING):
+    """The answer to a request whose sender must know that it has arrived."""
+
+
+class AnswerCall(Request[NewsTaken], reveals=Reveals.POOLED, task="take the result of a call"):
+    """The outcome of the call that the receiver makes at this place. Its content travels apart."""
+
+    place: ScriptPlace
     outcome: CallOutcome
     content: Tensors
 
 
-class MeanMade(Message, reveals=Reveals.NOTHING):
-    """The mean of a round, from 0, has the updates of these seats."""
+class KnownOutcome(Message, reveals=Reveals.POOLED):
+    """The answer to AskOutcome."""
 
-    round: int
-    seats: tuple[int, ...]
-    ids: tuple[str, ...]
+    outcome: CallOutcome | None
+    content: Tensors
 
 
-class MeanReturned(MeanMade, reveals=Reveals.COMMON_MODEL):
-    """The same with the new global model; see `ScriptCourse.returns_means`."""
+class AskOutcome(Request[KnownOutcome], reveals=Reveals.CALL, task="pass on the result of a call"):
+    """Has the receiver got a result of this call from an earlier adder?"""
 
-    params: Tensors
+    place: ScriptPlace
+    call: PooledCall

@@ -6,48 +6,55 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from fractions import Fraction
 from typing import Any, TypeVar
 
 import numpy as np
 
-from p2pfl.app.topologies.adder import TOPIC, WEIGHT, sum_name
-from p2pfl.app.topologies.meeting import ScriptWarning, keep_told
-from p2pfl.app.topologies.messages import CallAnswered, CallOutcome, PlaceTold, PooledCall, ScriptPlace, ScriptStage
+from p2pfl.app.topologies.call_member import CallMember, StageRouter
+from p2pfl.app.topologies.meeting import ScriptWarning
+from p2pfl.app.topologies.messages import (
+    AnswerCall,
+    AskOutcome,
+    CallOutcome,
+    KnownOutcome,
+    NewsTaken,
+    PooledCall,
+    ScriptStage,
+)
+from p2pfl.app.topologies.own_report import OwnReport
 from p2pfl.app.topologies.record import digest_of
+from p2pfl.app.topologies.results import packed, unpacked
 from p2pfl.app.topologies.seat import ScriptSeat
 from p2pfl.errors import (
     ConfigError,
-    CourseError,
     ImpossibleValue,
     InvalidTree,
-    RemoteProtocolError,
+    P2pflError,
+    SumLost,
+    SumOverflow,
     TooFewMembers,
     UserError,
     require,
 )
+from p2pfl.group.calls.call import GroupCall
 from p2pfl.group.calls.comparison import CallsDiffer
+from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.step_messages import CallVerdict, Shortage
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
 from p2pfl.node.peer import Peer
-from p2pfl.sums.exact.contributor import Contributor, SumRules
-from p2pfl.sums.exact.messages import bytes_of
-from p2pfl.sums.protocols.exact import Summand
+from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import values_of
 from p2pfl.sums.trees.numbers import converted
 from p2pfl.sums.trees.values import TreeAddend
 from p2pfl.text import plain
-from p2pfl.wire.message import Message
 
 __all__ = ["CourseProgram"]
 
 TreeT = TypeVar("TreeT")
-_PROMISES = "sums.json"
-_KEPT_PROMISES = 256  # a restart repeats only the calls before the loop, and those of one round
 
 
 class CourseProgram:
@@ -58,51 +65,33 @@ class CourseProgram:
     def __init__(self, seat: ScriptSeat, noise: GroupNoise) -> None:
         self.seat = seat
         self.noise = noise
+        self.report = OwnReport(seat)
         self.disclosures = DisclosureWatch()
         self.last: LastResult | None = None
+        self.last_outcome: CallOutcome | None = None
+        """That of the last pooled call with a result."""
+        self.shortage: Shortage | None = None
+        """The reason why the loop is ending before its last round, if too few sites are left in it."""
         self.results = seat.results.history
         self.names = NumberNames(seat.node)
-        self.leader: str | None = None
-        """The first site in the last pooled result."""
-        self.left_after: int | None = None
-        """The rounds after which the script has left its loop early, by `break` or by an error."""
         self._node = seat.node
-        self._adder = seat.adder
-        hosts = seat.floors.hosts
-        self._told = PlaceTold(seat.home.facts.run, ScriptPlace(), all_sites=hosts.count if hosts else 0)
+        self._member = CallMember(seat.meeting, seat.places, seat.floors, lambda held: self.report.tell(held=held))
+        self._answer: CallOutcome | None = None  # for the open call
         self._is_calling = False
         self._unnamed: Counter[int] = Counter()  # the numbers of such calls, by round
-        self._has_told_of_difference = False
-        self._promises = seat.home.read(_PROMISES, dict[str, str]) or {}  # the sites of each sum that it has entered
-        self._node.add(self)
-        self.tell()
-        seat.start(lambda: keep_told(self._node, self.letters))
+        self._differences: set[tuple[CallVerdict, str]] = set()  # that the user has been told of
+        self._absent: set[int] = set()  # the seats that the last result lacked
+        self._has_told_of_own_models = False
+        self._node.add(self, StageRouter(self._member))
 
     @property
     def step(self) -> int:
         return self.seat.results.step
 
     @property
-    def place(self) -> ScriptPlace:
-        return self._told.place
-
-    def tell(self, **changes: Any) -> None:
-        """Change what the node that adds knows about this script."""
-        self._told = replace(self._told, **changes)
-        self._adder.note_place(self._told, None)
-
-    def move_to(self, place: ScriptPlace) -> None:
-        """A script never goes back, since it would get old results. An algorithm may repeat the number of a round."""
-        self.tell(place=max(place, self.place))
-
-    def letters(self) -> list[tuple[Peer, Message]]:
-        adder = self._adder.chosen()
-        return [] if adder is None or adder == self._node.id else [(self._node.peer(adder), self._told)]
-
-    def go_on(self) -> None:
-        """The script has had no error, so it has left its loop on purpose."""
-        if self.left_after is not None:
-            self.seat.meeting.end_after(self.left_after)
+    def leader(self) -> str | None:
+        """The first site in the last pooled result."""
+        return None if self.last_outcome is None else self.last_outcome.ids[0]
 
     def warn(self, sentence: str) -> None:
         self._node.emit(ScriptWarning(sentence))
@@ -116,6 +105,7 @@ class CourseProgram:
             yield
         finally:
             self._is_calling = False
+            self.report.timer.begin_work()
 
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         operation = asked.operation
@@ -125,13 +115,15 @@ class CourseProgram:
             self.seat.course.shape.noise.plain,
             f"group.{operation} would get around the noise of [privacy]; leave the call out, or use RecordNoise",
         )
-        self.go_on()
+        self.report.confirm_exit()
+        place = self.report.place
         with self.turn(), self._taking_place():
-            if self.place.is_in_round:
-                self._unnamed[self.place.round] += not asked.name
+            if place.is_in_round:
+                self._unnamed[place.round] += not asked.name
+                self._tell_of_own_models()
             form, addend = await copy_tree(read, asked.weight)
             addend = addend._replace(weight=await self.noise.before_call(operation, asked.tree, asked.weight))
-            identity = CallId(operation, name=asked.name, position=Position(self.place.stage, self.place.round))
+            identity = CallId(operation, name=asked.name, position=Position(place.stage, place.round))
             curves = tuple(self.names.names_in(identity, form.layout).items())
             if self.seat.course.is_masked:
                 self.disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, addend.weight)
@@ -145,124 +137,158 @@ class CourseProgram:
         tree: TreeT = self.last.form.rebuilt(content)
         return tree
 
-    async def mean_weight(self, weight: float) -> float:
-        """The mean of the sites' weights in this round."""
+    async def pool_weights(self, weight: float) -> tuple[float, set[int]]:
+        """The mean of the sites' weights in this round, and the seats that have the weight 0.
+
+        If the sum fails, the mean is 0. No site can scale its change then, so none adds anything.
+        """
         flat = FlatTree.of(float(weight))
+        call = PooledCall("sum", "the weights of round.average", _text(flat))
         with self._taking_place():
-            call = PooledCall("average", "the weights of round.average", _text(flat))
-            outcome, _ = await self._result(call, TreeAddend(flat.content, 1.0))
-        return flat.rebuilt(np.frombuffer(outcome.content, np.uint8))
+            outcome = self.seat.results.at(self.report.place, call)
+            if outcome is None:
+                outcome, _ = await self._asked(call, TreeAddend(flat.content, float(weight > 0)))
+        if not outcome.seats or outcome.call.name != call.name:
+            if not self.seat.meeting.is_cut(outcome.place.round):
+                cause = plain(outcome.failure) or "the sites make other calls"
+                self.warn(f"round {outcome.place.round + 1} drops this site's update, as {call} has failed: {cause}")
+            return 0.0, set(self.seat.course.sites)
+        pooled: float = flat.rebuilt(np.frombuffer(outcome.content, np.uint8))
+        if outcome.call.operation == "average":  # as format 8 has stored it
+            return pooled, set()
+        idle = {*outcome.idle, *outcome.left}
+        return pooled / (len(outcome.seats) + len(idle)), idle
 
     @contextmanager
     def _taking_place(self) -> Iterator[None]:
         """A call takes its place even if it fails, since the others have made theirs."""
-        following = replace(self.place, calls=self.place.calls + 1)
+        following = replace(self.report.place, calls=self.report.place.calls + 1)
         try:
             yield
         finally:
-            self.tell(place=max(following, self.place), call=None)
+            self.report.tell(place=max(following, self.report.place), call=None, held=None)
 
     async def _result(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
-        """Also returns whether it has this value."""
-        place = self.place
-        results = self.seat.results
-        if (outcome := results.at(place, call)) is not None and outcome.call.widened == call.widened:
-            if place.stage is ScriptStage.AFTER:
-                self.warn(f"{call} returns its stored result from before the restart, ignoring the new values")
-            return outcome, False
-        outcome = await self._asked(call, addend)
-        if outcome.unnamed_before is not None:
-            if not self._has_told_of_difference:
-                self._has_told_of_difference = True
-                self._node.emit(CallsDiffer("others", str(call), place.round + 1))
-            if outcome.unnamed_before != self._told.unnamed_before or not outcome.seats:
-                return self._own_value(call, addend, f"{call} has no result, since the sites make other calls"), False
-        if outcome.call.widened != call.widened:
-            difference = call.layout.difference(outcome.call.layout) or f"they call {plain(str(outcome.call))}"
-            if not place.is_in_round:
-                raise InvalidTree(f"{call} differs from that of the others: {difference}; make the same calls")
-            return self._substitute(call, addend, f"the others make another call ({difference})"), False
+        """The result of a call, and whether it has this value."""
+        place = self.report.place
+        stored = self.seat.results.at(place, call)
+        if stored is not None and stored.call.widened == call.widened:
+            if place.stage is not ScriptStage.BEFORE:
+                self.warn(f"{call} has been made for this model before, and returns that stored result")
+            self.last_outcome = stored
+            return stored, False
+        if self.shortage is not None and place.stage is ScriptStage.LOOP:
+            cause, cure = SHORTAGE_WORDS[self.shortage]
+            raise TooFewMembers(f"{call} has no result, since this round has no mean: {cause}; {cure}")
+        outcome, was_given = await self._asked(call, addend)
+        if self._is_other_call(call, outcome):
+            return self._own_value(call, addend, outcome), False
         if not outcome.seats:
-            return self._substitute(call, addend, plain(outcome.failure)), False
-        await results.keep(outcome)
-        self.leader = outcome.ids[0]
+            return self._result_in_cut_round(call, outcome), False
+        self.last_outcome = outcome
+        self._tell_of_absent(outcome)
+        return outcome, was_given and outcome.place == place and self._node.id in outcome.ids
+
+    async def _asked(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
+        """The adder's answer, and whether it has asked this process for the value."""
+        seat = self.seat
+        report = self.report
+        place = report.place
+        own = GroupCall(call.identity(place), call.layout, addend, is_watching=not addend.weight)
+        self._answer = None
+        self._member.open(place, own)
+        report.end_work(own.id)
+        unnamed_before = self._unnamed.get(place.round - 1)
+        report.tell(call=call, ticket=report.told.ticket + 1, adds=not own.is_watching, unnamed_before=unnamed_before)
+        # After a run that this site has seen to its end, nobody has a reason to come back.
+        seconds = seat.course.shape.settings.rejoin_seconds if seat.home.facts.has_left else None
+        try:
+            with self._node.waiting(lambda: f"the result of {call}{seat.advice()}"):
+                while not (self._answer or own.outcome):  # `take_answer` and the CallMember write these
+                    await seat.until(lambda: self._answer or own.outcome, seconds)
+                    if not (self._answer or self._node.peers):
+                        return CallOutcome(place, call, failure="the run has finished, and the others have left"), False
+        finally:
+            self._member.close()
+        if isinstance(own.outcome, P2pflError):
+            raise own.outcome
+        assert self._answer is not None, "the wait has ended"
+        await seat.results.keep(self._answer)
+        return self._answer, own.given_at is not None
+
+    def _is_other_call(self, call: PooledCall, outcome: CallOutcome) -> bool:
+        """Whether too few other scripts make this call at all."""
+        if outcome.unnamed_before is not None:
+            self._tell_of_difference("others", call)
+            if outcome.unnamed_before != self.report.told.unnamed_before:
+                return True
+        return outcome.call.widened != call.widened or outcome.cause == "calls differ"
+
+    def _own_value(self, call: PooledCall, addend: TreeAddend, outcome: CallOutcome) -> CallOutcome:
+        """As among peers, a metric that the other scripts lack must not end a training."""
+        if not outcome.place.is_in_round:
+            difference = (
+                call.layout.difference(outcome.call.layout) or "they call another function, or use another name"
+            )
+            raise InvalidTree(f"{call} differs from that of the others: {difference}; make the same calls")
+        self._tell_of_difference("own", call)
+        content = call.layout.joined(addend.content).tobytes()
+        return CallOutcome(outcome.place, call, ids=(self._node.id,), content=content)
+
+    def _result_in_cut_round(self, call: PooledCall, failed: CallOutcome) -> CallOutcome:
+        """As among peers, a round after `finish` gets the results of the last one. Any other failure is raised."""
+        if self.seat.meeting.is_cut(failed.place.round):
+            last = self.seat.results.latest(failed.place, call)
+            if last is not None and last.call.widened == call.widened:
+                self.warn(f"{call} returns its last result, of round {last.place.round + 1}, as the run has finished")
+                return last
+        failure = plain(failed.failure)
+        if failed.cause == "overflow":
+            raise SumOverflow(failure)
+        if failed.cause == "lost":
+            raise SumLost(f"{call} is lost while its masks came off ({failure}); do not pass the same values again")
+        raise TooFewMembers(f"{call} has no result, since {failure}; let enough sites make it, each with a weight")
+
+    # -- warnings ----------------------------------------------------------------------------------------------------
+
+    def _tell_of_difference(self, verdict: CallVerdict, call: PooledCall) -> None:
+        finding = verdict, str(call) if verdict == "own" else ""
+        if finding not in self._differences:
+            self._differences.add(finding)
+            self._node.emit(CallsDiffer(verdict, str(call), self.report.place.round + 1))
+
+    def _tell_of_absent(self, outcome: CallOutcome) -> None:
+        """Name each site once for each absence."""
         if self.seat.course.is_masked:
-            self.disclosures.note_sites(self._node, digest_of(call.widened), outcome.ids)
-        return outcome, self._node.id in outcome.ids
+            self.disclosures.note_sites(self._node, digest_of(outcome.call.widened), outcome.ids)
+        if newly_absent := outcome.absent - self._absent:
+            names = self.seat.places.names(newly_absent)
+            self.warn(f"the result of {outcome.call} lacks {names}; group.contributors has the sites of each result")
+        self._absent = outcome.absent
 
-    def _substitute(self, call: PooledCall, addend: TreeAddend, failure: str) -> CallOutcome:
-        """A metric without a result must not end a training."""
-        place = self.place
-        if not place.is_in_round:
-            raise TooFewMembers(f"{call} has no result, since {failure}; start the missing nodes, and this one again")
-        lack = f"{call} has no result in round {place.round + 1}, since {failure}"
-        if (earlier := self.seat.results.latest(place, call)) is not None and earlier.call.widened == call.widened:
-            self.warn(f"{lack}. The call returns the result of round {earlier.place.round + 1}")
-            return earlier
-        return self._own_value(call, addend, lack)
+    def _tell_of_own_models(self) -> None:
+        if not (self.seat.course.has_server or self._has_told_of_own_models):
+            self._has_told_of_own_models = True
+            self.warn(
+                "in gossip, a number that is pooled within a round describes the sites' own models, and the agreed "
+                "model can score far worse; to score that one, evaluate and pool after the loop"
+            )
 
-    def _own_value(self, call: PooledCall, addend: TreeAddend, lack: str) -> CallOutcome:
-        self.warn(f"{lack}. The call returns this site's own value")
-        return CallOutcome(self.place, call, ids=(self._node.id,), content=call.layout.joined(addend.content).tobytes())
+    # -- the adder's requests ----------------------------------------------------------------------------------------
 
-    async def _asked(self, call: PooledCall, addend: TreeAddend) -> CallOutcome:
-        seat, adder, place = self.seat, self._adder, self.place
-        if addend.weight:
-            self._contribute(call, addend)
-        self.tell(call=call, adds=bool(addend.weight), unnamed_before=self._unnamed.get(place.round - 1))
-
-        def is_answered() -> bool:
-            return adder.answer is not None and adder.answer.place == place
-
-        def is_deserted() -> bool:
-            return seat.meeting.is_over and adder.chosen() is None
-
-        with self._node.waiting(f"the result of {call}"):
-            while not is_answered():
-                await seat.until(lambda: is_answered() or is_deserted())
-                await seat.until(lambda: is_answered() or not is_deserted(), seat.course.shape.settings.rejoin_seconds)
-                if is_deserted() and not is_answered():
-                    return CallOutcome(place, call, failure="the node that adds has left")
-        assert adder.answer is not None, "see above"
-        return adder.answer
-
-    def _contribute(self, call: PooledCall, addend: TreeAddend) -> None:
-        name = sum_name(self._told.run, self.place)
-
-        async def promise(sites: tuple[str, ...], masked: bool) -> None:
-            """Two sums over different sites would show their difference, also if a restart lies between them."""
-            if masked:
-                if self._promises.setdefault(name, digest_of(sites)) != digest_of(sites):
-                    raise CourseError("this site has given that value to a sum of other sites")
-                self._promises = dict([*self._promises.items()][-_KEPT_PROMISES:])
-                await self.seat.home.write(_PROMISES, self._promises)
-
-        async def answer(question: bytes) -> Summand:
-            weight = Fraction(addend.weight)
-            reals = {WEIGHT: [weight]}
-            for number, (leaf, entries) in enumerate(call.layout.views(addend.content)):
-                values = values_of(entries, leaf.dtype)
-                if not np.isfinite(values).all():
-                    raise CourseError("a pooled number is infinite")
-                reals[str(number)] = [weight * Fraction(each) for each in values.tolist()]
-            return Summand(reals=reals)
-
-        floors = replace(self.seat.floors, terms=digest_of(call.widened) + "/all-sites" * bool(self._told.all_sites))
-        rules = SumRules(lambda peer_id: peer_id == self._adder.chosen(), promise, floors)
-        Contributor(name, TOPIC, self._node.transport.signer, rules, answer).serve(self._node)
-
-    @CallAnswered.handler
-    def answered(self, message: CallAnswered, peer: Peer) -> None:
-        outcome = replace(message.outcome, content=bytes_of(message.content))
-        if outcome.seats and (len(outcome.content), len(outcome.ids)) != (
-            outcome.call.layout.nbytes,
-            len(outcome.seats),
-        ):
-            raise RemoteProtocolError("the result of a call does not fit its pytree")
-        may_add = peer.id == self.seat.home.facts.hub or not (self.seat.course.has_server or peer.seat is None)
-        if may_add and outcome.place == self.place:
-            self._adder.answer = outcome
+    @AnswerCall.handler
+    async def take_answer(self, request: AnswerCall, peer: Peer) -> NewsTaken:
+        await self._member.obey(peer)  # or any linked node could forge a result
+        if request.place == self.report.place and self._answer is None:
+            self._answer = unpacked(request.outcome, request.content)
             self._node.notify_change()
+        return NewsTaken()
+
+    @AskOutcome.handler
+    async def pass_on(self, request: AskOutcome, peer: Peer) -> KnownOutcome:
+        await self._member.obey(peer)
+        known = self.seat.results.for_straggler(request.place, request.call)
+        return KnownOutcome(None, bulk(b"")) if known is None else KnownOutcome(*packed(known))
 
 
 def _text(flat: FlatTree[Any]) -> str:

@@ -38,6 +38,13 @@ class ScriptFacts:
     """The rounds after which a script has ended the loop."""
     has_left: bool = False
     """Whether this node has done its part to the end."""
+    owed: tuple[int, ...] = ()
+    """At a server that has left: the seats of the sites that it has not seen end with the final model."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether a server has no reason to start again."""
+        return self.has_left and not self.owed
 
 
 class RunHome:

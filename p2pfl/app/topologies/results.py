@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from p2pfl.app.topologies.messages import CallOutcome, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.record import RunHome, digest_of
+from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.loop.recorder import numbers_in
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
 from p2pfl.host.launched import site_name
+from p2pfl.sums.exact.messages import bulk, bytes_of
+from p2pfl.wire.tensor import Tensors
 
-__all__ = ["ScriptResults"]
+__all__ = ["ScriptResults", "packed", "unpacked"]
 
 _RECENT = 64  # outcomes for sites that are some calls behind
 
@@ -29,6 +33,7 @@ class ScriptResults:
         self._home = home
         self._sites = sites
         self._file = HistoryFile(home.path, self.history, is_equal=not reader.fault)
+        self._means = {each.round: each.counted for each in self.history.results if MEAN in each.numbers}
         self._recent: dict[ScriptPlace, CallOutcome] = {}
 
     def latest(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
@@ -39,11 +44,21 @@ class ScriptResults:
         found = self._recent.get(place) or self.latest(place, call)
         return found if found is not None and found.place == place else None
 
+    def for_straggler(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
+        """The result at a place. If that is forgotten, it is the latest of the same call, as among peers."""
+        if (found := self.at(place, call)) is not None:
+            return found
+        latest = self.latest(place, call)
+        if latest is not None and latest.place > place and latest.call.widened == call.widened:
+            return latest
+        return None
+
     async def keep(self, outcome: CallOutcome) -> None:
         place, call = outcome.place, outcome.call
         if not outcome.seats or self.at(place, call) is not None:
             return
-        await self._home.write(_file_of(place, call), outcome)
+        if not outcome.is_provisional:
+            await self._home.write(_file_of(place, call), outcome)
         self._recent = dict([*self._recent.items(), (place, outcome)][-_RECENT:])
         content = np.frombuffer(outcome.content, np.uint8)
         self._add(place, numbers_in(call.layout, content, dict(call.curves)), outcome.seats)
@@ -52,9 +67,8 @@ class ScriptResults:
         self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats)
 
     def seats_in_mean(self, round: int) -> tuple[int, ...]:
-        """The seats that `note_mean` was given for this round, also before a restart; empty if it was given none."""
-        means = (each for each in self.history.results if each.round == round + 1 and MEAN in each.numbers)
-        counted = {name for each in means for name in each.counted}
+        """The seats that `note_mean` was given for this round before a restart; empty if it was given none."""
+        counted = self._means.get(round + 1, ())
         return tuple(seat for index, seat in enumerate(self._sites) if site_name(index) in counted)
 
     def _add(self, place: ScriptPlace, numbers: dict[str, int | float], seats: Collection[int]) -> None:
@@ -68,6 +82,20 @@ class ScriptResults:
 
     def close(self) -> None:
         self._file.close()
+
+
+def packed(outcome: CallOutcome) -> tuple[CallOutcome, Tensors]:
+    """An outcome and its content apart, since that may be too large for the head of a message."""
+    return replace(outcome, content=b""), bulk(outcome.content)
+
+
+def unpacked(outcome: CallOutcome, content: Tensors) -> CallOutcome:
+    """The inverse of `packed`. Raises RemoteProtocolError."""
+    whole = replace(outcome, content=bytes_of(content))
+    is_sound = len(whole.content) == whole.call.layout.nbytes and len(whole.ids) == len(whole.seats)
+    if whole.seats and not is_sound:
+        raise RemoteProtocolError("the result of a call does not fit its pytree")
+    return whole
 
 
 def _file_of(place: ScriptPlace, call: PooledCall) -> str:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.policy_check import PolicyCheck
+from p2pfl.app.host.joining.resume import concluded
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.running import print_saved_report
 from p2pfl.app.host.service.newcomer_port import open_port
@@ -24,26 +25,45 @@ from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.topologies.adder import ScriptAdder
 from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.app.topologies.means import MeanBook
 from p2pfl.app.topologies.meeting import ScriptMeeting
-from p2pfl.app.topologies.messages import MeanMade, MeanReturned
+from p2pfl.app.topologies.model_desk import ModelDesk
 from p2pfl.app.topologies.record import RunHome
+from p2pfl.app.topologies.referee import LoopReferee
 from p2pfl.app.topologies.results import ScriptResults
-from p2pfl.errors import ConfigError, LinkClosed
+from p2pfl.app.topologies.whereabouts import Whereabouts
+from p2pfl.errors import ConfigError, CourseError, LinkClosed
 from p2pfl.group.status.pooled import MEAN, PooledResult
+from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.owned import make_owned_folder
-from p2pfl.node.peer import Peer
+from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.rounds.messages import MODEL
-from p2pfl.rounds.steering import MadeMean, Steering
-from p2pfl.sums.exact.contributor import SumRouter
+from p2pfl.rounds.steering import Steering
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
 from p2pfl.wire.reveals import Reveals
-from p2pfl.wire.tensor import Tensors, TensorSpec
 
 __all__ = ["ScriptSeat", "at_home"]
+
+
+ResultT = TypeVar("ResultT")
+_ENDING_SECONDS = 5.0  # for a course that has just got the final model to save it
+_MASKED_KINDS = (Reveals.MASKED_UPDATE, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
+
+
+class _EndMissed(CourseError):
+    """The server has finished while this node, or its edge server, was away."""
+
+
+def _own_kinds(course: ScriptCourse) -> frozenset[Reveals]:
+    """The kinds of messages that the node of a script sends beside those of its course."""
+    kinds = {Reveals.CALL, Reveals.RANGES}
+    if course.shape.noise.plain:  # otherwise pooled calls are refused
+        kinds.add(Reveals.POOLED)
+        kinds.update(_MASKED_KINDS if course.is_masked else [Reveals.PLAIN_SUMS])
+    return frozenset(kinds)
 
 
 def at_home(options: NodeOptions, home: Path) -> NodeOptions:
@@ -67,13 +87,15 @@ class ScriptSeat:
         self.home = RunHome(options.runs)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
         self.results = ScriptResults(self.home, course.sites)
-        self.adder = ScriptAdder(self.meeting, self.results)
-        self.steering = Steering(self._note_mean)
-        self.mean: MeanMade | None = None
-        """The last one that this node has made or heard of."""
-        sums = Reveals.MASKED_SUMS if course.is_masked else Reveals.PLAIN_SUMS
-        kinds = (Reveals.CALL, sums, Reveals.POOLED) if course.shape.noise.plain else (Reveals.CALL,)
-        self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=frozenset(kinds))
+        self.means = MeanBook(self.meeting, self.results)
+        self.desk = ModelDesk(self.meeting)
+        self.places = Whereabouts(self.meeting, self.means)
+        self.referee = LoopReferee(self.meeting, self.places, self.means)
+        self.steering = Steering(self.means.note)
+        self.steering.lifted_limits = course.lifted_limits
+        self.steering.before_round = self._before_round
+        self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=_own_kinds(course))
+        self.is_stopping = False
         self._options = options
         self._own_records = ExitStack()
         self._tasks: list[asyncio.Task[None]] = []
@@ -99,7 +121,7 @@ class ScriptSeat:
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
-            node.add(self, self.meeting, self.adder, self.steering, SumRouter())
+            node.add(self.meeting, self.places, self.steering)
             node.announce_pauses()  # a script may hold the GIL
             held.push_async_callback(self._stop)
             is_up = asyncio.Event()
@@ -133,6 +155,7 @@ class ScriptSeat:
         node.dialler.hurry()
 
     async def _stop(self) -> None:
+        self.is_stopping = True
         for task in reversed(self._tasks):
             task.cancel()
             await asyncio.wait([task])
@@ -158,28 +181,64 @@ class ScriptSeat:
         if self._failure is not None:
             raise self._failure
 
+    async def result_of(
+        self, work: Coroutine[Any, Any, ResultT], unless: Callable[[], object] = bool
+    ) -> ResultT | None:
+        """Await a question to another node as `until` would. Gives None once `unless` holds."""
+        task = asyncio.create_task(work, context=self._context.copy())
+        task.add_done_callback(lambda _: self.node.notify_change())
+        try:
+            await self.until(lambda: task.done() or unless())
+            return task.result() if task.done() else None
+        finally:
+            if not task.cancel() and not task.cancelled():
+                task.exception()  # `until` has raised its cause
+
+    def advice(self) -> str:
+        """The end of a sentence about a wait, if the run may have ended without this site; otherwise empty."""
+        if self.course.has_server and self.places.adder() is None:
+            return " (if the server has finished meanwhile, start it again, and this site gets the final model)"
+        if not self.course.has_server and not self.node.peers:
+            return " (if the other sites have finished meanwhile, get the model with `p2pfl export` at one of them)"
+        return ""
+
     async def take_seat(self, name: str | None) -> None:
         """See `ScriptMeeting.take_seat`."""
         with suppress(LinkClosed):
             await self.meeting.take_seat(name)
         await self.until(lambda: True)
-        for work in (self.meeting.spread, self.adder.serve, self._steer):
+        self.node.add(self.means, self.desk)  # only now can they tell who is a site
+        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee)
+        for work in (self.meeting.spread, adder.serve, self._steer):
             self.start(work)
 
     async def _steer(self) -> None:
         while True:
             if (end := self.home.facts.end) is not None:
                 self.steering.end_after(math.ceil(end / self.course.trainings))
+            if self.steering.patience != self.meeting.patience:
+                self.steering.patience = self.meeting.patience
+                self.node.notify_change()
             await self.node.change()
 
+    async def _before_round(self, round: int) -> None:
+        """At a server, the round before this one is committed now."""
+        if round and self.course.returns_means:
+            self.desk.publish(round)
+            if self.course.config().course.hears_all:  # otherwise the user wants no slow site to hold up a round
+                await self.referee.await_cohort(round - 1)
+
     async def planned(self) -> int:
-        with self.node.waiting(self.adder.awaited_for_loop):
+        with self.node.waiting(self.referee.awaited_for_loop):
             await self.until(lambda: self.home.facts.rounds)
         assert self.home.facts.rounds is not None, "see above"
         return self.home.facts.rounds
 
-    async def run_course(self, code: OwnCode | None = None) -> None:
-        """Run it as any host does. Its folder is never marked as ended, so a restart finds the result."""
+    async def run_course(self, code: OwnCode | None = None, layout: ArrayLayout | None = None) -> None:
+        """Run the course as any host does. Its folder is never marked as ended, so a restart finds the result.
+
+        `code` and `layout`: the training and the model of this seat's script, if it has one.
+        """
         config = self.course.config(await self.planned())
         seat = self.meeting.seat
         name = self.course.names.get(seat, self._options.name)
@@ -187,14 +246,27 @@ class ScriptSeat:
         options = self.policy.options = replace(self._options, seat=seat, name=name, peers=peers, track=())
         self.results.history.follow(self._show)
         self._own_records.close()
+        anywhere = replace(options, peers=())  # the hub may have moved, as it does with each `p2pfl launch`
         try:
-            anywhere = replace(options, peers=())  # the hub may have moved, as it does with each `p2pfl launch`
             if print_saved_report(anywhere, self.node.id, self.process.display) is None:
-                await TrainerNode(options, config, LocalData(), code, self.policy, self.process).run(self._whole_run())
+                host = TrainerNode(options, config, LocalData(), code, self.policy, self.process)
+                async with interrupted_by(self._missed_end):
+                    await host.run(self._whole_run())
+        except _EndMissed:
+            if layout is not None:
+                await self.desk.fetch_final(layout, anywhere, self.process.display)
         finally:
             self._keep_own_records()
         self.meeting.is_over = True
         self.node.notify_change()
+
+    async def _missed_end(self) -> _EndMissed:
+        """Return once the server has finished, if its last message has not reached this node's course."""
+        await wait_while(self.node, lambda: not (self.course.has_server and self.meeting.is_over_at_hub), None)
+        await asyncio.sleep(_ENDING_SECONDS)
+        if await asyncio.to_thread(concluded, replace(self._options, peers=()), self.node.id) is not None:
+            await asyncio.Future()  # it ends by itself, perhaps after a personal training
+        return _EndMissed()
 
     def _keep_own_records(self) -> None:
         """The files of the course are open only while it runs."""
@@ -219,39 +291,41 @@ class ScriptSeat:
         await self.leave()
 
     async def leave(self) -> None:
-        """Wait until no other node needs this one."""
-        await self.until(lambda: self.meeting.is_over)
-        if not self.home.facts.has_left:
-            await self.adder.outlast()
-        self.home.update(has_left=True)
+        """Wait until the course is over and no other node needs this one, or until all scripts have left it."""
+        meeting = self.meeting
+        await self.until(lambda: meeting.is_over or meeting.is_closed or self._is_deserted())
+        if not meeting.is_over:
+            meeting.is_closed = True
+            await self.node.tell_all(self.node.peers, meeting.own_news())  # edge servers would wait for ever
+        elif self.is_server:
+            await self._see_sites_off()
+        elif not self.home.facts.has_left:
+            await self.referee.outlast(self.course.sites)
+            self.home.update(has_left=True)
 
-    def ids_at(self, seats: Collection[int]) -> tuple[str, ...]:
-        return tuple(member.id for member in map(self.node.members.last_at, sorted(seats)) if member is not None)
+    @property
+    def is_server(self) -> bool:
+        return self.course.has_server and self.meeting.seat == 0
 
-    async def _note_mean(self, mean: MadeMean) -> None:
-        round, seats, _, params = mean
-        node, course = self.node, self.course
-        if not set(seats) <= set(course.sites):  # those of edge servers
-            return
-        ids = self.ids_at(seats)
-        self.mean = made = MeanMade(round, tuple(sorted(seats)), ids)
-        returned: MeanMade = made
-        if course.returns_means:
-            tensors = Tensors((TensorSpec(MODEL, "f32", (len(params),)),), (params.numpy().data,))
-            self.mean = returned = MeanReturned(round, made.seats, ids, tensors)
-        if self.meeting.seat not in course.sites:
-            self.results.note_mean(round, seats)
-        if course.has_server and not course.is_asynchronous:  # there, an update counts in some later round
-            node.spawn(node.tell_all([peer for peer in node.peers if peer.seat in seats], returned))
-            node.spawn(node.tell_all([peer for peer in node.peers if peer.seat not in seats], made))
-        node.notify_change()
+    def _is_deserted(self) -> bool:
+        """Whether all scripts have left, although rounds remain."""
+        planned = (self.home.facts.rounds or 0) * self.course.trainings
+        is_ending = self.means.rounds >= planned or self.meeting.is_cut(self.means.rounds)
+        if not self.is_server or is_ending or not self.referee.have_all_left:
+            return False
+        return len(self.referee.unfinished) == len(self.course.sites)
 
-    @MeanMade.handler
-    def mean_made(self, mean: MeanMade, peer: Peer) -> None:
-        if peer.seat is not None and peer.seat == self.process.board.tracker.facts.above:
-            self.mean = mean
-            self.node.notify_change()
-
-    @MeanReturned.handler
-    def mean_returned(self, mean: MeanReturned, peer: Peer) -> None:
-        self.mean_made(mean, peer)
+    async def _see_sites_off(self) -> None:
+        """Serve the sites to the ends of their scripts, and note those that a later start must wait for."""
+        owed = tuple(self.course.sites)
+        if self.home.facts.has_left:
+            owed = self.home.facts.owed
+            await self.referee.await_return(owed, at_least=len(owed))
+            await self.referee.outlast(owed)
+        else:
+            # If all sites vanish at once, the outage is probably here, and they still wait in their last calls.
+            while await self.referee.await_return(owed, at_least=1):
+                await self.referee.outlast(owed)
+                if self.places.present:
+                    break
+        self.home.update(has_left=True, owed=tuple(seat for seat in self.referee.unfinished if seat in owed))

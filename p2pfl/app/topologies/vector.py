@@ -12,15 +12,16 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.own_weights import add_change, check_shapes
-from p2pfl.modules.buffers import is_replaced
 from p2pfl.modules.meanings import meanings_difference
-from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, stored, values_of
+from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["CourseVector"]
 
 _HALF_BITS = {"f16": 11, "bf16": 8}  # significant ones
+_WIRE_ERROR = 2**-7  # the relative step of bfloat16
+_LEAST_HALF = 2**-24  # the smallest step of float16
 _LARGEST_WHOLE = 1 << 24  # float32 holds all integers up to this
 _LARGEST_REAL = 1e29  # beyond it, a number stands for infinity, as in the mask of an attention
 
@@ -41,11 +42,14 @@ class CourseVector:
         self.layout = ArrayLayout.of({leaf.name: leaf.shape for leaf in leaves})
         require(len(self.layout.entries) == len(leaves), "two leaves of the model have one name; use keys without dots")
         check_layout(self.layout.entries, len(self._trained))
-        buffers = {leaf.name for leaf in leaves if leaf.dtype in FLOATS} - self._trained
-        self._first_buffers = {leaf.name: values.copy() for leaf, values in self._sent(content) if leaf.name in buffers}
 
-    def other_buffers(self, weights: Mapping[str, Floats]) -> list[str]:
-        return [name for name, own in self._first_buffers.items() if is_replaced(own, weights[name])]
+    def is_same_model(self, own: Vector, received: Vector) -> bool:
+        """Whether two flat trees differ by no more than a wire in half precision rounds."""
+        for (_, one), (_, other) in zip(self._sent(own), self._sent(received), strict=True):
+            for chunk in chunks_of(one.size):
+                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _WIRE_ERROR, _LEAST_HALF):
+                    return False
+        return True
 
     def first(self, content: Vector) -> FirstModel:
         params = np.empty(self.layout.numel, np.float32)

@@ -45,11 +45,11 @@ from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.layout import TreeLayout, named_statistics
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["FOUNDER", "Commits", "TreeSum", "loss_of_state", "outer_step", "stored_state"]
+__all__ = ["FOUNDER", "RESILIENCE", "Commits", "TreeSum", "loss_of_state", "outer_step", "stored_state"]
 
 FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
-_RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
+RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
 _LONG = 1 << 18  # words or entries of a sum that is worked on in a thread
 
 
@@ -187,7 +187,7 @@ class Commits:
             finds_outliers=call.skips_outliers,
             is_model=loop is not None,
         ).planned()
-        terms = SessionTerms(encoding, _RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
+        terms = SessionTerms(encoding, RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
         self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)
         self.slicer.size = encoding.words

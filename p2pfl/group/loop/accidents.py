@@ -1,4 +1,4 @@
-"""Notices one site's accident in a masked mean, from the mean and the member's own change. Nothing is sent.
+"""Notices one site's accident in a mean, from the mean and the member's own change. Nothing is sent.
 
 The member knows its share of the weight, and so the mean change of the others. It works on samples, and takes care that
 a sparse change never looks longer than it is; see calls/samples.py.
@@ -19,8 +19,9 @@ from p2pfl.sums.outliers import Norms, WeightedChange, excess_of, excess_of_mean
 from p2pfl.sums.trees.fragments import FRAGMENTS
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.sums.vectors import Vector
 
-__all__ = ["AccidentCheck", "OwnSample"]
+__all__ = ["AccidentCheck", "JudgedMean", "OwnSample"]
 
 _RECENT = 3  # means; with fewer, the first steps of a warm-up would look like a jump
 
@@ -32,6 +33,19 @@ class OwnSample(NamedTuple):
     sample: ChangeSample
 
 
+class JudgedMean(NamedTuple):
+    """A round's mean, which has led from one global model to the next."""
+
+    round: int
+    before: Vector
+    after: Vector
+    members: int
+    total_weight: float
+    fragment: int | None = None
+    result: StepResult | None = None
+    """Among peers. It has the step that a momentum has added."""
+
+
 class AccidentCheck:
     """The check of one loop. There is no I/O here. A fragment of None is the whole model."""
 
@@ -40,39 +54,39 @@ class AccidentCheck:
         self._scale = scale
         self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
 
-    def own_sample(self, own: TreeAddend, common: StepResult, fragment: int | None) -> OwnSample:
+    def own_sample(self, own: TreeAddend, start: Vector, fragment: int | None) -> OwnSample:
         meter = self._meters[fragment]
-        sample = meter.sample(own.content, common.content)
-        return OwnSample(WeightedChange(own.weight, meter.estimated_norms(sample, own.content, common.content)), sample)
+        sample = meter.sample(own.content, start)
+        return OwnSample(WeightedChange(own.weight, meter.estimated_norms(sample, own.content, start)), sample)
 
-    def warning(
-        self, before: StepResult, after: StepResult, fragment: int | None, own: OwnSample | None, total_weight: float
-    ) -> OwnIsOutlier | OtherIsOutlier | None:
-        """Judge the mean that has led from one global model to the next. `own`: None unless it is in that mean."""
-        mean = self._change_of_mean(before, after, fragment)
+    def warning(self, judged: JudgedMean, own: OwnSample | None) -> OwnIsOutlier | OtherIsOutlier | None:
+        """Judge a mean. `own`: None unless this member is in it."""
+        fragment = judged.fragment
+        mean = self._change_of_mean(judged)
         peak = self._scale.of_means.of(fragment)
         if own is None:
             excess = jump_of(mean.least_norms(), self._recent_norms(fragment), peak)
         else:
-            count = len(after.seats) - 1
-            others = _change_of_others(mean, own, total_weight, count)
+            count = judged.members - 1
+            others = _change_of_others(mean, own, judged.total_weight, count)
             least = WeightedChange(own.change.weight, own.sample.least_norms())
             if (excess := excess_of(least, others, count, self._scale.of_others.of(fragment))) is not None:
-                return OwnIsOutlier(before.rounds, excess)
-            excess = excess_of_mean(WeightedChange(total_weight, mean.least_norms()), own.change, count, peak)
+                return OwnIsOutlier(judged.round, excess)
+            excess = excess_of_mean(WeightedChange(judged.total_weight, mean.least_norms()), own.change, count, peak)
         if excess is not None:
-            return OtherIsOutlier(before.rounds, excess.part)
+            return OtherIsOutlier(judged.round, excess.part)
         norms = mean.norms()
         self._recent[fragment].append(norms)
         self._scale.of_means.note(norms, fragment)
         self._scale.of_others.note(norms if own is None else others.norms, fragment)
         return None
 
-    def _change_of_mean(self, before: StepResult, after: StepResult, fragment: int | None) -> ChangeSample:
+    def _change_of_mean(self, judged: JudgedMean) -> ChangeSample:
         """Without the step that a momentum has added; see OuterMomentum."""
-        meter = self._meters[fragment]
-        change = meter.sample_of_mean(after.content, before.content)
-        if after.velocity is None or after.loop is None or (momentum := after.momentum) is None:
+        meter = self._meters[judged.fragment]
+        change = meter.sample_of_mean(judged.after, judged.before)
+        after = judged.result
+        if after is None or after.velocity is None or after.loop is None or (momentum := after.momentum) is None:
             return change
         velocity = meter.sample_of_velocity(momentum.velocity_layout, after.velocity)
         return change.minus(after.loop.terms.momentum, velocity)

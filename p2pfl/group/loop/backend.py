@@ -11,6 +11,7 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.loop.noise import GroupNoise
+from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeLayout
@@ -57,8 +58,8 @@ class LoopBackend(Protocol):
     def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
         """The block in which the loop first reads its model, and calls `open`."""
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms) -> None:
-        """Offer this site's first weights."""
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+        """Offer this site's first weights. From now on, show each update and each mean to `checks`."""
 
     async def round_after(self, last: int | None) -> int | None:
         """Begin the next round, which starts from `common`; None after the last."""

@@ -18,14 +18,15 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import SKIP, CallId, Position
 from p2pfl.group.calls.results import Loop, LoopEnd, LoopTerms, StepResult
 from p2pfl.group.local.state import LoopPlace
-from p2pfl.group.loop.accidents import AccidentCheck, OwnSample
+from p2pfl.group.loop.accidents import JudgedMean, OwnSample
 from p2pfl.group.loop.backend import GlobalModel, RoundMean, require_same_layout
 from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.program import Program, copy_tree
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.group.loop.update_checks import UpdateChecks
+from p2pfl.group.loop.training_checks import TrainingChecks
+from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.notices import (
     BuffersAveraged,
     LaterLoopBegun,
@@ -34,18 +35,16 @@ from p2pfl.group.status.notices import (
     RoundsAbandoned,
     RunFinished,
     RunJoined,
-    WeightsDiscarded,
 )
 from p2pfl.offload import offload
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.trees.changes import ChangeMeter
-from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.fragments import FRAGMENTS, has_fragments
 from p2pfl.sums.trees.values import TreeAddend, check_values
 from p2pfl.sums.vectors import hash_of
-from p2pfl.text import joined, some
+from p2pfl.text import joined
 
 __all__ = ["LoopCalls"]
 
@@ -66,13 +65,11 @@ class LoopCalls:
         self._member = program.member
         self._history = program.history
         self._lost_means = 0  # whose trainings are still in the model
-        self._checks: UpdateChecks  # once the loop is open, like the next three
+        self._checks: TrainingChecks  # once the loop is open, like the next two
         self._scale: OutlierScale
         self._meter: ChangeMeter
-        self._accidents: AccidentCheck
         self._own_sample: OwnSample | None = None  # of the last call for a mean
         self._is_training_dropped = False
-        self._disclosures = DisclosureWatch()
 
     # -- what the group has committed --------------------------------------------------------------------------------
 
@@ -130,7 +127,7 @@ class LoopCalls:
             yield
             self._tell_what_is_shared(len(model.frozen()))
 
-    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms) -> None:
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
         """Get the global model, which a new loop takes from the lowest seat."""
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
         identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
@@ -146,13 +143,14 @@ class LoopCalls:
                 self.node.emit(first.exposure)
         self.form = form
         statistics = self._facts.terms.statistics
-        checking = partial(UpdateChecks, self.node, form.layout, first.content, statistics, self._settings)
-        self._checks = await offload(form.layout.numel, checking)
+        checking = partial(VarianceCheck, form.layout, first.content, statistics, self._settings.bits)
+        variances = await offload(form.layout.numel, checking, overshoots=self._settings.momentum > 0)
         self._meter = ChangeMeter(form.layout, statistics)
         run = self._member.site.run
         self._scale = OutlierScale(run.journal_of_pledges(""), f"{self._facts.origin} {self.stage}")
         run.report_damage()
-        self._accidents = AccidentCheck(form.layout, statistics, self._scale)
+        self._checks = checks
+        checks.begin(statistics, variances, self._scale)
         finish = self._facts.finish
         is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
         self._history.begin_loop(finish if is_outdated else None)
@@ -163,8 +161,7 @@ class LoopCalls:
         is_discarded = own != self._facts.first and own != await hash_of(common.content)
         if is_discarded and await self._member.site.run.note_discarded(self.stage):
             is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
-            buffers = [] if is_resuming else first.replaced_by(common.content)
-            self.node.emit(WeightsDiscarded(is_resuming, some(buffers)))
+            self._checks.note_replaced(first, common.content, is_resuming=is_resuming)
         if averaged := first.averaged_in(common.content):
             self.node.emit(BuffersAveraged(joined(averaged)))
             await self._member.site.run.note_discarded(self.stage)  # a restart needs no second warning
@@ -226,8 +223,19 @@ class LoopCalls:
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
         call = await self.mean_call(read, weight, is_overlapped=False)
+        means_before = self._own_means
         common = await self.mean(call)
-        return RoundMean(common, common is not None and call.is_in(common, self.node.seat))
+        if common is None or call.given_at is None:
+            return RoundMean(common, is_counted=False)
+        # A member that was cut off after it had added may get a later model. Only the tally then tells of its mean.
+        is_tallied = 0 <= call.given_at < common.version - 1 and self._own_means > means_before
+        return RoundMean(common, is_tallied or call.is_in(common, self.node.seat))
+
+    @property
+    def _own_means(self) -> int:
+        """The number of this loop's committed means that include this member."""
+        tally = self._member.state.tally
+        return tally.count_of(self.node.id) if tally is not None and tally.stage == self.stage else 0
 
     def drop_training(self) -> None:
         """Add nothing in this round, since the global model replaces its training. The mean would get only zeros."""
@@ -271,11 +279,11 @@ class LoopCalls:
         self._member.caller.sit_out(call, Excess("numbers"))
 
     async def _check_update(self, call: GroupCall) -> None:
-        self._checks.check_update(call.addend.content, self.common.content, call.id.position.round)
-        if self._member.commits.is_masked:  # without masks, the leader looks for outliers
-            await self._disclosures.check_rows(self.node, call.layout, call.addend.content, self.common.content)
-            sampling = partial(self._accidents.own_sample, call.addend, self.common, _fragment_of(call))
-            self._own_sample = await offload(call.layout.numel, sampling)
+        start = self.common.content
+        is_masked = self._member.commits.is_masked
+        await self._checks.check_update(call.addend.content, start, call.id.position.round, relies_on_masks=is_masked)
+        if is_masked:  # without masks, the leader looks for outliers
+            self._own_sample = await self._checks.sample(call.addend, start, _fragment_of(call))
 
     async def mean(self, call: GroupCall) -> StepResult | None:
         """The global model after a round's mean; None if that is lost. Call it within the program's turn."""
@@ -291,19 +299,18 @@ class LoopCalls:
             self._history.abandon_loop(call.shortage or "left")
             return self.common
         self._lost_means = 0
-        self._checks.check_mean(common.content)
         is_counted = call.is_in(common, self.node.seat)
         if is_counted:  # otherwise the last attempt may have had an outlier
             self._scale.for_skipping.note(call.outlier_test.others)
         if self._member.commits.is_masked and common.rounds == before.rounds + 1 == call.id.position.round + 1:
             await self._check_mean(call, before, common, own if is_counted else None)
-            await self._scale.save()
         return common
 
     async def _check_mean(self, call: GroupCall, before: StepResult, after: StepResult, own: OwnSample | None) -> None:
         weight = self._member.commits.total_weight(after)
-        judging = partial(self._accidents.warning, before, after, _fragment_of(call), own if weight else None, weight)
-        if (warning := await offload(call.layout.numel, judging)) is not None:
+        members = len(after.seats)
+        mean = JudgedMean(before.rounds, before.content, after.content, members, weight, _fragment_of(call), after)
+        if (warning := await self._checks.find_outlier(mean, own if weight else None)) is not None:
             warning = replace(warning, is_skipping=call.id.skips_outliers)
             self._member.caller.episodes.warn_of_mean(warning, call.id.position, before)
 

@@ -275,7 +275,7 @@ class Program:
         layout = call.layout
         own = call.addend.content
         if layout.digest not in self._variances:
-            checking = partial(VarianceCheck, layout, own, named_statistics(layout), 0, call.id.bits)
+            checking = partial(VarianceCheck, layout, own, named_statistics(layout), call.id.bits, overshoots=False)
             self._variances[layout.digest] = await offload(layout.numel, checking)
         self._variances[layout.digest].note_own(own)
         return self._variances[layout.digest]

@@ -34,6 +34,7 @@ from p2pfl.group.loop.phases import (
 from p2pfl.group.loop.program import ReadOnce, checked_weight, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
 from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree
@@ -97,6 +98,7 @@ class GroupRounds(Generic[ModelT]):
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
         self._backend: LoopBackend  # from LoopOpening on
+        self._checks: TrainingChecks  # from LoopEntered on
         self._taken: GlobalModel  # from LoopEntered on: the one that was loaded last, whole or in a fragment
 
     @property
@@ -204,7 +206,8 @@ class GroupRounds(Generic[ModelT]):
             await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
-            await backend.open(form, addend, terms)
+            self._checks = TrainingChecks(backend.node, form.layout)
+            await backend.open(form, addend, terms, self._checks)
         self._taken = backend.common
         self._enter(LoopEntered())
 
@@ -238,6 +241,7 @@ class GroupRounds(Generic[ModelT]):
             common = await self._calls.mean(call)
         if common is None:
             return await self._repeat(RoundLost(due.number))
+        self._checks.check_model(common.content)
         return await self._from_global_model(due.number)
 
     # -- the mean ----------------------------------------------------------------------------------------------------
@@ -280,6 +284,8 @@ class GroupRounds(Generic[ModelT]):
             mean = await self._backend.round_mean(read, weight)
             if mean.model is None:
                 self._enter(RoundLost(number, self._flat().content))
+            else:
+                self._checks.check_model(mean.model.content)
         if not isinstance(self._phase, LoopClosed):
             self._load(mean.model or self._backend.common)
         return mean.is_counted
@@ -297,6 +303,7 @@ class GroupRounds(Generic[ModelT]):
         """Returns a copy of the model with that fragment."""
         travelling.check_rest(self._taken, common)
         self._taken = common
+        self._checks.check_model(common.content)
         own = self._flat()
         if own.layout.digest == self._backend.form.layout.digest:  # otherwise the next mean names the difference
             own.content[travelling.places] = common.content[travelling.places]

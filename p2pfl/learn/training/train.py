@@ -64,7 +64,7 @@ class FitResult:
     """The result of local training."""
 
     params: Tensor  # (layout.numel,) float32
-    num_examples: int  # of the client: its weight in an average
+    num_examples: float  # of the client: its weight in an average
     loss: float  # mean over the examples, each under the weights of its step; NaN without examples
     steps: int
     memory: Tensor | None = None  # the optimizer's state, if it was asked for: see `Fit.memory`

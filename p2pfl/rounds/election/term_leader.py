@@ -172,7 +172,7 @@ class TermLeader(Leader):
         """The step of the round that has just ended."""
         way = self._aggregation
         recipe = way.recipe if isinstance(way, SlicedMean | PeerMasks | ExchangedMean) else None
-        counts = collected.count, collected.num_examples, self._members or self._clients.total
+        counts = collected.count, int(collected.num_examples), self._members or self._clients.total
         return RoundStep(self._base, self._round - 1, mean, *counts, number(collected.loss), recipe)
 
     # -- at a peer that follows ------------------------------------------------------------------------------------

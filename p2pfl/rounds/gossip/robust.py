@@ -62,9 +62,8 @@ class RobustMixer(Mixer):
         own = self._learner.seat
         if spec.rule not in BY_DISTANCE:
             everybody = [vector for _, vector in sorted([*heard.items(), (own, shared)], key=lambda each: each[0])]
-            return robust(Updates(everybody, shared), spec, seed_of(self._learner.seed, "robust", own, round)), set(
-                heard
-            )
+            seed = seed_of(self._learner.seed, "robust", own, round)
+            return robust(Updates(everybody, shared), spec, seed), set(heard)
         updates = Updates(list(heard.values()), shared)
         distances = updates.products().diagonal().sqrt()
         shares = torch.tensor([row[seat] for seat in heard], dtype=torch.float64)

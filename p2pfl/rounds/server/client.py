@@ -400,15 +400,11 @@ class Trainer:
     async def finish(self, request: Finish, peer: Peer) -> Finished:
         """Save the result, then answer. The server may stop after that, and nobody else could send it again."""
         require_seat(peer, *(() if self.elected else (self.server,)))  # among peers, the committed state is the result
-        await self.take_result(peer.node, request)
-        return Finished()
-
-    async def take_result(self, node: Node, result: Finish) -> None:
-        """Save the final model and end with it. The caller has checked who sent it."""
         if not self._over.is_set():
-            served = await self.outbox.read(result.params)
-            state: RoleState = {_SERVED: served, "rounds": result.rounds}
-            await self._durable.conclude(node, result.rounds, state, lambda: self._end(served, result.rounds))
+            served = await self.outbox.read(request.params)
+            result: RoleState = {_SERVED: served, "rounds": request.rounds}
+            await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))
+        return Finished()
 
     async def conclude(self, result: Finish) -> None:
         """End with a result that this node has derived itself, and saved."""

@@ -366,7 +366,8 @@ class Clients:
         """The requests to a cohort, not yet sent."""
         if cohort.calls is not None:
             return cohort.calls.ask_all(request)
-        if self.sites is not None and isinstance(request, Train):
+        asks_for_update = isinstance(request, Train)
+        if self.sites is not None and asks_for_update:
             return await self.asking_sites(cohort, request)
         return await self._addressed(node, cohort.peers, request, self.patience(node))
 

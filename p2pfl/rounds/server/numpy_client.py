@@ -80,7 +80,7 @@ class ArrayTrainer:
         self.failure: str | None = None
         """The error of the last training, as long as none has succeeded."""
         self._succeeded = False
-        self._functions = ArrayFunctions(fit, score, layout, takes_floats=False)
+        self._functions = ArrayFunctions(fit, score, layout)
         self.layout = layout
         self._schema = (TensorSpec(MODEL, self._dtype, (layout.numel,)),)
         self._trains = train if isinstance(train, TrainSpecs) else TrainSpecs(train or TrainSpec())

@@ -38,7 +38,7 @@ from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy, rescale
 from p2pfl.rounds.server.summed_state import ClientsForgotten, restore_summed
-from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered, steering_of
+from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered
 from p2pfl.rounds.stopping import Goal
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.wire.tensor import Tensors
@@ -422,11 +422,7 @@ class Server(Leader):
             await self._clients.finish(node, Finish(self._round, await self._serve()))
             raise
         self._settle()
-        result = Finish(self._round, await self._serve())
-        if reason and (steering := steering_of(node)) is not None:  # the model of a pause is not final
-            steering.result = result
-            node.notify_change()
-        await self._clients.finish(node, result)
+        await self._clients.finish(node, Finish(self._round, await self._serve()))
         if not reason:
             return  # a pause
         self.require_updates()

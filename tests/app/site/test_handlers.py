@@ -39,10 +39,13 @@ from p2pfl.app.site.disclosures import leaving
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.slow_peers import SlowPeers
-from p2pfl.app.topologies.adder import ScriptAdder
+from p2pfl.app.topologies.call_member import CallMember, StageRouter
+from p2pfl.app.topologies.means import MeanBook
 from p2pfl.app.topologies.meeting import ScriptMeeting
+from p2pfl.app.topologies.model_desk import ModelDesk
+from p2pfl.app.topologies.own_report import OwnReport
 from p2pfl.app.topologies.program import CourseProgram
-from p2pfl.app.topologies.seat import ScriptSeat
+from p2pfl.app.topologies.whereabouts import Whereabouts
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
 from p2pfl.consensus.founding import Founding
@@ -116,11 +119,14 @@ OF_EVERY_HOST = (
     SlowPeers,
     CourseServer,
     Arrivals,  # only with a script, like the rest
-    ScriptSeat,
+    MeanBook,
+    ModelDesk,
+    OwnReport,
     ScriptMeeting,
-    ScriptAdder,
+    Whereabouts,
     CourseProgram,
 )
+OF_A_POOLED_CALL = (StageRouter, CallMember)  # refused under noise; see app/topologies/test_cheating.py
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
 OF_A_VOTER = (Readmission, RunArchive)
@@ -556,7 +562,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST, OF_THE_HUB or test_group_handlers.py."""
     plain = [Course(prepare(from_mapping(tables_of(name)))) for name in ALGORITHMS]
     protected = [course for name in ("fedavg", "dpsgd", *VARIANTS) for course in courses(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_RELAY, *OF_A_SERVICE}
+    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_POOLED_CALL, *OF_A_RELAY, *OF_A_SERVICE}
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
     covered |= {MaskingMember.reveal: None}  # courses and groups both reach it through their own `reveal`
     lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS

@@ -1,13 +1,15 @@
 """A `Group` on a star whose sites have `require = "all-sites"`."""
 
 import time
+from dataclasses import replace
 from itertools import count
 
 import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.app.topologies import adder
+from p2pfl.app.topologies.adder import ScriptAdder
+from p2pfl.app.topologies.call_sum import CallSum
 from p2pfl.errors import PolicyError, TooFewMembers
 from tests.app.simulation.test_scripts import outage
 from tests.app.topologies.test_courses import STAR, run
@@ -35,8 +37,8 @@ def test_the_run_waits_for_a_dead_or_slow_site(death, pause, tmp_path):
 
 
 def test_sites_refuse_a_call_from_which_the_server_drops_one(monkeypatch):
-    made = adder.SumAdder
-    monkeypatch.setattr(adder, "SumAdder", lambda *given, masked: made(*given[:3], given[3][1:], masked=masked))
+    masked = CallSum.masked
+    monkeypatch.setattr(CallSum, "masked", lambda self, members, fewest: masked(self, members[1:], 3))
     with pytest.raises(TooFewMembers, match="lacks a listed host"):
         run(script, STAR)
 
@@ -49,9 +51,13 @@ def test_a_call_has_no_total_unless_all_sites_are_bound(is_honest, monkeypatch):
         with p2pfl.Group(policy=p2pfl.Policy(require=None if next(started) else "all-sites")) as group:
             assert group.sum(1) != 4
 
+    def as_if_unbound(self, blank, adding, needed, attempt=ScriptAdder._attempt):
+        unbound = {seat: each._replace(told=replace(each.told, all_sites=0)) for seat, each in adding.items()}
+        return attempt(self, blank, unbound, needed)
+
     if not is_honest:
-        monkeypatch.setattr(adder, "_demanded", lambda places: 0)
-    with pytest.raises(TooFewMembers, match="add it to the policy of seat" if is_honest else "no result"):
+        monkeypatch.setattr(ScriptAdder, "_attempt", as_if_unbound)
+    with pytest.raises(TooFewMembers, match="add it to the policy of site" if is_honest else "not signed"):
         run(function, STAR)
 
 

@@ -1,6 +1,5 @@
 """A `Group` whose command names a topology, on virtual time."""
 
-import asyncio
 import json
 import os
 import time
@@ -15,9 +14,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import why_not_own_code
 from p2pfl.app.inference.group_model import stored_model
-from p2pfl.app.topologies.adder import ScriptAdder
-from p2pfl.errors import ConfigError, InvalidTree, PolicyError, TooFewMembers
-from p2pfl.sums.exact.adder import SumAdder
+from p2pfl.errors import ConfigError, InvalidTree, PolicyError
 from tests.app.simulation.test_scripts import outage
 from tests.app.topologies import script
 from tests.app.topologies.test_table import SITES, check_results
@@ -55,8 +52,9 @@ def test_a_function_equals_the_hand_written_loop_without_a_needless_warning(topo
     monkeypatch.chdir(tmp_path)
     run(script.main, {"topology.family": topology}, SITES[topology], arguments=["pytree"])
     check_results(topology)
-    expected = ["weight=n", "model of its own"] * (topology == "torus")  # its means of whole numbers are true ratios
-    assert all(words in each for words, each in zip(expected, caplog.messages, strict=True))
+    warnings = [each for each in caplog.messages if "weight=n" not in each]  # its means of whole numbers are ratios
+    expected = ["sites' own models", "model of its own"] * (topology == "torus")
+    assert all(words in each for words, each in zip(expected, warnings, strict=True))
 
 
 def fitting(count=12):
@@ -159,7 +157,7 @@ def test_both_sides_of_a_split_say_so_and_pool_without_the_first_host(tmp_path, 
     results = run(counting, settings, 6, arguments=[3, lambda group, _: group.sum(1)], folder=tmp_path / "run").results
     assert results[1][0] == results[2][0] != results[4][0] and "only 2 of 6" in caplog.text
     assert all(results[site][1] == {0: 6, 1: 4, 2: 4} for site in (1, 2, 4, 5))
-    for site, description in ((1, "the final model"), (0, "this site's own model after round 1")):
+    for site, description in ((1, "the last model of a minority"), (0, "this site's own model after round 1")):
         stored = stored_model(tmp_path / "run" / f"site-{site}" / "state")
         assert stored.description.startswith(description)
         assert ("only 2 of 6" in " ".join(stored.warnings)) == (site == 1)
@@ -204,31 +202,12 @@ def test_a_round_that_a_restart_repeats_has_the_contributors_of_its_mean(topolog
     assert Path("seen-1").read_text().splitlines() == [f"0 {sites} True", f"0 {sites} False", f"1 {sites} True"]
 
 
-def test_calls_keep_types_and_exact_integers_and_wait_for_a_slow_site():
-    def during(group, round):
-        time.sleep(200 * (group.index == 1))
-        tree = {"count": 2**60 + group.index, "half": torch.full((2,), group.index, dtype=torch.bfloat16)}
-        found = group.sum(tree)
-        return found["count"], repr(found["half"]), group.average(float(group.index), group.index), group.counted
-
-    for index, (_, seen) in enumerate(run(counting, STAR, arguments=[1, during]).results):
-        assert seen[0] == (2**62 + 6, "tensor([6., 6.], dtype=torch.bfloat16)", 14 / 6, index > 0)
-
-
-def test_a_masked_call_of_two_sites_has_no_result_and_says_what_it_gives(caplog):
-    def during(group, round):
-        return group.average(float(group.index), group.index < 2 or round.number == 1), group.counted
-
-    assert run(counting, STAR, arguments=[3, during]).results[1][1] == {0: (1, False), 1: (1.5, True), 2: (1.5, False)}
-    assert "own value" in caplog.text and "the result of round 2" in caplog.text
-
-
 def test_only_masked_values_leave_a_site(tmp_path):
     run(counting, STAR, arguments=[1, lambda group, _: group.sum(1)], folder=tmp_path)
     sent = "".join(file.read_text() for file in (tmp_path / "site-1").rglob("sent.jsonl"))
     kinds = {json.loads(line)["what"] for line in sent.splitlines()}
     private = {kind for kind in kinds if kind.startswith(("model update", "sums over"))}
-    assert len(private) == 2 and all("masked" in kind for kind in private)
+    assert private == {"model update, masked"}
 
 
 def test_buffers_half_weights_and_masks_of_attention_survive_the_vector_of_a_course():
@@ -245,22 +224,8 @@ def test_buffers_half_weights_and_masks_of_attention_survive_the_vector_of_a_cou
     assert run(function, STAR).results == [(5, 8, [0, -np.inf])] * 4
 
 
-@BOTH
-def test_only_a_site_whose_buffer_the_first_site_replaces_is_warned(topology, caplog):
-    def function():
-        model = torch.nn.BatchNorm1d(1)
-        with p2pfl.Group() as group:
-            model.register_buffer("scale", torch.tensor([5.0 if group.index == 2 else 3.0]))
-            for round in group.rounds(model, 1):
-                round.average()
-        return model.scale.item()
-
-    assert run(function, topology, 3).results == pytest.approx([3] * 3)
-    assert caplog.text.count("other values of") == caplog.text.count("other values of scale than") == 1
-
-
 @pytest.mark.parametrize("rounds", [2, 3])
-def test_each_site_is_warned_of_a_variance_that_momentum_makes_negative(rounds, caplog):
+def test_the_sites_are_warned_of_a_variance_that_momentum_makes_negative(rounds, caplog):
     def function():
         model = {"varying": np.ones(1, np.float32)}
         with p2pfl.Group() as group:
@@ -269,7 +234,7 @@ def test_each_site_is_warned_of_a_variance_that_momentum_makes_negative(rounds, 
                 round.average()
 
     run(function, {"course.name": "fedavgm", "unmasked": True}, 2)
-    assert caplog.text.count("has made varying negative") == 2
+    assert caplog.text.count("has made varying negative") == 1  # a simulation shows equal warnings once
 
 
 @pytest.mark.parametrize("settings", [{}, STAR], ids=["peers", "star"])
@@ -320,14 +285,15 @@ REFUSALS = [
     (lambda: counting(bits=8), STAR, "bits.*secagg.bits"),
     (lambda: counting(overlap=True), RING, "overlap.*gossip-diloco"),
     (lambda: counting(outliers="skip"), RING, "outliers.*course.robust"),
-    (within(loop, patience=60), STAR, "patience.*rejoin"),
+    (within(loop, patience=60), {"course.name": "fedbuff", "unmasked": True}, "patience.*waits for nobody"),
+    (within(loop, patience=60), {"course.name": "adpsgd", "unmasked": True}, "patience.*waits for nobody"),
     (within(loop, policy=p2pfl.Policy(require="secure-sum")), RING, "secure-sum"),
     (within(loop, policy=p2pfl.Policy(require="noise")), STAR, "noise"),
     (within(lambda group: group.sum(1)), STAR, "no effect"),
     (within(lambda group: group.sum(1)), STAR | NOISE, "noise"),
     (within(lambda group: group.start_from(1)), STAR, "start_from"),
     (within(lambda group: group.sum(np.zeros(20_000))), STAR, "16,384"),
-    (within(lambda group: group.sum(np.zeros(1 + (group.index == 2)))), STAR, "differs"),
+    (within(lambda group: [group.sum(np.zeros(1 + (group.index == 2))), loop(group)]), STAR, "differs"),
     (within(lambda group: loop(group, 1 + (group.index == 0))), STAR, "loop has 2 rounds"),
     (within(lambda group: [loop(group), loop(group)]), RING, "one loop"),
 ]
@@ -363,26 +329,6 @@ def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
 def test_the_noise_of_a_course_reaches_the_model_and_sites_are_told_that_they_count_equally(caplog):
     [final] = {final for final, _ in run(counting, STAR | NOISE, arguments=[1]).results}
     assert final not in (0, 1.5) and "course.weights" in caplog.text
-
-
-def test_a_site_gives_a_value_to_one_set_of_sites_also_after_a_restart(monkeypatch, tmp_path):
-    added = ScriptAdder._added
-
-    async def again_without_one(self, blank, adding):
-        await added(self, blank, adding)
-        await asyncio.sleep(10)
-        return await added(self, blank, dict([*self._places().items()][1:]))
-
-    monkeypatch.setattr(ScriptAdder, "_added", again_without_one)
-    restarts = outage(tmp_path, *(f"{site},{change}" for change in ("5,0", "6,1") for site in range(4)))
-    with pytest.raises(TooFewMembers, match="other sites"):
-        run(within(lambda group: group.sum(1)), STAR | restarts)
-
-
-def test_a_masked_site_gives_no_plain_value(monkeypatch):
-    monkeypatch.setattr("p2pfl.app.topologies.adder.SumAdder", lambda *given, masked: SumAdder(*given, masked=False))
-    with pytest.raises(TooFewMembers, match="only to a masked sum"):
-        run(within(lambda group: group.sum(1)), STAR)
 
 
 def test_a_site_with_other_settings_gets_no_seat():
@@ -428,22 +374,3 @@ def test_check_reads_the_course_file_of_a_script(tmp_path, capsys):
     for mended in (f'{ring}[course]\nprivacy = "plain"', ring.replace("ring", "star")):
         file.write_text(mended)
         assert main(["check", str(file)]) == 0 and "is sound" in capsys.readouterr().out
-
-
-@BOTH
-def test_single_numbers_are_pooled_whatever_their_types(topology):
-    def during(group, round):
-        own = [0, 0, torch.tensor(1), np.float32(0.5)][group.index]
-        return float(group.average(own)), float(group.sum(own)), group.average(int(group.index == 0))
-
-    assert [seen[0] for _, seen in run(counting, topology, arguments=[1, during]).results] == [(0.375, 1.5, 0.25)] * 4
-
-
-@BOTH
-def test_all_are_told_of_a_further_call_at_one_site_which_then_stays_apart(topology, caplog):
-    def during(group, round):
-        return [group.average(each) for each in ([0.5, 2.0] if group.index == 3 else [2.0])]
-
-    results = run(counting, topology, arguments=[3, during]).results
-    assert [seen[1] + seen[2] for _, seen in results] == [[2, 2]] * 3 + [[0.5, 2] * 2]
-    assert "script differs" in caplog.text

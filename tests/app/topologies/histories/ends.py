@@ -99,7 +99,9 @@ def _judge_final_models(record):
     finals = [note for note in record.of("final") if _is_called_final(record, note)]
     for note in finals:
         if column.is_gossip and column.is_masked:  # agreeing on one model would show what the masks hide
-            is_final = rounds_in(note.model) >= min(most, record.plan.stop_after)
+            rounds = min(most, record.plan.stop_after)
+            has_no_sum = record.was_warned(note, f"round {rounds} aggregates nothing", 0)  # it keeps its own model
+            is_final = rounds_in(note.model) >= rounds or (has_no_sum and not record.plan.weights[note.site])
         elif column.is_gossip:
             is_final = is_close(note.model, finals[0].model)
         else:

@@ -9,7 +9,7 @@ from tests.app.topologies.histories.plan import IDLE_SECONDS, ROUNDS, Fault, Pla
 from tests.app.topologies.histories.record import Note, Record
 from tests.app.topologies.histories.trial import judge, try_seed
 
-TOPOLOGIES = ["peers"]
+TOPOLOGIES = ["peers", "star", "hierarchy", "ring", "torus", "sampled"]
 ALL = {0, 1, 2, 3}
 
 

@@ -1,0 +1,88 @@
+"""The trainings that a course asks of a site. Each waits here until the script's loop takes it as a round."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from p2pfl.app.topologies.program import CourseProgram
+from p2pfl.app.topologies.vector import CourseVector
+from p2pfl.compute.array_functions import Correction
+from p2pfl.errors import LinkClosed
+from p2pfl.learn.arrays import Floats
+from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.offload import offload
+from p2pfl.sums.vectors import Vector
+
+__all__ = ["AskedTraining", "SiteModel", "Trainings"]
+
+
+class SiteModel(NamedTuple):
+    """A `GlobalModel` of a course."""
+
+    content: Vector
+    rounds: int
+
+
+class AskedTraining(NamedTuple):
+    """One call of the course's training function."""
+
+    start: SiteModel
+    weights: dict[str, Floats]
+    """The course reads the update from these arrays."""
+    correction: Correction | None
+    answer: asyncio.Future[tuple[float, float]]
+    """The weight and the steps. It is cancelled if the course goes on without them."""
+
+
+class Trainings:
+    """The queue between the course and the loop."""
+
+    def __init__(self, program: CourseProgram, vector: CourseVector) -> None:
+        self._seat = program.seat
+        self._report = program.report
+        self._vector = vector
+        self._asked: list[AskedTraining] = []
+
+    @property
+    def due(self) -> AskedTraining | None:
+        """The next one for the script."""
+        unanswered = (each for each in self._asked if not each.answer.done())
+        return next((each for each in unanswered if not self._seat.meeting.is_cut(each.start.rounds)), None)
+
+    async def site_model(self, weights: Mapping[str, Floats], rounds: int) -> SiteModel:
+        return SiteModel(await offload(self._vector.layout.numel, self._vector.content, weights), rounds)
+
+    async def fit(
+        self, weights: dict[str, Floats], round: int, correction: Correction | None = None
+    ) -> tuple[dict[str, Floats], float, dict[str, float], float]:
+        """The course's training function. A training that no script makes has the weight 0."""
+        node = self._seat.node
+        start = await self.site_model(weights, round)
+        asked = AskedTraining(start, weights, correction, asyncio.get_running_loop().create_future())
+        self._asked.append(asked)
+        node.notify_change()
+        try:
+            # `CourseLoop` answers. The news of an end, or the verdict on an exit, lets the training be skipped.
+            await wait_while(node, lambda: not (asked.answer.done() or self._is_skipped(round)), None)
+            weight, steps = asked.answer.result() if asked.answer.done() else (0.0, 0.0)
+        except LinkClosed:  # after a failed training, gossip would commit its other rounds without any
+            await asyncio.Future()
+        finally:
+            asked.answer.cancel()
+            self._asked = [each for each in self._asked if each is not asked]
+        return weights, weight, {}, steps
+
+    def _is_skipped(self, round: int) -> bool:
+        """Whether the script will not make this training, although the course waits for it."""
+        seat = self._seat
+        if seat.is_stopping or seat.meeting.is_over:  # a request may still come, but the course has closed its files
+            return False
+        if (end := seat.home.facts.end) is None:
+            return self._report.has_left_alone
+        can_stop = seat.course.has_server or seat.steering.is_used
+        if can_stop and round // seat.course.trainings >= math.ceil(end / seat.course.trainings):
+            return False  # the course cancels that round
+        return round >= end or self._report.told.exit is not None

@@ -70,7 +70,7 @@ class Script:
                 if await self.train(group, round) == "break":
                     break
                 await round.average(self.weight(group.index, round.number))
-                self.means[round.number][group.index] = self.got(group, round.state.copy())
+                self.means[round.number][group.index] = self.got(group, round.state.copy(), round.counted)
                 await self.pool(group, round.number, min(round.number + 1, rounds_in(round.state)))
                 if await self.after(group, round) == "break":
                     break
@@ -88,13 +88,13 @@ class Script:
         clock = asyncio.get_running_loop().time
         began = clock()
         total = await group.sum(number * np.eye(len(self.sites), dtype=np.int64)[group.index])
-        got = self.calls[key][group.index] = self.got(group, total)
+        got = self.calls[key][group.index] = self.got(group, total, group.counted)
         assert inside(total) == got.contributors and total.max() >= number, "an own value, or an earlier result"
         if group.index == 2:
             self.spans[key] = began, clock()
 
-    def got(self, group, value):
-        return Got(value, {self.ids[each] for each in group.contributors}, group.counted)
+    def got(self, group, value, counted):
+        return Got(value, {self.ids[each] for each in group.contributors}, counted)
 
     def pooled(self, key):
         """The sites in a call's one result."""

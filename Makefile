@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Tests start hundreds of processes, each of which would compile the package anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-core test-quick test-slow test-all lint types docs bench clean
+.PHONY: demo test test-core test-quick test-chosen test-slow test-all lint types docs bench clean
 
 demo: .venv/package
 	$(BIN)/python examples/demo.py
@@ -17,8 +17,14 @@ test test-core: lint test-quick
 test-quick: .venv/quick
 	$(PYTEST) --part quick
 
-test-slow: .venv/installed # one of the tests is `make docs`
-	$(PYTEST) --durations 15 --part slow $(SLOW_OPTIONS)
+test-chosen: .venv/installed # one of the tests is `make docs`
+	$(PYTEST) --durations 15 --part chosen
+
+# PART=2/3 runs the second of three parts.
+PART ?= 1/1
+
+test-slow: .venv/installed
+	$(PYTEST) --durations 15 --part slow --share $(PART)
 
 test-all: .venv/installed lint types
 	$(PYTEST) -m "" --hypothesis-profile thorough

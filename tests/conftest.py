@@ -18,8 +18,7 @@ import hypothesis
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop
-from tests.deadline import SOCKETS, Deadline, Shuffle
-from tests.parts import PARTS
+from tests.parts import PARTS, Share
 from tests.preloaded import STARTERS, forking, forking_workers
 from tests.sweeps import further_pairings
 
@@ -34,18 +33,15 @@ hypothesis.settings.load_profile("quick")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test` or of `make test-slow`")
-    parser.addoption("--deadline", type=float, metavar="UNIX_TIME", help="skip the tests that have not started by then")
-    parser.addoption("--shuffle", metavar="SEED", help="run the files in an order that follows from this text")
+    parser.addoption("--part", choices=PARTS, help="run only the tests of `make test-PART`")
+    parser.addoption("--share", metavar="K/N", help="divide the files into N shares, and run only the K-th")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if part := config.getoption("--part"):
         config.pluginmanager.register(PARTS[part]())
-    if (deadline := config.getoption("--deadline")) is not None:
-        config.pluginmanager.register(Deadline(deadline))
-    if (seed := config.getoption("--shuffle")) is not None:
-        config.pluginmanager.register(Shuffle(seed))
+    if share := config.getoption("--share"):
+        config.pluginmanager.register(Share(share))
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -191,6 +187,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         marker = item.get_closest_marker("sockets")
         if marker is not None and not marker.kwargs.get("patient"):
-            item.add_marker(pytest.mark.xdist_group(SOCKETS))
+            item.add_marker(pytest.mark.xdist_group("sockets"))
         elif not (item.get_closest_marker("xdist_group") or item.get_closest_marker("full")):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))

@@ -1,11 +1,13 @@
-"""A plugin for pytest that divides the tests into a quick and a slow part. CI runs one after the other.
+"""Plugins for pytest that divide the tests into a quick and a slow part.
 
-The quick part has the tests without a mark, and the first case of each test that is marked `smoke`.
+The quick part has the tests without a mark, and the first case of each test that is marked `smoke`. CI runs it,
+and then the chosen tests of the slow part: all but those that are marked `costly`.
 """
 
 from __future__ import annotations
 
 import re
+import zlib
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
@@ -30,13 +32,25 @@ def function_of(node_id: str) -> str:
     return re.split(r"[\[@]", node_id)[0]
 
 
-def never_in_ci(items: Iterable[pytest.Item]) -> list[str]:
+def only_full(items: Iterable[pytest.Item]) -> list[str]:
     """The test functions that have only `full` cases."""
     is_full: dict[str, bool] = {}
     for item in items:
         function = function_of(item.nodeid)
         is_full[function] = is_full.get(function, True) and item.get_closest_marker("full") is not None
     return [function for function in is_full if is_full[function]]
+
+
+def checks_compatibility(item: pytest.Item) -> bool:
+    """Whether a test lies in `tests/releases`, or has the mark of those that use a release's data or code elsewhere."""
+    return item.path.parent.name == "releases" or item.get_closest_marker("compatibility") is not None
+
+
+def is_costly(item: pytest.Item) -> bool:
+    """Whether a case has the mark `costly`, and is not among the ids that the mark spares with `but`."""
+    mark = item.get_closest_marker("costly")
+    case = item.callspec.id if hasattr(item, "callspec") else None
+    return mark is not None and case not in mark.kwargs.get("but", ())
 
 
 def quick_among(items: Iterable[pytest.Item]) -> set[pytest.Item]:
@@ -61,7 +75,7 @@ class Quick:
     def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
         return has_only_slow_tests(collection_path) or None
 
-    @pytest.hookimpl(tryfirst=True)  # before `-k` or a shuffle changes which case is the first
+    @pytest.hookimpl(tryfirst=True)  # before `-k` changes which case is the first
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
         quick = quick_among(items)
         items[:] = [item for item in items if item in quick]
@@ -94,8 +108,8 @@ class Slow:
 
     @pytest.hookimpl(tryfirst=True)  # before `-m` removes the full cases
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        if functions := never_in_ci(items):
-            raise pytest.UsageError(f"only `full` cases, which CI never runs: {', '.join(functions)}; use `slow`")
+        if functions := only_full(items):
+            raise pytest.UsageError(f"only `full` cases, which no release runs: {', '.join(functions)}; use `slow`")
         skipped = set(config.cache.get(_SKIPPED, []))
         quick = quick_among(items)
         items[:] = [
@@ -105,4 +119,28 @@ class Slow:
         ]
 
 
-PARTS = {"quick": Quick, "slow": Slow}
+class Chosen(Slow):
+    """Keeps the slow tests that CI runs. No mark takes a check of compatibility out of them."""
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        super().pytest_collection_modifyitems(config, items)
+        items[:] = [item for item in items if checks_compatibility(item) or not is_costly(item)]
+
+
+class Share:
+    """Keeps one of several shares of the files. A file's share follows from its name, so new files move no other."""
+
+    def __init__(self, share: str) -> None:
+        found = re.fullmatch(r"(\d+)/(\d+)", share)
+        if found is None or not 1 <= int(found[1]) <= int(found[2]):
+            raise pytest.UsageError(f"the share is {share!r}; write 2/3 for the second of three")
+        self._number = int(found[1])
+        self._count = int(found[2])
+
+    def pytest_ignore_collect(self, collection_path: Path) -> bool | None:
+        is_own = zlib.crc32(collection_path.name.encode()) % self._count + 1 == self._number
+        return True if collection_path.match("test_*.py") and not is_own else None
+
+
+PARTS = {"quick": Quick, "chosen": Chosen, "slow": Slow}

@@ -1,10 +1,10 @@
 """Which cases of a test run when.
 
-Each method and each fault has a named case in CI, in the tests that are about it. `full` cases wait for
-`make test-all`, and are of two kinds:
+Each method and each fault has a usual case, in the tests that are about it. `make test` or `make test-slow` runs it.
+`full` cases wait for `make test-all`, and are of two kinds:
 
 - further seeds and sizes;
-- further pairings of things that each have a case in CI, such as an algorithm with a fault, two features, a fault on
+- further pairings of things that each have a usual case, such as an algorithm with a fault, two features, a fault on
   another event loop, or a program of the examples with another release.
 
 `full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several.
@@ -45,7 +45,7 @@ def full(*values: Any) -> Any:
 
 
 def sweep(cases: Iterable[Any], usual: Collection[Any]) -> list[Any]:
-    """Seeds, sizes or pairings, of which CI runs only the `usual` ones."""
+    """Seeds, sizes or pairings, of which all but the `usual` ones are `full`."""
     cases = list(cases)
     assert not [each for each in usual if each not in cases], "a named case is not among the cases"
     return [each if each in usual else full(each) for each in cases]

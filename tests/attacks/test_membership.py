@@ -44,6 +44,7 @@ def shadows() -> Shadows:
     return shadows_of(trained()[0], toy().train, TRAIN, 8)
 
 
+@pytest.mark.costly
 def test_an_over_fitted_model_knows_its_members() -> None:
     model, params = trained()
     members, others = split(by_loss(model, params, toy().train))

@@ -14,6 +14,7 @@ from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
 from tests.examples.forks import GROUP, forking_group_leaders
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,6 +48,7 @@ def test_steps_change_every_tensor_and_a_missing_mean_is_noticed() -> None:
         steps.check(bits=4)
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
 def test_masked_means_count_the_bytes_of_each_model(monkeypatch: pytest.MonkeyPatch) -> None:

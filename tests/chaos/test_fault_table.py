@@ -216,6 +216,7 @@ async def check(federation: Federation, fault: Fault) -> None:
     assert lost <= fault.promised_wait(round_seconds) + RETRY_SECONDS + round_seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("subject", "fault"), [case(subject, fault) for subject in SUBJECTS for fault in FAULTS if subject.has(fault.stage)]
 )
@@ -250,6 +251,7 @@ MOMENTS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("subject", "settings", "fault"), MOMENTS.values(), ids=MOMENTS)
 async def test_a_death_costs_a_course_no_more_at_other_moments(federation_of, subject, settings, fault):
     await check(federation_of(subject, fault.rounds, **settings), fault)

@@ -18,6 +18,7 @@ REFUSED = ("makes_short_lists", "names_different_sharers", "leaves_out_a_live_me
 """These assert that members go on without a host, or ask for its excuse."""
 
 
+@pytest.mark.costly(but=["is_honest"])
 @pytest.mark.parametrize("name", [*LEADERS, *range(4)])
 def test_no_leader_gets_a_sum_without_a_host(name, monkeypatch):
     script, options = LEADERS.get(name) or (partial(lead_at_random, random.Random(name)), {"twins": name % 2})

@@ -50,6 +50,7 @@ def model_in(tier: str, course: str) -> str:
     return model_hash(simulate(prepare(replace(config, train=replace(config.train, tier=tier)))).params)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("width", "tier"), [(8, "plain"), (1000, "fused"), (8, "cohort")])
 def test_a_simulation_goes_on_in_its_tier(
     width: int, tier: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -83,6 +84,7 @@ def test_the_runs_of_hosts_of_releases_keep_their_tiers(release: Path, tmp_path:
     )
 
 
+@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize("former", [False, True])
 async def test_hosts_train_in_the_tier_of_their_run(

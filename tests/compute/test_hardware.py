@@ -73,6 +73,7 @@ def test_a_course_ends_with_the_model_of_the_cpu(case: str, tmp_path: Path, monk
     assert report["device"].startswith(device) and 0 < report["device_load"] <= 1
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.preloaded(*NODE)
 @pytest.mark.parametrize("case", [full("cohort"), "functional"])

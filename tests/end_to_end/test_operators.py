@@ -38,6 +38,7 @@ def course(folder: Path, rounds: int, n: int = 2, name: str = "fedavg") -> str:
     return str(folder / "course.toml")
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_the_address_that_is_typed_decides_who_gets_the_updates(tmp_path: Path) -> None:
     """A client has left a run of one hub, and is started with the address of another."""
@@ -83,6 +84,7 @@ def participants(*hubs: Running) -> set[int]:
     return {row["participants"] for hub in hubs for row in hub.rows if row["kind"] == "round"}
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_no_round_has_fewer_clients_after_an_outage_at_the_hub(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 4, "--course.rejoin-seconds", "2")
@@ -123,6 +125,7 @@ async def test_a_host_with_a_copied_identity_is_told_so(name: str, tmp_path: Pat
         assert first.alive
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("words", ["--fresh is given", "it belongs to the identity"])
 async def test_a_hub_that_begins_anew_says_why_and_takes_its_client_along(words: str, tmp_path: Path) -> None:
@@ -142,6 +145,7 @@ async def test_a_hub_that_begins_anew_says_why_and_takes_its_client_along(words:
     assert list((tmp_path / "hub" / "runs" / "run-unfinished").glob("round-*")), "the old run can go on"
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)
@@ -161,6 +165,7 @@ async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do
         await hub.row("round", participants=1)
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_min_clients_does_not_wait_for_a_client_that_is_declared_gone(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, "--course.min-clients", "2", "--course.rejoin-seconds", "0")
@@ -176,6 +181,7 @@ async def test_min_clients_does_not_wait_for_a_client_that_is_declared_gone(tmp_
             assert (await hub.row("round", participants=1))["round"] > 3
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_a_hub_goes_on_from_its_backup_and_a_client_without_its_runs(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path)

@@ -110,6 +110,7 @@ async def python(folder: Path, *arguments: str) -> tuple[int | None, str]:
     return process.returncode, output.decode()
 
 
+@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.parametrize(("name", "kills"), [*((name, True) for name in COURSES), ("dpsgd", False)])
 @pytest.mark.preloaded(*TRAINING_LOOP)
@@ -154,6 +155,7 @@ async def test_a_course(name: str, kills: bool, tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded(*TRAINING_LOOP)
 def test_launch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

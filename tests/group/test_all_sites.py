@@ -33,6 +33,7 @@ def training(sizes, rounds=3):
     return program
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("victim", "is_gone"), [(DEMANDER, False), (0, False), (1, True)])
 async def test_a_dead_host_pauses_the_run_through_restarts_until_it_returns_or_is_gone(tmp_path, victim, is_gone):
     hosts, sizes = Hosts(5, tmp_path, patience=5), {}
@@ -71,6 +72,7 @@ async def with_a_death(folder, victim, tag):
     assert sizes == {0: 4, 1: 4, 2: 4}
 
 
+@pytest.mark.costly(but=["group/keys-0"])
 @pytest.mark.parametrize("victim", [0, full(1), DEMANDER])
 @pytest.mark.parametrize("tag", ["group/keys", "Mask", "Masked", "Seeds"])
 def test_a_death_within_a_sum_only_delays_it(tmp_path, victim, tag):

@@ -62,6 +62,7 @@ async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, r
     assert sent["MaskedSlice"] <= SLICES + 3
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_the_next_connection_continues_a_transfer():
     """Each cut comes late in a transfer of 4 MB: of the first model, of an update's slice, and of a sum's slice."""

@@ -18,6 +18,7 @@ MEAN = None
 LOSS, ACCURACY, NAMED = (2.0, ""), (0.5, ""), (0.5, "accuracy")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("masked", [True, False])
 async def test_single_numbers_are_pooled_whatever_their_types(masked):
     async def pool(group, number):
@@ -105,6 +106,7 @@ async def run_calls(count, calls_of, overlap=False, **options):
     return hosts, found
 
 
+@pytest.mark.costly(but=["usual1-edited1-3-options1"])
 @pytest.mark.pairings
 @pytest.mark.parametrize(("count", "options"), [(4, {}), (3, {}), (2, {"masked": False})])
 @pytest.mark.parametrize(
@@ -135,6 +137,7 @@ async def test_a_member_counts_again_once_its_calls_agree():
     assert found[1, 2.0] == [3, 2, 3, 3]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("adds_a_call", [True, False])
 async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_same_calls(adds_a_call, tmp_path):
     async def first(group, number):
@@ -191,6 +194,7 @@ async def test_a_further_call_does_not_part_the_means_that_overlap():
     assert found[1, 2.0] == [2] * 4
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("pools_first", [True, False])
 async def test_hosts_that_restart_one_by_one_with_another_model_all_learn_that(pools_first, tmp_path):
     async def script(group, number):

@@ -92,6 +92,7 @@ def careless():
             group.average((31 + round.number) / 412, weight=group.index > 0 or round.number == 0)
 
 
+@pytest.mark.costly(but=["True-star"])
 @pytest.mark.parametrize("topology", [{}, {"topology.family": "star"}], ids=["peers", "star"])
 @pytest.mark.parametrize("unmasked", [False, True])
 def test_only_masked_runs_warn(topology, unmasked, caplog):
@@ -99,6 +100,7 @@ def test_only_masked_runs_warn(topology, unmasked, caplog):
     assert [cure in caplog.text for cure in ("all-sites", "local=", "weight=n")] == [not unmasked] * 3
 
 
+@pytest.mark.costly
 def test_the_first_example_gets_no_warning(caplog):
     script = Path(__file__).parents[2] / "examples" / "train.py"
     p2pfl.simulate(script, nodes=3, train_seconds=10, arguments=["--rounds", "3"])

@@ -71,6 +71,7 @@ def starting(buffer, rounds=1, *, persistent=True):
     return program
 
 
+@pytest.mark.costly(but=["3-None-one number"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("kind", DATA)
 @pytest.mark.parametrize(("count", "policy"), [(3, None), (4, STRICT)])
@@ -81,6 +82,7 @@ async def test_floats_that_differ_begin_as_their_mean(kind, count, policy):
     assert hosts.troubles == [BuffersAveraged("b")] * count
 
 
+@pytest.mark.costly(but=["random features"])
 @pytest.mark.parametrize("kind", PATTERNS)
 async def test_a_pattern_is_one_members_and_its_sender_is_warned(kind):
     hosts = Hosts(3)
@@ -91,6 +93,7 @@ async def test_a_pattern_is_one_members_and_its_sender_is_warned(kind):
     assert hosts.told(BuffersAveraged) == []
 
 
+@pytest.mark.costly(but=["a count"])
 @pytest.mark.parametrize("kind", sweep(PATTERNS, ["random features", "a permutation", "a count", "a mask with -inf"]))
 async def test_a_policy_that_requires_masks_refuses_a_pattern_until_it_is_equal(kind, tmp_path):
     hosts = Hosts(4, tmp_path, policy=STRICT)
@@ -118,6 +121,7 @@ async def test_a_group_without_masks_begins_with_the_same_mean():
     assert await Hosts(2, masked=False).run(starting(DATA["one number"])) == [0.5] * 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["running_mean", "batch_stats.shift"])
 async def test_running_statistics_are_averaged_however_unlike_they_are(name):
     async def program(group, number):
@@ -132,6 +136,7 @@ async def test_running_statistics_are_averaged_however_unlike_they_are(name):
         assert tree["num_batches_tracked"] == 3
 
 
+@pytest.mark.costly
 async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path):
     hosts = Hosts(3, tmp_path)
     await hosts.run(starting(DATA["one number"]))
@@ -139,6 +144,7 @@ async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path
     assert hosts.told(BuffersAveraged | WeightsDiscarded) == [BuffersAveraged("b")] * 3
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("odd", [None, torch.zeros(3)])
 @pytest.mark.parametrize("seat", [0, 3])
 async def test_a_member_with_other_buffers_is_refused(odd, seat):
@@ -149,6 +155,7 @@ async def test_a_member_with_other_buffers_is_refused(odd, seat):
     assert found == [5] * 3
 
 
+@pytest.mark.costly
 async def test_a_member_that_restarts_after_the_mean_gets_the_first_weights(monkeypatch, tmp_path):
     real = FirstBuffers.agree
     waiting = []
@@ -189,6 +196,7 @@ async def test_a_member_is_told_of_a_mean_only_if_the_sender_has_taken_it():
     assert hosts.told(BuffersShown | BuffersAveraged) == [BuffersShown("b")]
 
 
+@pytest.mark.costly(but=["values3-None-SumLost-0"])
 @pytest.mark.parametrize(
     ("values", "policy", "outcome", "warnings"),
     [
@@ -211,6 +219,7 @@ async def test_after_a_lost_mean_no_buffers_leave_in_silence(monkeypatch, values
     assert hosts.told(BuffersUncompared) == [BuffersUncompared("b")] * warnings
 
 
+@pytest.mark.costly(but=["shape0"])
 @pytest.mark.parametrize("shape", [(), (1,)])
 async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tmp_path, shape):
     real = FirstBuffers.agree

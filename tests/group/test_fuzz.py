@@ -20,11 +20,13 @@ IN_CI = (
 CHANGES_IN_CI = (5, 12, 37, 124, 165)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*IN_CI, *range(100), 367]), IN_CI))
 async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_truth(seed, tmp_path):
     await try_seed(seed, tmp_path)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*CHANGES_IN_CI, *range(SEEDS)]), CHANGES_IN_CI))
 async def test_a_run_keeps_its_indexes_and_one_past_through_changes(seed, tmp_path):
     await try_changes(seed, tmp_path)

@@ -11,6 +11,7 @@ from tests.project.test_architecture import CORE
 UNNEEDED = ("topology", "group.ranks.entry", "privacy.ledger", "privacy.pld", "privacy.record_budget")
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 def test_peers_load_only_their_part_of_the_core_and_nothing_in_a_round() -> None:

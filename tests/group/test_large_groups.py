@@ -10,6 +10,7 @@ from tests.benchmarks.large_steps import joining_and_step
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.costly
 def test_twice_the_members_need_four_times_the_signature_checks_and_bytes(monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1000)
     monkeypatch.setattr("p2pfl.node.informants.INFORMANTS", 2)

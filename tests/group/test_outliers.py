@@ -109,6 +109,7 @@ def pairings(accidents):
 # -- the warning -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly(but=["masked-rate"])
 @pytest.mark.parametrize(("way", "accident"), list(pairings(["rate", "variance", "weight"])))
 async def test_each_member_warns_once_of_an_accident(way, accident):
     group_options, options = WAYS[way]
@@ -154,6 +155,7 @@ def fitted(model, number, round, _):
     model["w"] += rate * np.random.default_rng([number, round]).standard_normal(model["w"].shape)
 
 
+@pytest.mark.costly(but=["True-sparse-weights0-options0"])
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     ("step", "weights", "options"),
@@ -182,6 +184,7 @@ async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, o
 # -- sitting out -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly(but=["masked-variance"])
 @pytest.mark.smoke
 @pytest.mark.parametrize(("way", "accident"), list(pairings(list(PARTS))))
 async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, accident):
@@ -208,6 +211,7 @@ async def test_with_overlap_the_outlier_adds_no_zeros_after_it_has_loaded_the_wh
     assert endings[2].counted[1:] == [True, False, False, True, True]
 
 
+@pytest.mark.costly(but=["whole"])
 @pytest.mark.parametrize("road", ["whole", "sliced", "spread"])
 async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road, monkeypatch):
     monkeypatch.setattr(slicing, "SLICED_FROM", 1 if road == "sliced" else math.inf)
@@ -286,6 +290,7 @@ async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away(
         await hosts.kill(number)
 
 
+@pytest.mark.costly
 async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_out():
     hosts = Hosts(3, patience=math.inf)
     program = script({(1, round): "rate" for round in range(3, 5)}, 5, outliers="skip")

@@ -109,6 +109,7 @@ def number_of(node):
     return int(node.name.removeprefix("host"))
 
 
+@pytest.mark.costly
 async def test_a_member_holds_one_buffer_beside_its_model_and_the_common_state(monkeypatch, discarded, remade):
     def note():
         models.append(tracemalloc.get_traced_memory()[0] / (4 * weights) / MEMBERS)

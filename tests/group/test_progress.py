@@ -56,6 +56,7 @@ def is_odd(group, leads):
     return group.node.id == group.members[0 if leads else -1]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_result(leads):
     program = Counting(20, lambda group, _: 70.5 if group.step == 3 and is_odd(group, leads) else 1.0)
@@ -127,6 +128,7 @@ async def test_a_healthy_group_leaves_nobody_out_and_keeps_its_leader(count, sec
     assert not hosts.troubles
 
 
+@pytest.mark.costly
 async def test_a_member_that_has_become_much_slower_contributes_again():
     program = Counting(32, lambda group, number: 100.0 if number == 3 and group.step >= 2 else 5.0)
     await Hosts(4).run(program, 3000)
@@ -134,6 +136,7 @@ async def test_a_member_that_has_become_much_slower_contributes_again():
     assert program.totals[-3:] == [4] * 3
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("leads", [full(True), False])
 async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fifths_of_their_steps(leads, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # as in a group's own node, so that no link ends by itself

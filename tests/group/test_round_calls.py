@@ -60,6 +60,7 @@ async def lose(real):
     raise AggregationAborted("too many members have died")
 
 
+@pytest.mark.costly
 @STYLES
 async def test_a_late_member_gets_the_results_of_its_own_round(style):
     async def dawdle(group, number, round):
@@ -70,6 +71,7 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
     assert script.lost == []
 
 
+@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("style", ["lines", "helper", "one name", "names"])
 @pytest.mark.parametrize("evaluated", [0, 2])
@@ -86,6 +88,7 @@ async def test_a_member_that_was_cut_off_gets_a_result_of_the_same_call_or_an_er
     assert script.lost == ([] if style == "names" else [ACCURACY])
 
 
+@pytest.mark.costly
 @pytest.mark.pairings
 @STYLES
 @pytest.mark.parametrize("evaluated", [1, 2])

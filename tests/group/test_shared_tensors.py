@@ -58,6 +58,7 @@ async def test_a_stored_run_keeps_its_statistics(tmp_path, monkeypatch):
     assert await hosts.run(shrinking("moving_variance", momentum=0.9)) == found
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [{}, full({"bits": 8}), {"bits": 8, "overlap": True}])
 async def test_one_line_gives_the_bytes_of_an_update(options):
     """Among three members, each sends two thirds of its update, and its third of the total twice."""

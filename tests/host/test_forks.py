@@ -20,6 +20,7 @@ def on_both_loops(program: str) -> list[object]:
     return [(program, "asyncio"), (program, "uvloop")]
 
 
+@pytest.mark.costly(but=["group_is_dropped-asyncio"])
 @pytest.mark.parametrize(
     ("program", "loop"),
     [

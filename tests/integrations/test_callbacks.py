@@ -92,6 +92,7 @@ def lightning_trainer(address: str, folder: Path, epochs: int, **more: Any) -> t
     return lambda: trainer.fit(module, DataLoader(data, batch_size=8)), module.net, lambda: trainer.global_step
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 @pytest.mark.parametrize(("every", "steps"), [(None, 9), (2, 6)], ids=["epochs", "steps"])
 async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None, steps: int, tmp_path: Path) -> None:
@@ -110,6 +111,7 @@ async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None,
     assert json.loads((folder / "run.json").read_bytes())["ended"]
 
 
+@pytest.mark.costly(but=["transformers_trainer"])
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with hub(tmp_path) as (address, _):
@@ -120,6 +122,7 @@ async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: 
     assert "leaves before the end of the course" in caplog.text
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
 async def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
     make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -144,6 +147,7 @@ def test_mistakes(tmp_path: Path) -> None:
         transformers_trainer("hub:7700", tmp_path, 2, every_steps=0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("averaging", [False, True])
 async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
     """The server moves each update further, so the global weights are not the site's own."""

@@ -41,6 +41,7 @@ async def train_transformers(folder: Path, every_steps: int | None, **arguments:
 BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("every_steps", "arguments", "saved"),
     [
@@ -67,6 +68,7 @@ async def test_the_trainer_saves_only_after_exchanges(
         assert trainer.state.best_model_checkpoint.endswith(f"checkpoint-{trainer.state.best_global_step}")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("arguments", [{"eval_strategy": "epoch"}, {"eval_strategy": "steps", "eval_steps": 3}])
 async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
     trainer, _ = await train_transformers(tmp_path, None, **arguments)
@@ -75,6 +77,7 @@ async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: di
     assert scores[-1] == trainer.evaluate()["eval_loss"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("every_steps", "checkpoint", "arguments", "files"),
     [
@@ -98,6 +101,7 @@ async def test_lightning_s_last_checkpoint_has_the_final_model(
         assert torch.equal(torch.load(kept[name])["state_dict"]["net.1.bias"], final)  # noqa: TID251 - our own file
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("interval", "warnings"), [(1, 1), (1.0, 0)])
 async def test_lightning_warns_once_if_own_weights_can_be_the_best(
     interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -141,6 +145,7 @@ async def train_lightning(
     return load_file(told.path / "model.safetensors")["1.bias"]
 
 
+@pytest.mark.costly
 async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_best(tmp_path: Path) -> None:
     from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
@@ -160,6 +165,7 @@ async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_i
     assert torch.equal(trainer.model.net[1].bias, last)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fails", [False, True], ids=["stops", "fails"])
 async def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path: Path) -> None:
     """It ends after one round. `WeightAveraging` puts weights of its own into the model at an orderly end."""

@@ -199,6 +199,7 @@ OF_LIGHTNING = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("train", "case"),
     [

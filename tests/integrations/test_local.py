@@ -95,6 +95,7 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.message for each in caplog.records if each.levelno >= logging.WARNING and "p2pfl" in each.name]
 
 
+@pytest.mark.costly
 @pytest.mark.pairings
 @both
 @pytest.mark.parametrize("keeps_scheduler", [False, True], ids=["moved scheduler", "local scheduler"])
@@ -116,6 +117,7 @@ def test_a_restart_with_a_local_optimizer_and_head_changes_no_bit(
     assert torch.equal(start(group), whole)  # the run has finished
 
 
+@pytest.mark.costly
 @both
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("stops_at", [-1, 7], ids=["to the end", "stopped early"])

@@ -96,6 +96,7 @@ def test_options_of_rounds_reach_a_group_and_no_course(train: Train, tmp_path: P
         train(Site(tmp_path), "127.0.0.1:1", momentum=0.5)
 
 
+@pytest.mark.costly
 @both
 def test_with_overlap_checkpoints_have_the_global_model_and_the_training_is_that_of_a_loop(
     train: Train, tmp_path: Path

@@ -246,6 +246,7 @@ def test_a_checkpoint_without_steps_left_fails_in_an_unfinished_run(train: Train
         train(Site(tmp_path, resumes=True), ScriptedGroup(0))
 
 
+@pytest.mark.costly
 @both
 @pytest.mark.parametrize("resumes", [False, True], ids=["anew", "from its checkpoint"])
 def test_a_trainer_that_fails_goes_on_in_its_round(train: Train, resumes: bool, tmp_path: Path) -> None:
@@ -260,6 +261,7 @@ def test_a_trainer_that_fails_goes_on_in_its_round(train: Train, resumes: bool, 
     assert torch.equal(late.saved_bias(), site.net.bias)
 
 
+@pytest.mark.costly
 @both
 def test_sites_with_unequal_data_agree_on_the_rounds(
     train: Train, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -287,6 +289,7 @@ def test_sites_with_unequal_data_agree_on_the_rounds(
     assert site.seen == usual(range(12))
 
 
+@pytest.mark.costly
 @both
 @pytest.mark.parametrize("rows", [2, 12], ids=["small", "large"])
 async def test_sites_of_a_course_begin_each_round_at_one_rate(train: Train, rows: int, tmp_path: Path) -> None:

@@ -132,6 +132,7 @@ def head_then_all(script: Script, group: Group, *, has_second_trainer: bool = Fa
     return script
 
 
+@pytest.mark.costly
 @both
 @pytest.mark.parametrize("has_second_trainer", [False, True], ids=["one trainer", "two"])
 def test_a_second_fit_makes_its_steps_once_whenever_the_script_is_restarted(
@@ -149,6 +150,7 @@ def test_a_second_fit_makes_its_steps_once_whenever_the_script_is_restarted(
     assert (finished.steps, finished.weights) == (2 * kind.undone_steps, [-9, -15])
 
 
+@pytest.mark.costly
 def test_a_second_fit_of_lightning_has_a_round_for_each_further_epoch(tmp_path: Path) -> None:
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
 
@@ -234,6 +236,7 @@ def test_a_finetuning_callback_unfreezes_its_layers_in_a_missed_round(tmp_path: 
     assert script.weights == [-6, -9]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("train", [test_rounds.transformers, test_rounds.lightning])
 async def test_a_second_fit_takes_part_in_the_next_course(
     train: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -74,6 +74,7 @@ sys.exit(large.main())
 """
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.preloaded

@@ -208,6 +208,7 @@ def test_half_weights_keep_their_progress(kind: str) -> None:
     assert fedavg(half) == fedavg(nn.Linear(1, 1, bias=False)) == 1 + 20 * step / 8
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["bfloat16", full("float16"), "arrays"])
 def test_a_masked_total_of_half_weights_does_not_show_each_sites_change(kind: str) -> None:

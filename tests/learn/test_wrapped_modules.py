@@ -83,6 +83,7 @@ CASES = [
 ]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("course", "outer", "inner"), CASES)
 def test_a_wrapper_changes_no_weight(course: str, outer: str, inner: str, caplog: pytest.LogCaptureFixture) -> None:
     found, expected = trained(course, outer=outer, inner=inner), trained(course)
@@ -194,6 +195,7 @@ def test_seats_with_models_of_their_own_continue_a_run_of_an_earlier_release() -
     assert former.variants[2].variety.models[2] is former.variants[2].model
 
 
+@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_a_hub_and_a_site_continue_a_run_of_an_earlier_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

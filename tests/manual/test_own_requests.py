@@ -61,6 +61,7 @@ def test_a_server_that_trains_answers_too(tmp_path):
     torch.testing.assert_close(run.outcome.params, asyncio.run(by_hand([range(9)] * 3, server_trains=True)))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("tables", "course"),
     [
@@ -85,6 +86,7 @@ def test_an_elected_leader_is_refused(tmp_path):
         tapped(written(tmp_path), coordinator="peers")
 
 
+@pytest.mark.costly
 @pytest.mark.sockets(patient=True)
 async def test_hosts_equal_the_simulation(tmp_path):
     name = written(tmp_path)

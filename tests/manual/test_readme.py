@@ -10,6 +10,7 @@ from tests.manual import ways_in
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.preloaded
 @pytest.mark.parametrize(

@@ -65,6 +65,7 @@ def start() -> Iterator[Start]:
 # -- your PyTorch model ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize(("only_trainable", "hashes"), [(False, 1), (True, 4)])
 def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable, hashes, capsys) -> None:
@@ -91,6 +92,7 @@ async def test_the_group_for_real_hosts_opens_with_its_key() -> None:
     assert await all_of(*map(host, "abc")) == [3] * 3
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.timeout(180)
 @pytest.mark.preloaded(*GROUP, "tests.examples.exec_in_place")
@@ -149,12 +151,14 @@ async def test_the_same_roles_run_with_a_network_key(capsys: pytest.CaptureFixtu
 # -- simulate and compare ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_the_commands_simulate_and_compare(capsys: pytest.CaptureFixture[str]) -> None:
     for arguments in command_lines(SIMULATE, "p2pfl"):
         assert main(arguments) == 0
     assert "reaches 0.9" in capsys.readouterr().out
 
 
+@pytest.mark.costly
 def test_the_sweep_gives_a_table_and_a_plot(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")

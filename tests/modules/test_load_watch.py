@@ -121,6 +121,7 @@ def test_a_long_round_is_not_taken_for_a_long_step():
     assert warnings_of(sites, partial(Site.train, steps=100), rounds=2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("has_converged", [False, True])
 @pytest.mark.parametrize("name", COPIES)
 def test_both_cures_end_the_warning(name, has_converged):
@@ -138,6 +139,7 @@ def test_both_cures_end_the_warning(name, has_converged):
         assert not warnings_of(two_sites(make, has_converged=has_converged), train)
 
 
+@pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("has_converged", [False, True])
 @pytest.mark.parametrize("name", HEALTHY)
@@ -173,6 +175,7 @@ def watching(model):
     return watch
 
 
+@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # within torch.compile
 def test_a_watched_module_can_be_copied_saved_and_compiled():
     model = nn.Linear(8, 4)
@@ -211,6 +214,7 @@ def test_sparse_gradients_lazy_layers_and_new_sizes_do_no_harm():
     assert not watch.warning()
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("form", [lambda model: model, nn.Module.state_dict, lambda model: [*model.parameters()]])

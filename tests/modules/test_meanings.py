@@ -58,6 +58,7 @@ def test_the_vocabulary_counts_only_with_shared_embeddings() -> None:
     assert not difference(shared("abc", 1), shared("acb", 1))
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize("algorithm", ["fedavg", "ditto", "fedper"])
 async def test_a_course_refuses_other_labels_unless_heads_are_local(

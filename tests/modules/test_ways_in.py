@@ -122,6 +122,7 @@ def simulated(wrapper):
 WAYS = {"rounds": in_rounds, "join": in_join, "transformers": in_transformers, "lightning": in_lightning}
 
 
+@pytest.mark.costly(but=["course-all at once"])
 @pytest.mark.pairings
 @pytest.mark.slow
 @pytest.mark.parametrize("wrapper", [name for name in WRAPPERS if name != "bare"])

@@ -63,6 +63,7 @@ def test_a_metric_is_one_row(copy: Path) -> None:
     assert misses == round((1 - accuracy) * rows) > 0
 
 
+@pytest.mark.costly
 @pytest.mark.preloaded
 def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     insert(copy / "p2pfl/privacy/policy.py", "    epsilon_delta: float", RULE)

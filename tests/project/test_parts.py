@@ -37,18 +37,19 @@ def test_other(): pass
 }
 
 
-def run(folder, part):
+def run(folder, part, *options):
     (folder / "conftest.py").write_text(f"import sys\nsys.path.append({str(ROOT)!r})\n{CONFTEST}")
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-rps", "-m", "not full", f"--part={part}"]
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    return subprocess.run([*command, *options], cwd=folder, capture_output=True, text=True, check=False)
 
 
-def passed(folder, part):
-    done = run(folder, part)
+def passed(folder, part, *options):
+    done = run(folder, part, *options)
     assert done.returncode == 0, done.stdout + done.stderr
     return set(re.findall(r"^PASSED \S+::test_(\S+)", done.stdout, re.MULTILINE))
 
 
+@pytest.mark.costly
 def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
@@ -57,6 +58,34 @@ def test_the_slow_part_runs_what_the_quick_one_leaves_or_skips(tmp_path):
     assert passed(tmp_path, "slow") == {"slow", "optional", "heavy", "oracle", "smoke[3]", "other"}
 
 
+def test_ci_leaves_out_costly_cases_but_no_check_of_compatibility(tmp_path):
+    head = "import pytest\npytestmark = pytest.mark.slow\n@pytest.mark.costly\n"
+    text = """def test_costly(): pass
+def test_cheap(): pass
+@pytest.mark.costly(but=["2"])
+@pytest.mark.parametrize("seed", [1, 2])
+def test_seeds(seed): pass
+@pytest.mark.costly
+@pytest.mark.compatibility
+def test_old_data(): pass
+"""
+    (tmp_path / "test_costs.py").write_text(head + text)
+    (tmp_path / "releases").mkdir()
+    (tmp_path / "releases/test_old.py").write_text(head + "def test_release(): pass")
+    chosen = {"cheap", "seeds[2]", "old_data", "release"}
+    assert passed(tmp_path, "chosen") == chosen
+    assert passed(tmp_path, "slow") == chosen | {"costly", "seeds[1]"}
+
+
+def test_the_shares_together_run_each_test_once(tmp_path):
+    for name in "abcdefgh":
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n@pytest.mark.slow\ndef test_{name}(): pass")
+    first, second = (passed(tmp_path, "slow", f"--share={number}/2") for number in (1, 2))
+    assert sorted([*first, *second]) == [*"abcdefgh"]
+    assert "2/3" in run(tmp_path, "slow", "--share=3/2").stderr
+
+
+@pytest.mark.costly
 def test_each_value_of_a_product_has_a_case_and_so_has_a_named_pairing(tmp_path):
     text = """
 import pytest
@@ -69,6 +98,7 @@ def test_of(fault, size): pass
     assert passed(tmp_path, "quick") == {"of[a-2]", "of[b-1]", "of[c-1]", "of[d-2]"}
 
 
+@pytest.mark.costly
 def test_the_quick_part_names_lengthy_and_skipped_tests_and_passes(tmp_path):
     text = """
 import pytest, time, tests.parts
@@ -86,23 +116,24 @@ def test_page(): pytest.skip("no browser")
     assert "lengthy" in named and "journey" not in named
 
 
-def cases_in_ci(test):
+def usual_cases(test):
     """The values of the parameter `name` of a test, without those that are marked `full`."""
     [cases] = [mark.args[1] for mark in test.pytestmark if mark.name == "parametrize" and mark.args[0] == "name"]
     cases = [pytest.param(case) if isinstance(case, str) else case for case in cases]
     return {case.values[0] for case in cases if pytest.mark.full not in case.marks}
 
 
-def test_ci_checks_plays_and_resumes_each_algorithm_of_the_catalogue():
-    assert cases_in_ci(test_check.test_shipped_courses_are_sound) >= set(ALGORITHMS)
+def test_the_usual_cases_check_play_and_resume_each_algorithm_of_the_catalogue():
+    assert usual_cases(test_check.test_shipped_courses_are_sound) >= set(ALGORITHMS)
     with_a_model = {name for name in ALGORITHMS if ALGORITHMS[name].has_model}
     for test in (
         test_matrix.TestInASimulation.test_a_node_is_lost,
         test_matrix.TestOverLinksInMemory.test_resumed_in_the_middle,
     ):
-        assert cases_in_ci(test) >= with_a_model, test.__qualname__
+        assert usual_cases(test) >= with_a_model, test.__qualname__
 
 
+@pytest.mark.costly
 def test_a_function_with_only_full_cases_is_refused(tmp_path):
     (tmp_path / "test_hidden.py").write_text("import pytest\n@pytest.mark.full\ndef test_hidden(): pass\n")
     done = run(tmp_path, "slow")
@@ -110,6 +141,7 @@ def test_a_function_with_only_full_cases_is_refused(tmp_path):
     assert "test_hidden.py::test_hidden" in done.stderr
 
 
+@pytest.mark.costly
 def test_a_command_that_a_test_has_run_does_not_decide_the_exit_code_of_the_tests():
     program = "from tests.releases.kit import p2pfl; assert p2pfl('--version') == 0; raise SystemExit(3)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=False).returncode == 3

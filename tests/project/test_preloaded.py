@@ -23,6 +23,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("start", [["report.py"], ["-m", "report"], ["-u", "-c", REPORT]], ids=["file", "-m", "-c"])
 def test_it_has_the_same_surroundings(start: list[str], tmp_path: Path) -> None:
     (tmp_path / "report.py").write_text(REPORT)
@@ -64,6 +65,7 @@ def test_other_settings_of_python_need_a_real_start(options: list[str], variable
     subprocess.run(command, env=os.environ | variables, check=True)
 
 
+@pytest.mark.costly
 def test_further_libraries_work_after_a_library_has_changed_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray sets this variable when it starts."""
     with forking():

@@ -47,6 +47,7 @@ def by_hand(received, shard, seed, settings):
     return w
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "variant",

@@ -66,6 +66,7 @@ async def application(home: Path, hub: str, seat: int) -> float:
     return node.model.bias.item()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("privacy", "topology"),
     [
@@ -96,6 +97,7 @@ async def test_the_others_finish_when_the_first_script_is_killed(tmp_path: Path,
     assert (Reveals.UPDATE in sent(tmp_path, 3)) == (privacy == "plain")
 
 
+@pytest.mark.costly
 async def test_each_peer_evaluates_for_itself_and_a_failure_of_that_stops_nothing(tmp_path: Path) -> None:
     hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.toml"
     file.write_text(COURSE.format(privacy="secagg+consistency", topology="n = 4"))
@@ -125,6 +127,7 @@ async def test_each_peer_evaluates_for_itself_and_a_failure_of_that_stops_nothin
     assert sent(tmp_path, 1) == sent(tmp_path, 3), "a peer that measures sends nothing more"
 
 
+@pytest.mark.costly
 async def test_a_script_that_has_finished_hands_the_result_to_one_that_missed_the_end(tmp_path: Path) -> None:
     hub, file = f"127.0.0.1:{free_port()}", tmp_path / "course.toml"
     file.write_text(COURSE.format(privacy="plain", topology="n = 3"))

@@ -423,6 +423,7 @@ def test_records_that_cannot_be_read_never_reach_the_app():
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded

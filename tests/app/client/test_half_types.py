@@ -10,6 +10,7 @@ from tests.app.client.test_leaving import SERVER, Sites, together
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["plain", "secagg"])
 async def test_half_weights_are_covered_only_for_a_masked_sum(privacy, tmp_path, monkeypatch):
     """See test_own_module.py for the noise itself."""

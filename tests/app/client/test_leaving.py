@@ -32,6 +32,7 @@ class EnoughError(Exception):
     """A script's own way out of its loop."""
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "way",
     [
@@ -84,6 +85,7 @@ async def test_a_module_has_common_weights_right_after_a_plain_loop(has_block: b
         assert await asyncio.to_thread(script) == 1
 
 
+@pytest.mark.costly
 async def test_a_diverged_model_goes_back_and_a_resized_one_keeps_its_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -143,6 +145,7 @@ async def together(*scripts: Coroutine[Any, Any, tuple[float, float]]) -> list[t
     return [task.result() for task in tasks]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("course", [PEERS, f'{SERVER}\nprivacy = "secagg"'], ids=["peers", "server"])
 @pytest.mark.parametrize("is_done", [False, True], ids=["before done", "after done"])
 async def test_scripts_that_break_in_one_round_end_with_the_same_weights(
@@ -183,6 +186,7 @@ async def test_a_busy_loop_still_gets_the_round_in_which_the_server_has_left(tmp
     assert await together(server(), sites.script(1, 2, pause=has_left)) == [(1.5, 1.5)] * 2
 
 
+@pytest.mark.costly
 async def test_the_others_go_on_when_one_peer_breaks(tmp_path: Path) -> None:
     sites = Sites(tmp_path, PEERS, 4)
     left, *others = await together(sites.script(0, 2), *(sites.script(seat, None) for seat in (1, 2, 3)))
@@ -203,6 +207,7 @@ async def test_a_script_leaves_though_its_round_never_reaches_another(
     assert "round 2 has not reached" in caplog.text
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "last", "expected"),
     [

@@ -50,6 +50,7 @@ async def play(home: Path, course: str, *sites: Site) -> None:
         await run
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "more"),
     [("", ""), ('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
@@ -66,6 +67,7 @@ async def test_each_site_gets_the_notes_on_privacy(
     assert [printed.count(f"note: {note}") for note in notes] == [3] * len(notes)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("site", [script, application])
 async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog, site: Site

@@ -31,6 +31,7 @@ class Weights(Message, reveals=Reveals.UPDATE):
     values: list[float]
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
 @pytest.mark.parametrize("name", ["dpsgd", "fedavg"])

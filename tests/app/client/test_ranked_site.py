@@ -99,6 +99,7 @@ async def beside(job: Job, play: str, own: dict[str, Any], other: dict[str, Any]
         return await job.play(play, own)
 
 
+@pytest.mark.costly
 async def test_a_sharded_site_starts_a_course_and_all_ranks_follow_it(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path)
     first, second = await beside(job, "sharded", hub, client)
@@ -114,6 +115,7 @@ async def test_a_sharded_site_starts_a_course_and_all_ranks_follow_it(job: Job, 
     assert values(bare) == first["values"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("play", "algorithm", "more"),
     [
@@ -132,6 +134,7 @@ async def test_ranks_train_like_one_process(job: Job, tmp_path: Path, play: str,
         assert job.log.read_text().count("different numbers of examples (8, 9)") == 1
 
 
+@pytest.mark.costly
 async def test_shards_may_be_bfloat16(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path, "fedprox", "mu = 2.0")
     first, second = await beside(job, "half", client, hub, dtype=torch.bfloat16)
@@ -146,6 +149,7 @@ async def test_ranks_that_train_apart_are_warned_once(job: Job, tmp_path: Path) 
     assert job.log.read_text().count("apart, and only") == 1
 
 
+@pytest.mark.costly
 async def test_ranks_are_warned_if_they_still_differ_at_the_first_round(job: Job, tmp_path: Path) -> None:
     for play, warnings in (("unseeded", 0), ("unequal", 1)):
         hub, client = places(tmp_path / play)
@@ -166,6 +170,7 @@ async def test_plain_shards_do_not_start_a_course(job: Job, tmp_path: Path) -> N
     assert first["error"] == "ConfigError" and "2.weight" in first["sentence"]
 
 
+@pytest.mark.costly
 async def test_a_break_waits_for_no_rank_and_each_goes_back(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path)
     async with asyncio.TaskGroup() as group:
@@ -177,6 +182,7 @@ async def test_a_break_waits_for_no_rank_and_each_goes_back(job: Job, tmp_path: 
     assert second["same"]["seen"][0][0] > 1, "it has resumed"
 
 
+@pytest.mark.costly
 async def test_all_ranks_get_the_refusal_of_an_update(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path)
     first, second = await beside(job, "diverging", client, hub)
@@ -198,6 +204,7 @@ async def test_all_ranks_get_the_error_of_the_node(job: Job, tmp_path: Path) -> 
     assert "frozen" in second["sentence"]
 
 
+@pytest.mark.costly
 async def test_a_rank_that_fails_or_gives_up_waits_for_no_other(job: Job, tmp_path: Path) -> None:
     hub, client = places(tmp_path)
     first, second = await job.play("impatient", client)
@@ -213,6 +220,7 @@ async def test_a_rank_that_fails_or_gives_up_waits_for_no_other(job: Job, tmp_pa
     assert (first["error"], second) == ("RankLost", {"went_back": True})
 
 
+@pytest.mark.costly
 async def test_the_ranks_may_be_a_node_in_gossip(job: Job, tmp_path: Path) -> None:
     async def final(home: Path, site: Callable[[dict[str, Any]], Awaitable[Any]]) -> Any:
         hub, client = places(home, "dpsgd")
@@ -225,6 +233,7 @@ async def test_the_ranks_may_be_a_node_in_gossip(job: Job, tmp_path: Path) -> No
     assert first["values"] == second["values"] == pytest.approx(plain, abs=1e-5)
 
 
+@pytest.mark.costly
 async def test_a_killed_rank_ends_only_its_site_which_then_returns(tmp_path: Path, job: Job) -> None:
     """It is the last test, since it uses up the job."""
     hub, client = places(tmp_path)

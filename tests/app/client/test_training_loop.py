@@ -99,6 +99,7 @@ async def test_a_loop_with_async_trains_evaluates_and_ends_with_the_final_model(
     assert json.loads((rounds.folder / "run.json").read_bytes())["ended"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("step", "examples", "warnings"), [(0, 5, 1), (0, 0, 0), (1, 5, 0)])
 async def test_an_update_of_zero_is_warned_of_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, step: int, examples: int, warnings: int
@@ -203,6 +204,7 @@ async def test_a_late_update_is_left_out_and_the_client_goes_on(tmp_path: Path) 
     assert seen == sorted(set(seen))
 
 
+@pytest.mark.costly
 async def test_a_loop_announces_that_it_may_hold_the_gil(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     announced, pause = [], Session.pause
     monkeypatch.setattr(Session, "pause", lambda session, seconds: announced.append(seconds) or pause(session, seconds))
@@ -210,6 +212,7 @@ async def test_a_loop_announces_that_it_may_hold_the_gil(tmp_path: Path, monkeyp
         assert MAX_PAUSE_SECONDS in announced
 
 
+@pytest.mark.costly
 async def test_mistakes_in_a_loop(tmp_path: Path) -> None:
     model = arrays()
     async with hub(tmp_path) as (address, _):
@@ -254,6 +257,7 @@ def test_mistakes_before_a_loop(tmp_path: Path) -> None:
         pass
 
 
+@pytest.mark.costly
 async def test_the_server_cannot_compute_what_a_loop_draws(tmp_path: Path) -> None:
     async def drawn(name: str, **policy: Any) -> list[float]:
         """What a loop draws in three rounds and evaluations. It is stopped in the second round, which it repeats."""

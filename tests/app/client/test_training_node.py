@@ -99,6 +99,7 @@ async def test_a_failed_training_leaves_the_application_running(tmp_path: Path) 
             await node.finished()
 
 
+@pytest.mark.costly
 async def test_an_application_joins_an_open_course_whose_author_has_gone(tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text('[course]\nname = "dpsgd"\nrounds = 9999\n[topology]\nopen = true\n')
     hub, second = (f"127.0.0.1:{free_port()}" for _ in range(2))

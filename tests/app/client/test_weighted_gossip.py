@@ -14,6 +14,7 @@ ROWS = (10, 30, 60)
 COURSE = '[course]\nname = "dpsgd"\nrounds = 2\nweights = "examples"\n[topology]\nn = 3\n'
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_three_loops_get_the_mean_by_their_rows_in_each_round(tmp_path, monkeypatch, capsys):
     """The first host starts last, so the one that founds the run has another seat than 0."""

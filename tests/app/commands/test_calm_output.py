@@ -37,6 +37,7 @@ def starts(lines: list[str]) -> list[str]:
     return [line.split()[0] for line in lines]
 
 
+@pytest.mark.costly
 def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str]) -> None:
     lines = printed(capsys, "simulate", "digits", "--course.rounds", "3", "--runs", "my runs", "--run", "a")
     assert starts(lines[:6]) == ["fedavg", "note:", "round", "round", "round", "the"]
@@ -49,6 +50,7 @@ def test_a_simulation_has_one_line_per_round(capsys: pytest.CaptureFixture[str])
     assert all(line in Path("my runs/a/log.txt").read_text() for line in details)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("options", [[], ["-v"]])
 def test_on_a_terminal_a_bar_replaces_the_lines(
     options: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -76,6 +78,7 @@ def test_a_printed_command_works_without_p2pfl_on_the_path(monkeypatch: pytest.M
     assert subprocess.run(words, capture_output=True, check=True).stdout.startswith(b"p2pfl ")
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 async def test_hosts_print_one_line_per_round(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     course = ["--course", "digits", "--topology.n", "2", "--course.rounds", "3", "--listen", ":0"]

@@ -76,6 +76,7 @@ def predicted(rows: Rows, spelling: str, dates: str | None = None) -> PredictedR
     return open_model(RUN, dates=dates).predict(written(rows, spelling))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("columns", ["", DERIVED], ids=["read", "derived"])
 @pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
@@ -88,6 +89,7 @@ def test_a_few_rows_are_predicted_as_within_the_whole_file(course: str, columns:
         assert predicted([rows[row] for row in few], spelling).numbers() == pytest.approx(whole[few], rel=1e-5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
 def test_evaluate_and_data_frames_read_rows_in_the_same_way(course: str) -> None:
     rows = train(course, "german")
@@ -113,6 +115,7 @@ def test_another_unit_is_refused_and_a_lost_percent_sign_gets_a_note() -> None:
     assert any("'dose'" in note and "'%'" in note for note in predicted([("USD 5", "0.05", *rest)], "american").notes)
 
 
+@pytest.mark.costly
 def test_an_ambiguous_cell_is_refused_if_the_simulated_sites_differ() -> None:
     for seat in (1, 2):
         written(spelt("plain"), "plain", f"{seat}.csv")

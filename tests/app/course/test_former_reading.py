@@ -48,6 +48,7 @@ def test_older_hosts_are_not_sent_the_setting(name):
         assert name not in portable(to_mapping(config))["data"]
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_workers")
 def test_the_remaining_trials_of_an_older_search_read_as_its_first_did(tmp_path):

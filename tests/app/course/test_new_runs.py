@@ -25,6 +25,7 @@ def test_a_run_keeps_the_rate_that_replaced_the_given_one(tmp_path):
     assert with_stored_defaults(begun_with(tmp_path, then), "me", now, Display(as_json=False, total=0)) == then != now
 
 
+@pytest.mark.costly
 def test_a_search_over_a_setting_without_effect_says_so(tmp_path, capsys):
     options = "--over partition.sigma=0.1,0.2 --scheduler grid --course.rounds 1 --data.subsample 0.1"
     assert tune_command(["digits", *options.split(), "--runs", str(tmp_path)]) == 0

@@ -72,6 +72,7 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return json.loads(done.stdout)
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 def test_at_its_default_a_new_field_changes_neither_the_hash_nor_what_is_sent(next_release):
     usual, today = next_release["usual"], from_mapping({"course": {"name": "fedavg"}})

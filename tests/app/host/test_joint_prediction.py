@@ -53,6 +53,7 @@ def predicted(file: Path) -> dict[str, str]:
         return {row["id"]: row["probability yes"] for row in csv.DictReader(lines)}
 
 
+@pytest.mark.costly
 @pytest.mark.sockets
 @pytest.mark.parametrize(
     "algorithm",

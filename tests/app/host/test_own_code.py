@@ -73,6 +73,7 @@ async def adding(address: Any, model: Any, *, examples: int = 20, until: int = 0
     return seen
 
 
+@pytest.mark.costly
 @sockets
 @pytest.mark.parametrize(
     ("course", "options", "from_script"),
@@ -122,6 +123,7 @@ async def test_a_peer_never_trains_on_digits_that_the_course_does_not_name(tmp_p
             await run
 
 
+@pytest.mark.costly
 @sockets
 async def test_a_function_without_a_model_ends_both_with_a_message(tmp_path: Path) -> None:
     async with hub(tmp_path, STAR, "--without-data") as (address, run):
@@ -156,6 +158,7 @@ async def test_a_function_gossips_with_an_ordinary_node_and_imports_nothing(tmp_
     ]
 
 
+@pytest.mark.costly
 @sockets
 async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     noisy = STAR.replace('evaluate = "clients"', "") + OWN + '[privacy]\nmode = "ldp"\nepsilon = 2.0\n'
@@ -176,6 +179,7 @@ async def test_the_policy_holds_behind_the_roles(tmp_path: Path) -> None:
     assert Reveals.OWN_MODEL not in sent(tmp_path / "few", 1)
 
 
+@pytest.mark.costly
 @pytest.mark.smoke
 @sockets
 @pytest.mark.parametrize("left", [0, 1])
@@ -217,6 +221,7 @@ async def test_a_listed_script_refuses_its_course_without_waiting_for_the_others
             await adding(hosts, nn.Linear(1, 1), course=file, listen=hosts[1], **files(tmp_path, 1))
 
 
+@pytest.mark.costly
 @sockets
 async def test_what_cannot_work_is_refused_with_its_cause(tmp_path: Path) -> None:
     (file := tmp_path / "course.toml").write_text(STAR.replace("fedavg", "scaffold"))
@@ -254,6 +259,7 @@ async def test_weights_that_each_host_must_bring_are_not_sent(tmp_path: Path) ->
         await run
 
 
+@pytest.mark.costly
 @sockets
 async def test_a_restarted_server_keeps_the_model_of_the_client(tmp_path: Path) -> None:
     course, listen = STAR.replace("fedavg", "fedprox") + OWN, ("--listen", f"127.0.0.1:{free_port()}")

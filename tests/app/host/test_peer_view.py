@@ -32,6 +32,7 @@ from p2pfl.wire.message import Request
 from tests.app.host.kit import course
 from tests.app.host.test_open_entry import OpenSites
 from tests.group.conftest import one_thread  # noqa: F401 - a fixture
+from tests.package_classes import package_classes
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -106,6 +107,7 @@ async def started(sites: NarratedSites) -> AsyncIterator[NarratedSites]:
             await sites.stop(name)
 
 
+@pytest.mark.costly
 async def test_the_leader_and_the_others_show_their_own_loss_and_all_peers(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, evaluate_every=3)) as sites:
         await sites.round("ann", 5)
@@ -128,6 +130,7 @@ async def test_the_leader_and_the_others_show_their_own_loss_and_all_peers(tmp_p
         assert (stored.metric, [point.round for point in stored.curve]) == ("loss", [3, 6, 8])
 
 
+@pytest.mark.costly
 async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -143,6 +146,7 @@ async def test_no_round_waits_for_a_measurement_that_hangs_crawls_or_fails(
     assert ["was not measured" in record.getMessage() for record in caplog.records] == [True]
 
 
+@pytest.mark.costly
 async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, rounds=10)) as sites:
         await sites.round("ann", 2)
@@ -157,6 +161,7 @@ async def test_all_peers_learn_who_is_slow(tmp_path: Path) -> None:
         assert news == [f"{slow} is slow", "all keep up again"]
 
 
+@pytest.mark.costly
 async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) -> None:
     async with started(NarratedSites(tmp_path, **PEERS, rounds=16)) as sites:
         await sites.round("ann", 4)
@@ -174,6 +179,7 @@ async def test_a_hung_leader_is_shown_as_slow_until_it_delivers(tmp_path: Path) 
         await sites.end()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("settings", [PEERS, {"server_trains": True}], ids=["peers", "server"])
 async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     settings: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -196,7 +202,7 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
             await sites.round(name, sites.boards["ann"].tracker.round + 2)
         await sites.end()
     printed = "\n".join(line for lines in sites.lines.values() for line in lines)
-    classes = "|".join(kind.__name__ for kind in Request.__subclasses__() if kind.__module__.startswith("p2pfl."))
+    classes = "|".join(kind.__name__ for kind in package_classes() if Request in kind.__bases__)
     unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
     of_absence = "is in one masked sum and not in another"  # a death does expose a site, so that warning is due
     assert [line for line in re.findall(rf".*(?:{unwanted}).*", printed) if of_absence not in line] == []

@@ -118,6 +118,7 @@ async def test_scripts_that_know_only_a_relay_train_one_model(tmp_path: Path) ->
     assert [each.result() for each in both] == [[2, 2]] * 2
 
 
+@pytest.mark.costly
 async def test_members_meet_again_when_their_relay_has_restarted() -> None:
     first = await relay().start()
     async with author(*first.addresses) as (hub, invitation), host("site", **accept(invitation))[1].up() as site:
@@ -229,6 +230,7 @@ def test_mistakes_are_named(line: str, field: str, capsys: pytest.CaptureFixture
     assert field in capsys.readouterr().err
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_command_needs_no_torch_and_ends_cleanly(number: int) -> None:
     program = "import sys; sys.modules['torch'] = None; from p2pfl.app.commands.main import run; run()"

@@ -16,6 +16,7 @@ from p2pfl.rounds.server.clients import _once
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "course",
     [

@@ -460,7 +460,7 @@ async def gives_only_a_mean_of_models_that_have_left(setup, seats, seat):
 
 
 def mean_of_sent_models(learner, seats):
-    kinds = {kind.tag: kind for kind in (Model, *Model.__subclasses__())}
+    kinds = {kind.tag: kind for kind in package_classes() if issubclass(kind, Model)}
     models = [next(body for _, body, _ in reversed(each.sent) if body.tag in kinds) for each in seats]
     return torch.stack([learner.vector(decode(kinds[body.tag], body.content).params) for body in models]).mean(0)
 
@@ -532,6 +532,7 @@ async def prove(proofs, setup, seats):
 # -- the tests ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly(but=["scaffold-list"])
 @pytest.mark.parametrize(
     ("name", "choose"),
     [
@@ -566,8 +567,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
     covered |= {MaskingMember.reveal: None}  # courses and groups both reach it through their own `reveal`
     lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS
-    # A user's own request gets this handler at run time, so it exists only if test_own_requests.py has run before.
-    assert {handler.__qualname__ for handler in lacking} <= {"_answering.<locals>.OwnRequestHandler.answer"}
+    assert {handler.__qualname__ for handler in lacking} == set()
 
 
 def test_every_protection_and_every_proof_is_used():

@@ -104,6 +104,7 @@ def test_view_names_a_mistake(
     assert main(["view", *arguments]) == 2 and words in capsys.readouterr().err
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 def test_view_needs_no_torch() -> None:
     program = "import sys, p2pfl.app.commands.view; sys.exit('torch' in sys.modules)"

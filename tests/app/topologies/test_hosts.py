@@ -49,6 +49,7 @@ def hosts(tmp_path, monkeypatch):
     return [f"127.0.0.1:{free_port()}" for _ in range(2)]
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets(patient=True)
 @pytest.mark.preloaded

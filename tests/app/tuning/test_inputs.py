@@ -20,6 +20,7 @@ def rows():
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("source", "changed", "named"),
     [

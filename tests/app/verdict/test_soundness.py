@@ -68,6 +68,7 @@ def test_an_exploded_model_is_replaced_by_the_last_one_that_trained_well(kind: s
     assert outcome.params.equal(models[2])
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["server", "masked server", "peers", "masked peers"])
 def test_a_run_fails_if_all_of_its_last_trainings_give_nan(kind: str) -> None:
     events: list[object] = []
@@ -98,6 +99,7 @@ def test_a_run_without_any_update_names_the_cause() -> None:
         played(course(train={"lr": OVERFLOW}))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "tables",
     [
@@ -172,6 +174,7 @@ async def hosts(home: Path, config: Config[Any]) -> list[BaseException | None]:
     return [run.exception() for run in runs]
 
 
+@pytest.mark.costly
 @pytest.mark.pairings("server-1e+30", "masked peers-1e+30")
 @pytest.mark.sockets
 @pytest.mark.parametrize("factor", [HUGE, OVERFLOW])

@@ -182,6 +182,7 @@ def repeats(played):
     return [seat.roles[0].repeats for seat in played.world.seats.values()]
 
 
+@pytest.mark.costly
 @each_course
 def test_all_end_together_where_one_is_ten_times_as_slow(name):
     played = play(name, slow=[2]).play()
@@ -195,6 +196,7 @@ def test_all_end_together_where_one_is_ten_times_as_slow(name):
         assert repeats(played)[2] == 0 and min(repeats(played)[:2]) > 2 * ROUNDS
 
 
+@pytest.mark.costly
 def test_a_fast_node_repeats_as_quickly_as_it_has_played():
     """Rounds take it a hundredth of a second; if it waited between repetitions, slower ones would hear old models."""
     played = play("swift", slow=[2], devices=DeviceSpec(examples_per_second=2400), evaluate="none").play()
@@ -282,6 +284,7 @@ def test_a_state_of_the_first_release_is_gone_on_from(name):
     assert [event.round for event in played.told(RoundEnded, 0)] == [2]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("slow", [1, 2])
 @pytest.mark.parametrize("name", IN_ORDER)
 def test_a_run_with_nodes_of_the_first_release_ends(name, slow):

@@ -61,6 +61,7 @@ def test_on_a_full_graph_every_node_has_the_model_of_a_server():
     assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -83,16 +84,19 @@ def test_the_weighted_mean_of_all_models_descends_on_the_pooled_rows(name, setti
     assert agreed == pytest.approx([expected] * 6, abs=1e-5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["d2", "gradtrack", full("led")])
 def test_every_node_of_an_exact_method_reaches_the_pooled_fit(name):
     assert slopes(trained(name, {"topology.family": "star"}, rounds=50)) == pytest.approx([POOLED] * 6, abs=0.01)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", ["adpsgd", full("swift"), "epidemic", "gossip-diloco"])
 def test_other_methods_come_near_the_pooled_fit(name):
     assert trained(name, {}).params.item() == pytest.approx(POOLED, abs=0.25)
 
 
+@pytest.mark.costly
 def test_sites_of_one_size_keep_their_weights():
     weighted, plain = (trained("dpsgd", {"course.weights": each}, sizes=[20] * 6) for each in ("examples", "equal"))
     assert slopes(weighted) == pytest.approx(slopes(plain), abs=1e-6)

@@ -85,6 +85,7 @@ def test_metrics_need_all_sites_too(dropped, bind, monkeypatch):
     assert len(course.told(MetricsMissing)) == dropped
 
 
+@pytest.mark.costly(but=["settings0-2-share"])
 @pytest.mark.pairings(
     "settings0-2-share", "settings0-2-reveal", "settings1-2-measure", "settings2-0-confirm", "settings2-0-reveal"
 )
@@ -110,6 +111,7 @@ def test_a_kill_within_a_sum_pauses_the_run_until_the_restart(settings, victim, 
     assert sizes(course.run(story())) == {5} and course.told(RoundEnded)[-1].round == 3
 
 
+@pytest.mark.costly(but=["is_honest"])
 @pytest.mark.parametrize("leader", LEADERS)
 def test_no_mock_leader_gets_a_sum_without_a_host(leader, bind, monkeypatch):
     bind(range(5))

@@ -66,6 +66,7 @@ def assert_sound(state):
         assert state[name][DEAD].numpy().tobytes() == first[name][DEAD].numpy().tobytes()
 
 
+@pytest.mark.costly(but=["server"])
 @pytest.mark.parametrize(
     "course",
     [

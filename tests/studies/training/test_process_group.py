@@ -37,6 +37,7 @@ def assert_all_end(log: Path) -> None:
     until(lambda: is_gone(child) and is_gone(grandchild))
 
 
+@pytest.mark.costly
 def test_the_limit_on_time_ends_the_whole_group(tmp_path: Path) -> None:
     with pytest.raises(CourseError, match=r"training\.hours"):
         asyncio.run(run_limited(SLEEPERS, tmp_path / "log", TrainingLimits(hours=1 / 3600)))
@@ -51,6 +52,7 @@ def test_the_memory_of_a_grandchild_counts(tmp_path: Path) -> None:
     assert_all_end(tmp_path / "log")
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages are shared")
 def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     forks = "import os, time; held = b'x' * 10**8; os.fork(); os.fork(); time.sleep(1)"

@@ -45,6 +45,7 @@ QUESTIONS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("question", QUESTIONS)
 @pytest.mark.parametrize(
     ("weights", "error", "words"),

@@ -157,6 +157,7 @@ async def mute() -> AsyncIterator[tuple[str, asyncio.Semaphore]]:
     await asyncio.wait(visits)
 
 
+@pytest.mark.costly
 async def test_a_port_that_accepts_and_says_nothing(doctor: Any) -> None:
     async with mute() as (address, _):
         found = await doctor(address, seconds=1.0)
@@ -380,6 +381,7 @@ async def test_a_course_file_is_what_all_should_have(home: Path, capsys: pytest.
     assert f"not {right[:8]}" in capsys.readouterr().out
 
 
+@pytest.mark.costly
 async def test_interrupted_it_ends_at_once_and_quietly(home: Path) -> None:
     command = (sys.executable, "-W", "error", "-c", "from p2pfl.app.commands.main import run; run()", "doctor")
     pipe = asyncio.subprocess.PIPE

@@ -175,6 +175,7 @@ async def test_code_permission_and_the_policy_come_before_a_seat_is_asked_for(tm
     assert not trap.ran
 
 
+@pytest.mark.costly
 @pytest.mark.slow
 def test_the_steps_and_the_course_text_load_no_torch() -> None:
     code = "import sys, p2pfl.app.host.course_text, p2pfl.app.client.array_client; assert 'torch' not in sys.modules"

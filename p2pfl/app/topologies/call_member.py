@@ -12,6 +12,7 @@ from p2pfl.app.topologies.sum_messages import (
     BeginCall,
     FetchForCall,
     FetchValue,
+    MaskedValue,
     MaskForCall,
     MeasureForCall,
     PlainValue,
@@ -38,7 +39,7 @@ from p2pfl.group.calls.step_messages import MemberKeys
 from p2pfl.node.peer import Peer
 from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.messages import (
-    Masked,
+    Mask,
     MaskedExtents,
     MeasuredShares,
     Reveal,
@@ -199,8 +200,9 @@ class StageRouter:
         return await self._member.measure_extents(request, peer)
 
     @MaskForCall.handler
-    async def mask(self, request: MaskForCall, peer: Peer) -> Masked:
-        return await self._member.mask(request, peer)
+    async def mask(self, request: MaskForCall, peer: Peer) -> MaskedValue:
+        masked = await self._member.mask(Mask(request.session, request.sharers, request.sealed, request.ranges), peer)
+        return MaskedValue(masked.words, masked.signature)
 
     @RevealForCall.handler
     async def reveal(self, request: RevealForCall, peer: Peer) -> Seeds:

@@ -35,6 +35,7 @@ from p2pfl.sums.narrow import WIDE_BITS
 
 __all__ = ["CourseEntry"]
 
+_LINK_SECONDS = 3.0  # for a finished site of gossip to reach one that was started with it, and would wait for it
 _REPLACEMENTS = {  # of what works only among peers: with a server, and in gossip
     "momentum": ("--course.name diloco with --course.server-momentum", "--course.name gossip-diloco"),
     "bits": ("--course.secagg.bits, or [compress] with --unmasked", "--course.secagg.packed or --course.name choco"),
@@ -227,6 +228,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         report.confirm_exit()
         with self.node.waiting(lambda: f"the other sites to leave the loop or go on{seat.advice()}"):
             await seat.until(lambda: seat.meeting.is_over or report.has_left_alone)
+        if seat.home.facts.has_left and not self._course.has_server:
+            await seat.until(lambda: self.node.peers, _LINK_SECONDS)
         await report.say_goodbye()
         if seat.meeting.is_over or seat.is_server:  # a server that trains must stay for the others
             await seat.leave()

@@ -89,6 +89,7 @@ class CourseLoop:
         self._record = MeanRecord()  # of the script's last round
         self._lost_round: int | None = None  # until it is trained again
         self._unshifted: SiteModel | None = None  # the true start of a round that is repeated after a lost mean
+        self._trained: SiteModel | None = None  # this site's weights in that mean
         self._mixed: MadeMean | None = None  # the last mean of a site in gossip
         self._final: SiteModel | None = None
         self._has_averaged = False  # in the script's present round
@@ -173,6 +174,8 @@ class CourseLoop:
         self.common = await self._newest_model()
         self._has_averaged = False
         number = None if self._training is None else self.common.rounds
+        if self._trained is not None and self._trained.rounds == number:
+            self.common = self._trained  # as among peers, it trains further, so that no update enters two sums
         if last is None:
             await self._check_first(own_first)
             if (repeated := await self._round_to_repeat()) is not None:
@@ -292,6 +295,10 @@ class CourseLoop:
         else:
             self.common = after
             self._unshifted = None
+        self._trained = None
+        if is_lost and sent.sample is not None and not self._is_corrected:
+            own = read()
+            self._trained = SiteModel(own.layout.joined(own.lent or own.content), self._round)
         self._has_averaged = True
         self._record = record
         self._move_past_mean(is_void=is_void)
@@ -299,6 +306,11 @@ class CourseLoop:
         self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
         await self._judge(before, record, sent.sample if is_counted else None)
         return RoundMean(self.common, is_counted)
+
+    @property
+    def _is_corrected(self) -> bool:
+        """Whether the algorithm measures the steps of this training, which must then begin at the server's model."""
+        return self._training is not None and self._training.correction is not None
 
     def _move_past_mean(self, *, is_void: bool) -> None:
         """The calls that follow describe the loaded model. After a void round, that is the one of the round before."""
@@ -315,7 +327,8 @@ class CourseLoop:
         self._seat.floors.admit_weight(weight)
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
-        start = self.common.content
+        origin = self._unshifted if self.common is self._trained else None
+        start = (origin or self.common).content
         steps = self._steps.plain_steps() if self._steps is not None and weight else 0
         self._unhook()
         if weight:
@@ -331,7 +344,8 @@ class CourseLoop:
             await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), start.data)
         if weight and sent.mean_weight:
             write = partial(self._vector.write, is_masked=self._course.is_masked)
-            await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
+            with nullcontext() if origin is None else self._vector.measured_from(origin.content, asked.weights):
+                await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
             sent = sent._replace(sample=await self._checks.sample(addend, start))
         if asked.answer.done():
             return sent
@@ -385,6 +399,8 @@ class CourseLoop:
         if not was_entered:
             return
         self._end_round()
+        if self._unshifted is not None and self.common is self._trained:
+            self.common = self._unshifted
         rounds = self.common.rounds
         count = self._settings.count
         leaving = None

@@ -173,8 +173,7 @@ class CourseProgram:
         place = self.report.place
         stored = self.seat.results.at(place, call)
         if stored is not None and stored.call.widened == call.widened:
-            if place.stage is not ScriptStage.BEFORE:
-                self.warn(f"{call} has been made for this model before, and returns that stored result")
+            self._tell_of_stored(stored)
             self.last_outcome = stored
             return stored, False
         if self.shortage is not None and place.stage is ScriptStage.LOOP:
@@ -187,6 +186,9 @@ class CourseProgram:
             return self._result_in_cut_round(call, outcome), False
         self.last_outcome = outcome
         self._tell_of_absent(outcome)
+        self._tell_of_leavers(outcome)
+        if not was_given and self.seat.meeting.seat not in outcome.idle:
+            self._tell_of_stored(outcome)
         return outcome, was_given and outcome.place == place and self._node.id in outcome.ids
 
     async def _asked(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
@@ -256,6 +258,19 @@ class CourseProgram:
         if finding not in self._differences:
             self._differences.add(finding)
             self._node.emit(CallsDiffer(verdict, str(call), self.report.place.round + 1))
+
+    def _tell_of_stored(self, outcome: CallOutcome) -> None:
+        if outcome.place.stage is not ScriptStage.BEFORE:  # every restart repeats the calls before the loop
+            self.warn(f"{outcome.call} has been made already, so it returns the stored result, without this value")
+
+    def _tell_of_leavers(self, outcome: CallOutcome) -> None:
+        """If most sites have left the loop, they have ended the run, and have its last model."""
+        leavers = set(outcome.left).intersection(outcome.seats)
+        if leavers and 2 * len(outcome.left) <= len(outcome.callers):
+            self.warn(
+                f"the result of {outcome.call} includes {self.seat.places.names(leavers)}, which has left the loop "
+                "with an older model; for a score of the final model, pass weight=0 at such a site"
+            )
 
     def _tell_of_absent(self, outcome: CallOutcome) -> None:
         """Name each site once for each absence."""

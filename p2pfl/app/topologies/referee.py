@@ -16,6 +16,7 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["LoopReferee"]
 
+_INTERRUPT_SECONDS = 5.0  # a script that leaves during its training was probably interrupted, and its user waits
 _RETURN_SECONDS = 600.0
 """The time for which a finished server waits for sites that it has lost, or that their users start by hand."""
 
@@ -84,6 +85,8 @@ class LoopReferee:
 
     def _is_round_over(self, place: ScriptPlace) -> bool:
         """Whether no site will make a further call after the mean of a round."""
+        if self._meeting.home.facts.has_left:
+            return True
         if any(each.told.place >= place.beyond and not each.told.exit for each in self._places.present.values()):
             return True
         return not self._places.awaited(place.beyond, self._course.sites, ready=())
@@ -104,7 +107,9 @@ class LoopReferee:
         if any(reports[each].place >= leaving.place.half.beyond for each in witnesses):
             self._tell(seat, "alone")
         elif 2 * len(exits) <= len(company):
-            if places.is_over(places.present[seat].time + GRACE_SECONDS):  # the last to leave can still end the run
+            is_in_training = not (leaving.place.is_after_mean or leaving.place.calls)
+            seconds = _INTERRUPT_SECONDS if is_in_training else GRACE_SECONDS
+            if places.is_over(places.present[seat].time + seconds):  # the last to leave can still end the run
                 self._tell(seat, "alone")
         elif all(each.is_meant for each in exits.values()):
             undecided = [each for each in company if each in witnesses or each not in reports]

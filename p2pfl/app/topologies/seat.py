@@ -50,7 +50,7 @@ __all__ = ["ScriptSeat", "at_home"]
 
 ResultT = TypeVar("ResultT")
 _ENDING_SECONDS = 5.0  # for a course that has just got the final model to save it
-_MASKED_KINDS = (Reveals.MASKED_UPDATE, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
+_MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 
 
 class _EndMissed(CourseError):

@@ -15,6 +15,7 @@ from p2pfl.group.calls.commits import RESILIENCE, TreeSum
 from p2pfl.group.calls.step_messages import FlatBytes, MemberKeys
 from p2pfl.sums.masked.messages import (
     Mask,
+    Masked,
     MeasureExtents,
     Share,
 )
@@ -29,6 +30,7 @@ __all__ = [
     "FetchForCall",
     "FetchValue",
     "MaskForCall",
+    "MaskedValue",
     "MeasureForCall",
     "PlainValue",
     "RevealForCall",
@@ -71,8 +73,17 @@ class MeasureForCall(MeasureExtents, reveals=Reveals.NOTHING, task="help to scal
     """`MeasureExtents`, for a pooled call."""
 
 
-class MaskForCall(Mask, reveals=Reveals.RANGES, task="send a masked value"):
+class MaskedValue(Masked, reveals=Reveals.MASKED_SUMS):
+    """`Masked`, for a pooled call. The record of what has left a site must not count it as an update."""
+
+
+class MaskForCall(Request[MaskedValue], reveals=Reveals.RANGES, task="send a masked value"):
     """`Mask`, for a pooled call."""
+
+    session: str
+    sharers: list[int]
+    sealed: dict[str, bytes]
+    ranges: bytes
 
 
 class RevealForCall(HoldAndReveal, reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):
@@ -95,7 +106,7 @@ _FOR_CALLS: dict[type, type[Request[Any]]] = {
 def for_call(request: Request[ReplyT]) -> Request[ReplyT]:
     if (kind := _FOR_CALLS.get(type(request))) is None:
         return request
-    return kind(**{each.name: getattr(request, each.name) for each in fields(request)})
+    return kind(**{each.name: getattr(request, each.name) for each in fields(kind)})
 
 
 def tree_sum_of(run: str, request: BeginCall, *, needs_all_sites: bool) -> TreeSum:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import numpy as np
 
@@ -20,8 +21,9 @@ from p2pfl.wire.tensor import TensorSpec
 __all__ = ["CourseVector"]
 
 _HALF_BITS = {"f16": 11, "bf16": 8}  # significant ones
-_WIRE_ERROR = 2**-7  # the relative step of bfloat16
-_LEAST_HALF = 2**-24  # the smallest step of float16
+# A masked server may shift its first model (see masked_server.py), and a wire in half precision rounds it.
+_MOST_SHIFT = 0.06
+_MOST_SHIFT_OF_ZERO = 1e-4
 _LARGEST_WHOLE = 1 << 24  # float32 holds all integers up to this
 _LARGEST_REAL = 1e29  # beyond it, a number stands for infinity, as in the mask of an attention
 
@@ -44,10 +46,10 @@ class CourseVector:
         check_layout(self.layout.entries, len(self._trained))
 
     def is_same_model(self, own: Vector, received: Vector) -> bool:
-        """Whether two flat trees differ by no more than a wire in half precision rounds."""
+        """Whether two flat trees differ by no more than the course itself can make them."""
         for (_, one), (_, other) in zip(self._sent(own), self._sent(received), strict=True):
             for chunk in chunks_of(one.size):
-                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _WIRE_ERROR, _LEAST_HALF):
+                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _MOST_SHIFT, _MOST_SHIFT_OF_ZERO):
                     return False
         return True
 
@@ -96,6 +98,17 @@ class CourseVector:
                 bits = _HALF_BITS[leaf.dtype] if is_masked else None
                 new = add_change(array, loaded.astype(np.float32), new, bits, is_trained=is_trained)
             array[...] = array + scale * (new - array) if is_trained and scale != 1 else new
+
+    @contextmanager
+    def measured_from(self, origin: Vector, weights: Mapping[str, Floats]) -> Iterator[None]:
+        """Let a `write` in the block add the change since `origin`, although the weights are shifted from it."""
+        shifts = {}
+        for leaf, values in self._sent(origin):
+            shifts[leaf.name] = weights[leaf.name] - values
+            weights[leaf.name][...] = values
+        yield
+        for name, shift in shifts.items():
+            weights[name][...] += shift
 
     def _sent(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         for leaf, entries in self._tree.views(content):

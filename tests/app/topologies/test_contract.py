@@ -10,8 +10,9 @@ import pytest
 import torch
 
 import p2pfl
-from p2pfl.errors import TooFewMembers
+from p2pfl.errors import AggregationAborted, TooFewMembers
 from p2pfl.sums.masked.pledges import Pledges
+from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.app.simulation.test_scripts import outage
 from tests.sweeps import sweep
 
@@ -300,6 +301,26 @@ def test_a_site_that_is_cut_off_after_it_has_added_learns_that_it_was_counted(to
     assert late.counted and inside(late.value[0]) == script.sites
 
 
+@only("peers", "star")
+def test_after_a_lost_mean_the_sites_train_further_from_their_own_weights(topology, monkeypatch, caplog):
+    is_due = []
+
+    def close_reveals(self, close=Aggregator.close_reveals):
+        if is_due and is_due.pop():
+            raise AggregationAborted("too few shares have come")
+        close(self)
+
+    class Losing(Script):
+        async def train(self, group, round):
+            await super().train(group, round)
+            if (group.index, round.number) == (0, 1) and 1 not in self.means:
+                is_due.append(True)
+
+    monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
+    assert np.allclose(Losing(topology, rounds=2).run(), [[0.25], [0.5]], atol=1e-5)
+    assert "the mean of round 2 is lost" in caplog.text
+
+
 @everywhere
 @pytest.mark.parametrize("unit", [0.001, 3e9], ids=["fractions", "tokens"])
 def test_any_weight_counts_exactly_and_a_site_with_none_gets_every_result(topology, unit):
@@ -331,6 +352,7 @@ def test_a_site_that_leaves_the_loop_has_only_left(topology, is_after_mean, capl
     assert [*map(rounds_in, models[:4])] == [3, 3, 3, 1]
     assert not any(3 in got.contributors for got in script.means[1].values())
     assert "group.finish()" in caplog.text
+    assert ("site-3, which has left the loop with an older model" in caplog.text) == (topology != "peers")
 
 
 @everywhere

@@ -211,7 +211,7 @@ def test_only_masked_values_leave_a_site(tmp_path):
     sent = "".join(file.read_text() for file in (tmp_path / "site-1").rglob("sent.jsonl"))
     kinds = {json.loads(line)["what"] for line in sent.splitlines()}
     private = {kind for kind in kinds if kind.startswith(("model update", "sums over"))}
-    assert private == {"model update, masked"}
+    assert len(private) == 2 and all("masked" in kind for kind in private)
 
 
 def test_buffers_half_weights_and_masks_of_attention_survive_the_vector_of_a_course():

@@ -415,7 +415,7 @@ class CourseLoop:
         self._report.tell(place=ScriptPlace(ScriptStage.AFTER), exit=leaving, joins=False)
 
     def _company(self) -> tuple[int, ...]:
-        """See LoopExit. A few sites of a run in which all train, as on the small side of a split, do not end it."""
+        """See LoopExit."""
         everybody = tuple(self._course.sites)
         outcome = self._program.last_outcome
         company = everybody
@@ -423,9 +423,20 @@ class CourseLoop:
             company = outcome.callers
         elif self._course.returns_means and self._has_averaged:
             company = self._record.seats
-        is_sampled = not (self._course.is_in_step or self._course.is_asynchronous)
-        is_whole_round = is_sampled or 2 * len(company) > len(everybody)
-        return company if is_whole_round and self._seat.meeting.seat in company else everybody
+        if self._seat.meeting.seat in company and self._is_whole_round(len(company)):
+            return company
+        return everybody
+
+    def _is_whole_round(self, sites: int) -> bool:
+        """Whether so many sites that have pooled a number stand for their round, and so can end the run."""
+        is_majority = 2 * sites > len(self._course.sites)
+        if self._course.is_asynchronous:  # the others train meanwhile
+            return is_majority
+        if not self._course.is_in_step:  # a cohort may have any size
+            return True
+        if self._course.has_server:  # the last site that is linked must not end the run by its Ctrl-C
+            return sites > 1
+        return is_majority  # the other side of a split trains on
 
     async def tell_if_behind(self) -> None:
         """Call it when the course is over. `break` could not wait for its final model."""

@@ -410,8 +410,13 @@ def test_a_site_that_was_away_gets_the_final_model_from_a_restarted_server(topol
     assert script.pooled("after") == script.sites - {1} and "unfinished" not in caplog.text
 
 
-def test_the_sites_of_a_dead_edge_get_the_final_model(tmp_path):
-    script = Script("hierarchy", **outage(tmp_path, "edge-2,20,0"))
+@pytest.mark.parametrize("rounds", [3, 5], ids=["to the end", "early"])
+def test_the_sites_of_a_dead_edge_get_the_final_model(rounds, tmp_path):
+    class Stopping(Script):
+        async def after(self, group, round):
+            return "break" if round.number == 2 else None
+
+    script = Stopping("hierarchy", rounds, **outage(tmp_path, "edge-2,20,0"))
     first, *others = script.run()
     assert inside(first[2]) == {0, 1, 2, 3} and all(np.array_equal(first, each) for each in others)
     assert script.means[1][7][1:] == (set(), False)

@@ -61,7 +61,8 @@ OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "T
 """Classes that a program only passes on, or names in a type."""
 
 INTERNAL = {
-    "Replies": "arrived_at call leave_open",
+    "Replies": "arrived_at call leave_open may_grow",
+    "Update": "abstains abstention",
     "GroupRounds": "advance average close failure finish is_interrupted is_open tell_of_dropped",
     "RecordNoise": "begin_loop begin_training other_training trains",
     "Policy": "allows_column epsilon_rules floors lists_value noise_rule row_rule rows sum_rules takes_record_noise",

@@ -148,7 +148,8 @@ class ScriptAdder:
         company = blank.expected
         passed = {seat for seat, each in places.present.items() if each.told.place > place}
         coming = set(company) - passed - callers.keys()
-        wants_all = len(adding) < needed or self._meeting.patience > 0
+        at_work = [seat for seat, each in places.present.items() if seat in coming and not each.told.joins]
+        wants_all = len(adding) + len(at_work) < needed or self._meeting.patience > 0
         coming_back = wants_all and self._referee.recall_joiners(place)
         is_early = self._meeting.home.facts.rounds is None and len(callers) + len(passed) < self._referee.founders
         # A site of gossip that reaches nobody would get its own value, and could stop the run by it.

@@ -237,11 +237,12 @@ class CourseLoop:
 
         Either the saved local state lacks the round, or the others need this site in a call after its mean.
         """
-        kept = self._home.disk.read(_UNENDED) or b""
-        unended = int.from_bytes(kept[:_ROUND_BYTES])
-        if len(kept) == _ROUND_BYTES + self.form.layout.nbytes and unended < self.common.rounds:
-            self.common = SiteModel(np.frombuffer(kept, np.uint8, offset=_ROUND_BYTES).copy(), unended)
-            return unended
+        unended = self._unended()
+        if unended is not None and unended.rounds < self.common.rounds:
+            self.common = unended
+            return unended.rounds
+        if unended is not None and unended.rounds == self._lost_round:
+            self.common = self._trained = self._unshifted = unended  # the server's model for that round is shifted
         if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
             return None
         last = self.common.rounds - 1
@@ -252,6 +253,13 @@ class CourseLoop:
                 if not self.node.peers:  # then nobody waits for this site
                     break
         return last if self._report.verdict == "repeat" else None
+
+    def _unended(self) -> SiteModel | None:
+        """The start of a round whose update has left, but which the saved local state lacks."""
+        kept = self._home.disk.read(_UNENDED) or b""
+        if len(kept) != _ROUND_BYTES + self.form.layout.nbytes:
+            return None
+        return SiteModel(np.frombuffer(kept, np.uint8, offset=_ROUND_BYTES).copy(), int.from_bytes(kept[:_ROUND_BYTES]))
 
     def _end_round(self) -> None:
         if self._has_averaged:

@@ -104,7 +104,8 @@ class MeanBook:
     async def note(self, mean: MadeMean) -> None:
         """Record a mean of this node, before anybody gets its model."""
         seats = tuple(sorted(mean.seats))
-        entry = _Entry(self._meeting.seat, mean.round, seats, self._ids_at(seats), mean.weight)
+        weight = mean.weight if self._course.shape.noise.plain else 0.0  # sites get it, and no noise covers it
+        entry = _Entry(self._meeting.seat, mean.round, seats, self._ids_at(seats), weight)
         if self._course.has_server and entry.maker:
             await self._meeting.ask_hub(ReportMean(entry))
         else:

@@ -119,14 +119,12 @@ OF_EVERY_HOST = (
     SlowPeers,
     CourseServer,
     Arrivals,  # only with a script, like the rest
-    MeanBook,
-    ModelDesk,
     OwnReport,
     ScriptMeeting,
     Whereabouts,
-    CourseProgram,
 )
-OF_A_POOLED_CALL = (StageRouter, CallMember)  # refused under noise; see app/topologies/test_cheating.py
+OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see app/topologies/test_cheating.py
+OF_A_SCRIPTS_SERVER = (MeanBook, ModelDesk)  # a site refuses their requests; see the same file
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
 OF_A_VOTER = (Readmission, RunArchive)
@@ -563,7 +561,16 @@ def test_the_courses_here_have_every_handler_of_the_package():
     """A role that none of them has needs an entry in VARIANTS, OF_EVERY_HOST, OF_THE_HUB or test_group_handlers.py."""
     plain = [Course(prepare(from_mapping(tables_of(name)))) for name in ALGORITHMS]
     protected = [course for name in ("fedavg", "dpsgd", *VARIANTS) for course in courses(name)]
-    roles = {TableNode, MetricsPool, NeighbourSite, *OF_A_FLOWER_APP, *OF_A_POOLED_CALL, *OF_A_RELAY, *OF_A_SERVICE}
+    roles = {
+        TableNode,
+        MetricsPool,
+        NeighbourSite,
+        *OF_A_FLOWER_APP,
+        *OF_A_POOLED_CALL,
+        *OF_A_SCRIPTS_SERVER,
+        *OF_A_RELAY,
+        *OF_A_SERVICE,
+    }
     covered = handlers({*roles, *(role for course in (*plain, *protected) for role in course.roles)})
     covered |= {MaskingMember.reveal: None}  # courses and groups both reach it through their own `reveal`
     lacking = handlers(package_classes()).keys() - covered - PROBED_HANDLERS

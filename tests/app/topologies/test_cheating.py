@@ -10,8 +10,16 @@ import p2pfl
 from p2pfl.app.topologies.call_sum import CallSum
 from p2pfl.app.topologies.means import AskRecord
 from p2pfl.app.topologies.meeting import ScriptMeeting
-from p2pfl.app.topologies.messages import AnswerCall, CallOutcome, LoopVerdict, PooledCall, ScriptPlace, ScriptStage
-from p2pfl.app.topologies.model_desk import FetchFinal
+from p2pfl.app.topologies.messages import (
+    AnswerCall,
+    AskOutcome,
+    CallOutcome,
+    LoopVerdict,
+    PooledCall,
+    ScriptPlace,
+    ScriptStage,
+)
+from p2pfl.app.topologies.model_desk import FetchFinal, FetchMean
 from p2pfl.app.topologies.results import packed
 from p2pfl.errors import AggregationAborted, P2pflError, TooFewMembers
 from p2pfl.sim.loop import Stalled
@@ -20,6 +28,8 @@ from tests.app.simulation.test_scripts import outage
 from tests.app.topologies.test_courses import RING, STAR, counting, run, within
 
 pytestmark = pytest.mark.slow
+SUM = PooledCall("sum", "", FlatTree.of(1).layout.encoded.tobytes().decode())
+QUESTIONS = [FetchFinal(), FetchMean(1), AskRecord(0), AskOutcome(ScriptPlace(), SUM)]
 POOLING = within(lambda group: group.sum(0.5))
 
 
@@ -45,8 +55,7 @@ def test_a_site_cannot_forge_a_result():
     async def cheat(victim):
         forged = FlatTree.of(99)
         place = ScriptPlace(ScriptStage.LOOP, 0, is_after_mean=True)
-        call = PooledCall("sum", "", forged.layout.encoded.tobytes().decode())
-        outcome = CallOutcome(place, call, (1,), (victim.id,), forged.content.tobytes())
+        outcome = CallOutcome(place, SUM, (1,), (victim.id,), forged.content.tobytes())
         with pytest.raises(P2pflError):
             await victim.ask(AnswerCall(place, *packed(outcome)))
 
@@ -60,8 +69,8 @@ def test_a_site_cannot_end_another_ones_loop():
     with_cheating_site(cheat)
 
 
-@pytest.mark.parametrize("question", [FetchFinal(), AskRecord(0)], ids=["model", "record"])
-def test_a_site_of_gossip_answers_no_question_for_a_server(question):
+@pytest.mark.parametrize("question", QUESTIONS, ids=lambda question: type(question).__name__)
+def test_a_site_of_gossip_answers_no_question_for_a_server_or_of_a_false_adder(question):
     async def cheat(victim):
         with pytest.raises(P2pflError):
             await victim.ask(question)

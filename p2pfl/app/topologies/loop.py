@@ -219,10 +219,19 @@ class CourseLoop:
             self._final = await self._trainings.site_model(await self._seat.desk.final_model(), self._end)
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
-                is_masked = self._course.is_masked
-                cause = "agreeing on one would show what the masks hide" if is_masked else "course.finish is 'own'"
-                self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
+                self._tell_of_own_model()
         return self._final
+
+    def _tell_of_own_model(self) -> None:
+        rounds = self._seat.means.rounds  # 0 if the algorithm keeps no record
+        if 0 < rounds < self._end and not self._course.is_asynchronous:
+            self._program.warn(
+                f"this site lacks a final model, since it has missed all rounds after round {rounds} and the sites "
+                "agree on no model; get one with `p2pfl export` at another site"
+            )
+            return
+        cause = "agreeing on one would show what the masks hide" if self._course.is_masked else "course.finish is 'own'"
+        self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
 
     async def _check_first(self, own: SiteModel) -> None:
         """Only a site that gets the first round as it is can compare. A compressed model differs anyway."""
@@ -357,7 +366,7 @@ class CourseLoop:
             sent = sent._replace(sample=await self._checks.sample(addend, start))
         if asked.answer.done():
             return sent
-        asked.answer.set_result((weight, steps))
+        asked.answer.set_result((weight if sent.mean_weight else 0.0, steps))
         self.node.notify_change()
         return sent._replace(is_taken=True)
 
@@ -381,7 +390,8 @@ class CourseLoop:
         record = await seat.result_of(seat.means.fetch(self._round))
         assert record is not None, "only an error ends that wait"
         if self._course.scales_changes:
-            record = record.without(sent.idle)
+            if not self._course.is_masked:  # masked neighbours say themselves whether they have added a training
+                record = record.without(sent.idle)
             record = replace(record, weight=sent.mean_weight * record.members)
         if record.seats and not seat.results.seats_in_mean(self._round):
             seat.results.note_mean(self._round, record.seats)

@@ -66,6 +66,7 @@ __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
 _LEFT_OUT = "left_out"
 _SHOWN = "shown"
+_IS_IDLE = "is_idle"
 _NONCE_BYTES = 16
 _FLOAT_ERROR = 2.0**-21  # relative; from scaling in float32, and from rounding the mean to it
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
@@ -140,6 +141,8 @@ class SummingMixer(Stepping):
         self._cuts = CutWatch()
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
+        self._idle_rounds: set[int] = set()  # in which a script has added no training to that model
+        self._idle_seats: set[int] = set()  # the neighbours that have said so in our latest session
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
         kept = None if context.journal is None else context.journal.intact(JournalEntry.SUMS)
         self._gave = {int(seat): int(str(round)) for seat, round in (kept or {}).items()}
@@ -157,6 +160,7 @@ class SummingMixer(Stepping):
         is_patient = self._script is not None and self._script.steering.patience > 0
         if is_patient and self._round - 1 in self._shown:  # a neighbour that has no sum yet waits out our restart
             state[_SHOWN] = self._shown[self._round - 1]
+            state[_IS_IDLE] = int(self._round - 1 in self._idle_rounds)
         return state
 
     def resume(self, state: RoleState) -> None:
@@ -164,6 +168,8 @@ class SummingMixer(Stepping):
         self._recall(state)
         if _SHOWN in state:
             self._shown[self._round - 1] = as_tensor(state[_SHOWN])
+        if state.get(_IS_IDLE):
+            self._idle_rounds.add(self._round - 1)
 
     def _recall(self, state: Mapping[str, object]) -> None:
         """Take a stored record, unless ours is newer. Older releases stored none, and left nobody out."""
@@ -187,7 +193,7 @@ class SummingMixer(Stepping):
         own, _ = self._shares(round, found.seats)
         mixed = torch.lerp(found.mean, shared, own)  # equal entries keep their bits
         metrics = {"clipped": found.clipped} if found.seats else {}
-        return MixedModel(mixed, {}, len(found.seats) + 1, metrics, found.seats)
+        return MixedModel(mixed, {}, len(found.seats) + 1, metrics, found.seats - self._idle_seats)
 
     # -- our own sum -----------------------------------------------------------------------------------------------
 
@@ -198,6 +204,9 @@ class SummingMixer(Stepping):
         """
         self._shown[round] = shared
         self._shown.pop(round - _ROUNDS_KEPT, None)
+        if self._script is not None and not self._training.weight:
+            self._idle_rounds.add(round)
+        self._idle_seats.clear()
         node.notify_change()
         signer = signer_of(node)
         session = self._session(round, self._seat, signer.peer_id, signer.draw(_NONCE_BYTES).hex())
@@ -275,6 +284,8 @@ class SummingMixer(Stepping):
                     if not keys.keys:
                         missing[peers[peer]] = TimeoutError("it is in a later round, or its model is not finite")
                         continue
+                    if keys.is_idle:
+                        self._idle_seats.add(peers[peer])
                     try:
                         collector.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
                         del missing[peers[peer]]
@@ -354,7 +365,7 @@ class SummingMixer(Stepping):
         encoding = self._encoding(request.round, seat)
         measured = encoding.measurement(addend, signer_of(node).draw(SEED_BYTES))
         self._pledged[seat] = _Pledge(party, request.round, addend, encoding, measured, members)
-        return Keys(party.advert.keys, party.advert.signature)
+        return Keys(party.advert.keys, party.advert.signature, is_idle=request.round in self._idle_rounds)
 
     @MeasureExtents.handler
     async def measure(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:

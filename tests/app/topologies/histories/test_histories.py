@@ -20,6 +20,12 @@ def test_a_history_keeps_the_contract(topology, seed):
     try_seed(topology, seed)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [93, 127], ids=["a split drops updates", "a site skips to the end"])
+def test_a_masked_site_is_told_what_its_model_lacks(seed):
+    try_seed("torus", seed)
+
+
 def model_of(rounds, shares=(0.1, 0.2, 0.3, 0.4)):
     model = np.zeros((ROUNDS, len(ALL)))
     model[:rounds] = shares

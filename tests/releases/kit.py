@@ -26,6 +26,7 @@ FIFTH = SAMPLES / "a571ceb4"  # 0.5.0, whose formats have the version 5
 SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
 SEVENTH = SAMPLES / "b6a50ddf"  # 0.7.0, whose formats have the version 7
 EIGHTH = SAMPLES / "6aaa190f"  # 0.8.0, whose formats have the version 8
+FORMAT_9 = SAMPLES / "e6da94cd"  # no release; it has only the folders that this format changes
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")

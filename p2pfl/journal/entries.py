@@ -14,6 +14,7 @@ class JournalEntry(StrEnum):
     AGREEMENT = "agreement"
     ALL_SITES = "all-sites"
     DISCARDED = "discarded"
+    EDGE_MEAN = "edge-mean"
     FIRST_LAYOUT = "first-layout"
     FIRST_WEIGHTS = "first-weights"
     FLOWER = "flower"

@@ -34,7 +34,7 @@ _ROUND = re.compile(r"round-(\d{6,})\.safetensors")
 _KEPT = re.compile(r"kept-(.+?)(\.twin)?\.safetensors")
 _GENERATIONS = 2  # number of states to keep, in case the last one is damaged
 _PROMISES = (JournalEntry.VOTE, JournalEntry.SECAGG, JournalEntry.SECAGG_EARLIER)  # of a voter and of a member of sums
-_WITH_TWINS = (*_PROMISES, JournalEntry.UPDATE)
+_WITH_TWINS = (*_PROMISES, JournalEntry.UPDATE, JournalEntry.EDGE_MEAN)
 _MODEL = "params"
 
 

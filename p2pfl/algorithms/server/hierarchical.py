@@ -18,6 +18,7 @@ from torch import Tensor
 
 from p2pfl.bounds import bounded
 from p2pfl.errors import CourseError, LinkClosed, require
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.node.node import Node
@@ -42,7 +43,7 @@ from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Averaging, Strategy, averaging
-from p2pfl.rounds.server.update_cache import UPDATE, UpdateCache
+from p2pfl.rounds.server.update_cache import UpdateCache
 from p2pfl.rounds.server.wrappers.optimized import optimized
 from p2pfl.rounds.steering import MadeMean, note_mean
 from p2pfl.topology.graph import Topology
@@ -208,7 +209,7 @@ class Edge(Remembering):
                 if progress.round == last and not progress.weight:  # not saved, so that this round can be tried again
                     return Update.abstention(outer_round)
                 self._saved_key = key
-                await self._durable.keep(node, UPDATE, {"key": key, **progress.state()})
+                await self._durable.keep(node, JournalEntry.EDGE_MEAN, {"key": key, **progress.state()})
             return await self._answer(outer_round, progress)
 
     async def _collect_from_sites(self, node: Node, step: Train) -> Collected:
@@ -243,7 +244,7 @@ class Edge(Remembering):
         """The saved progress with its key; empty if there is none."""
         if self._durable.journal is None:
             return {}
-        return await offload(len(self.params), self._durable.journal.kept, UPDATE) or {}
+        return await offload(len(self.params), self._durable.journal.kept, JournalEntry.EDGE_MEAN) or {}
 
     async def _request(self, central: Averaging, progress: _Progress) -> Train:
         """The request of the next round."""

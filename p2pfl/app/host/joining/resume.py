@@ -28,10 +28,10 @@ from p2pfl.app.runs.run_folder import (
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.journal.ledger import Ledger
-from p2pfl.rounds.server.update_cache import UPDATE
 
 __all__ = [
     "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "forget_votes", "interrupted", "left_behind",
@@ -202,7 +202,7 @@ def resume_run(display: Display, before: StoredRun) -> OpenRun:
     sent = 0
     for name in journal.names():
         kept = journal.kept(name)
-        if name == UPDATE and kept is not None:
+        if name in (JournalEntry.UPDATE, JournalEntry.EDGE_MEAN) and kept is not None:
             sent = int(kept["round"]) + 1
     folder = RunFolder.reopen(path, rounds if last is not None else sent)
     if last is not None:

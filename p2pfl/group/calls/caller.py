@@ -88,7 +88,8 @@ class GroupCaller(CallAdder):
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
         self._stamp: Stamp | None = None  # that of the last state that `_note_fork` has seen
-        self._seen = 0  # the version of the newest result when the last call ended
+        self.seen_version = 0
+        """The version of the newest result when the last call ended."""
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
         self._is_noted = False  # by another node that led, and knew no later result
 
@@ -227,7 +228,7 @@ class GroupCaller(CallAdder):
         call.outcome = outcome
         if call.id.operation != "finish":
             self.timer.begin_work()
-        self._seen = self._commits.state.newest_version
+        self.seen_version = self._commits.state.newest_version
         self._node.notify_change()
 
     @property
@@ -242,7 +243,7 @@ class GroupCaller(CallAdder):
                 return "catching up"
             if self.history.entered == state.newest_version:
                 return "working" if self.position.is_in_loop else "catching up"
-        is_waited_for = self._call is not None or (self._seen == state.newest_version and not self.is_absent)
+        is_waited_for = self._call is not None or (self.seen_version == state.newest_version and not self.is_absent)
         return "working" if is_waited_for else "away"
 
     @property

@@ -477,6 +477,8 @@ class GroupMember:
     def _is_mean_of_stayers(self, result: StepResult) -> bool:
         if result.call.operation != "round.average" or result.call.position.stage >= self.caller.position.stage:
             return False
+        if result.version <= self.caller.seen_version:  # a member with the weight 0 gets means that lack its seat
+            return False
         # A mean that was under way can still end after all have left, or after `finish`.
         return self.node.seat not in result.seats and self.caller.history.finish_of(result) is None
 

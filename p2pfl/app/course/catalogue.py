@@ -58,6 +58,7 @@ class AlgorithmEntry(NamedTuple):
     revision: int = 1
     """Raise it when its messages or results change. Standing sites refuse a job for another revision."""
     is_personal: bool = False  # in gossip: whether each node's model is made for its own examples
+    only_averages: bool = False  # whether a round is known to give just the weighted mean of the trained models
 
     @property
     def path(self) -> str:
@@ -92,8 +93,8 @@ _tables = partial(
 )
 
 CATALOGUE: Mapping[str, AlgorithmEntry] = {
-    "fedavg": _server("fedavg", audited=True),
-    "hierarchical": _server("hierarchical", receivers="edge"),
+    "fedavg": _server("fedavg", audited=True, only_averages=True),
+    "hierarchical": _server("hierarchical", receivers="edge", only_averages=True),
     "fedbuff": _server("fedbuff"),
     "fedasync": _server("fedbuff"),
     "fedprox": _server("fedprox", audited=True, corrects=True),
@@ -136,7 +137,7 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
     "fts": _personal("fts", receivers="all", tunes=True, no_own_code=_MEASURES),
     "local": _personal("baselines", sends="nothing"),
     "pooled": _personal("baselines", result="model", no_own_code="it trains on the examples of all sites"),
-    "dpsgd": _gossip("dpsgd", audited=True),
+    "dpsgd": _gossip("dpsgd", audited=True, only_averages=True),
     "adpsgd": _gossip("adpsgd", mixes=False, defended=True),
     "pushsum": _gossip(
         "pushsum",

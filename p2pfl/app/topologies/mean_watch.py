@@ -15,8 +15,6 @@ from p2pfl.group.loop.training_checks import TrainingChecks
 
 __all__ = ["MeanWatch"]
 
-_DEFAULTS = ("fedavg", "hierarchical", "dpsgd")  # the algorithms of a script that names none
-
 
 class MeanWatch:
     """Judges the means of one loop."""
@@ -27,7 +25,7 @@ class MeanWatch:
         self._episodes = Episodes(seat.node)
         self._is_first = True
         shape = seat.course.shape
-        self._only_averages = shape.algorithm in _DEFAULTS and shape.settings.server_optimizer == "none"
+        self._only_averages = shape.entry.only_averages and shape.settings.server_optimizer == "none"
 
     async def judge(self, before: SiteModel, after: SiteModel, record: MeanRecord, own: OwnSample | None) -> None:
         """`own`: None unless this site's update is in the mean."""

@@ -82,7 +82,7 @@ class MeanBook:
         self._node = meeting.node
         self._course = meeting.course
         self._tree = build_topology(meeting.course.config()).union
-        self._edge_rounds: int = getattr(meeting.course.config().course, "edge_rounds", 1)
+        self._edge_rounds = meeting.course.shape.settings.edge_rounds or 1
         self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
         for line in bytes(meeting.home.disk.read(_MEANS) or b"").splitlines():
             with suppress(ValueError):  # a line that a crash has cut belongs to a round that was not committed

@@ -34,7 +34,8 @@ def test_every_kind_of_a_course_but_nothing_is_in_one_row_of_the_table():
     of_a_group = {Reveals.CALL}
     senders = {kind.__module__ for kind in message_types() if reveals_of(kind) in of_a_group}
     among_peers = {f"p2pfl.group.calls.{name}" for name in ("step_messages", "absentees", "outlier_news")}
-    assert senders == among_peers | {"p2pfl.app.topologies.messages"}  # whose node allows them in `own_kinds`
+    of_scripts = {f"p2pfl.app.topologies.{name}" for name in ("messages", "sum_messages")}  # allowed by `own_kinds`
+    assert senders == among_peers | of_scripts
     rows = Counter(kind for row in (*UPDATES, *DISCLOSURES) if row.sender != "edge" for kind in row.kinds)
     assert rows == dict.fromkeys(set(Reveals) - {Reveals.NOTHING} - of_a_group, 1)
 

@@ -6,7 +6,6 @@ Edge servers report to the hub, which alone knows whether their means have reach
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 
@@ -16,6 +15,7 @@ from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.messages import NewsTaken
 from p2pfl.app.topologies.results import ScriptResults
+from p2pfl.atomic import sync_descriptor
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.journal.json_lines import Lines
 from p2pfl.node.peer import Peer
@@ -155,7 +155,7 @@ class MeanBook:
         def append() -> None:
             with closing(Lines(self._meeting.home.path / _MEANS, "a")) as lines:
                 lines.add(msgspec.json.encode(entry).decode())
-                os.fsync(lines.fileno())
+                sync_descriptor(lines.fileno())
 
         try:
             await asyncio.to_thread(append)

@@ -190,3 +190,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group("sockets"))
         elif not (item.get_closest_marker("xdist_group") or item.get_closest_marker("full")):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+@pytest.fixture(autouse=True)
+def _fresh_compiler():
+    """torch.compile remembers the frames that it has given up, and would compile other ones in a later test."""
+    frames = sys.modules.get("torch._dynamo.convert_frame")
+    if frames is not None and frames.input_codes.seen:
+        sys.modules["torch"].compiler.reset()

@@ -183,7 +183,6 @@ def test_a_watched_module_can_be_copied_saved_and_compiled():
     torch.save(model, file := io.BytesIO())
     assert b"p2pfl" not in file.getvalue()
     assert not copy.deepcopy(model).weight._backward_hooks
-    torch.compiler.reset()  # it remembers the frames that earlier tests have made it give up
     torch.compile(model, backend="eager", fullgraph=True)(torch.ones(8)).sum().backward()
     torch.compile(SGD(model.parameters()).step, backend="eager")()
     assert not watch.warning()

@@ -40,7 +40,10 @@ from tests.end_to_end.process import places
 from tests.learn.wrapped_models import WRAPPERS, net
 from tests.releases.kit import p2pfl as command
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor"),  # torch.compile raises and hides it
+]
 
 NET = "tests.learn.wrapped_models:net"
 KINDS = ("compile", "parallel", "checkpoint")

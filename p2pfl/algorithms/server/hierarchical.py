@@ -79,7 +79,7 @@ _Level = tuple[Strategy | None, MakeAggregation]
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """How far an edge has come with one request of its server."""
+    """The progress of an edge with one request of its server."""
 
     round: int  # the last one that its clients have ended
     params: Tensor

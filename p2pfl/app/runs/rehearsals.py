@@ -80,7 +80,7 @@ class Rehearsal(msgspec.Struct, frozen=True):
     costs: dict[int, tuple[float, int]] = {}
     """By the rounds of the last loop, from 1: the virtual time and the bytes of all nodes up to their last results."""
     server_restarts: dict[str, int] = {}
-    """How often each node without a script has started again after an outage, by name."""
+    """The number of restarts after outages, by the name of each node without a script."""
     of_own_models: list[str] = []
     """The names of the numbers that were pooled within rounds of gossip, where each site has its own model."""
 

@@ -22,7 +22,7 @@ WARNING = "WARNING: "
 HELD_OUT = "clients_measure_held_out_rows"
 """The entry of report.json that earlier releases lack. Their clients could measure training rows."""
 OWN_MODELS = "the sites' own models, not an agreed one"
-"""What a script measures within its rounds in gossip. Each may fit its own site far better than their mean does."""
+"""In gossip, a script's rounds measure these models. Each may fit its own site far better than their mean does."""
 OWN_MODELS_NOTE = (
     f"in gossip, the numbers pooled within rounds describe {OWN_MODELS}; to score the final model, pool after the loop"
 )

@@ -65,7 +65,7 @@ class MeanRecord(Message, reveals=Reveals.RANGES):
 
 
 class AskRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a mean"):
-    """Who is in the mean of this round of the sender's script?"""
+    """Name the sites in the mean of this round of the sender's script."""
 
     round: int
 

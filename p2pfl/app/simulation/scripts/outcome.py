@@ -48,7 +48,7 @@ class ScriptOutcome:
 
     @property
     def server_restarts(self) -> dict[str, int]:
-        """How often the server and each edge server has started again after an outage, by name."""
+        """The number of restarts after outages, by the name of the server or edge server."""
         return self._rehearsal.server_restarts
 
     @property

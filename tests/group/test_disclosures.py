@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.sums.trees.counts import cut_to
 from p2pfl.sums.trees.disclosures import DisclosureWatch, SumDiscloses
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts, until
@@ -29,17 +30,38 @@ def warnings_of(values, weight=1, name="x"):
     return len(node.events)
 
 
-@pytest.mark.parametrize("kind", [float, np.float32, lambda x: float(np.float32(x)), lambda x: 100 * x])
-def test_a_ratio_needs_its_own_weight(kind):
-    ratios = [kind(k / 733) for k in range(600, 606)]
-    assert [warnings_of(ratios, weight) for weight in (1, 5000, 733, 0)] == [1, 1, 0, 0]
-    assert warnings_of(ratios[:1], name="accuracy") == 1
+RATIOS = [float, np.float32, lambda x: float(np.float32(x)), lambda x: 100 * x, lambda x: 100 * np.float32(x)]
+
+
+@pytest.mark.parametrize("kind", RATIOS)
+@pytest.mark.parametrize("rows", [733, 412, 30])
+def test_a_ratio_needs_its_own_weight(kind, rows):
+    ratios = [kind(k / rows) for k in range(rows - 9, rows - 1)]
+    assert [warnings_of(ratios, weight) for weight in (1, 5000, rows, 0)] == [1, 1, 0, 0]
+    assert warnings_of([kind(600 / 733)], name="accuracy") == warnings_of([kind(600 / 733)], name="val_acc") == 1
+
+
+@pytest.mark.parametrize("kind", [*RATIOS, lambda x: 1 - np.float32(x), lambda x: 100 - 100 * np.float32(x)])
+def test_a_ratio_with_its_weight_gets_no_warning(kind):
+    for rows in np.random.default_rng(0).integers(20, 5000, 30).tolist():
+        assert not warnings_of([kind(k / rows) for k in range(rows - 20, rows)], rows, name="accuracy")
 
 
 def test_losses_and_constants_are_no_ratios():
     losses = np.random.default_rng(0).exponential(size=1000)
     for values in (losses, losses.astype("f4"), losses.astype("f2").astype("f4"), losses.round(3), [0.5, 1 / 3, 0, 7]):
         assert not warnings_of(values)
+
+
+@pytest.mark.parametrize("bits", [24, 11, 8], ids=["float32", "float16", "bfloat16"])
+@pytest.mark.parametrize("size", [0.05, 0.7, 2.3, 40])
+def test_a_mean_over_batches_of_losses_is_no_ratio(bits, size):
+    rng = np.random.default_rng(0)
+    for batches in ([1], [32] * 3, [32] * 7, [32, 32, 27], [50] * 8 + [13]):
+        losses = cut_to(size * rng.uniform(0.7, 1.3, (200, len(batches))), bits)
+        means = np.average(losses, axis=1, weights=batches)
+        assert not warnings_of(means.tolist())
+        assert not warnings_of(means.astype("f4"))
 
 
 @pytest.mark.parametrize("decay", [1, 0.9999])
@@ -89,7 +111,7 @@ def careless():
         for round in group.rounds(model, 3):
             model["users"][group.index] += 1 + round.number
             round.average()
-            group.average((31 + round.number) / 412, weight=group.index > 0 or round.number == 0)
+            group.average({"accuracy": (31 + round.number) / 412}, weight=group.index > 0 or round.number == 0)
 
 
 @pytest.mark.costly(but=["True-star"])

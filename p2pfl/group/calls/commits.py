@@ -186,6 +186,7 @@ class Commits:
             fragment=self.state.fragment_in(call),
             finds_outliers=call.skips_outliers,
             is_model=loop is not None,
+            is_pooled=call.is_pooling,
         ).planned()
         terms = SessionTerms(encoding, RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)

@@ -15,6 +15,7 @@ import numpy.ma  # or np.median would import it in the first round, on the event
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
+from p2pfl.sums.trees.counts import PERCENT, whole_counts
 from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
@@ -32,7 +33,10 @@ _WORDS = {
 }
 _KEPT = 256  # kinds of sums and of numbers; a script may name its calls anew in each round
 _FEWEST = 20  # rows of a table, and records in a ratio; 1 / 3 is more likely a constant
-_CHANCE = 1e-7  # that arbitrary floats pass for ratios
+_CHANCE = 1e-8  # that a loss passes for a ratio in one call; a long run has many thousands
+_RECENT = 8  # values of a number; they reach that chance unless 32 divides the denominator
+_BFLOAT16_BITS = 8
+_NAMES_OF_RATIOS = re.compile(r"accuracy|precision|recall|(?<![a-z])acc(?![a-z])", re.IGNORECASE)
 _ROUNDING = 1e-4  # of the size of a weight: the error that many steps of weight decay add up to
 _GAP = 30  # a trained row moves at least so many times as far as rounding moves the others
 _POSITIONS = re.compile(r"position|(?<![a-z])(pos|wpe|pe)(?![a-z])", re.IGNORECASE)  # all sites train the same rows
@@ -54,7 +58,7 @@ class DisclosureWatch:
 
     def __init__(self) -> None:
         self._sites: dict[Hashable, Collection[str]] = {}
-        self._numbers: dict[str, list[float]] = {}  # the last three different ones
+        self._numbers: dict[str, list[float]] = {}  # the last different ones
         self._has_seen_update = False
 
     def tell(self, node: Node, kind: _Kind, subject: str) -> None:
@@ -69,13 +73,18 @@ class DisclosureWatch:
         self._sites = dict([*self._sites.items(), (key, ids)][-_KEPT:])
 
     def check_numbers(self, node: Node, call: str, layout: TreeLayout, content: TreeBytes, weight: float) -> None:
+        """Warn of a ratio that lacks its weight. With it, a member adds the whole count; see counts.py.
+
+        No rounding can replace this warning. A sum of k / n and l / m is a multiple of 1 / (n m), so for sites with 30
+        records each, three digits show the denominators.
+        """
         for leaf, entries in layout.views(content):
             if leaf.dtype in ("f32", "f64") and len(entries) == 1 and 1e-6 < (value := float(entries[0])) < 100:
                 name = f"{leaf.name} of {call}"
-                recent = [*(each for each in self._numbers.pop(name, ()) if each != value), value][-3:]
+                recent = [*(each for each in self._numbers.pop(name, ()) if each != value), value][-_RECENT:]
                 self._numbers = dict([*self._numbers.items(), (name, recent)][-_KEPT:])
-                is_weighted = math.isclose(value * weight, round(value * weight), rel_tol=1e-6)
-                if not is_weighted and _ends_with_ratios(recent, 1 if "accuracy" in name else _CHANCE):
+                is_ratio = weight > 0 and _ends_with_ratios(recent, is_named=bool(_NAMES_OF_RATIOS.search(name)))
+                if is_ratio and not whole_counts(np.array([value]), leaf.dtype, weight).any():
                     self.tell(node, "ratio", name)
 
     async def check_rows(self, node: Node, layout: TreeLayout, own: TreeBytes, start: TreeBytes) -> None:
@@ -84,18 +93,32 @@ class DisclosureWatch:
             self.tell(node, "rows", joined(names, most=3))
 
 
-def _ends_with_ratios(values: list[float], chance: float) -> bool:
-    """One float32 in a hundred is near a plausible fraction, so it takes several with a common denominator."""
-    count, errors = 1, []
+def _ends_with_ratios(values: list[float], *, is_named: bool) -> bool:
+    """Whether the last values have a common denominator that is no accident. `is_named`: their name says so too.
+
+    A loss can look like a ratio in two ways. One float32 in a hundred is near a plausible fraction. And a mean of short
+    floats is a true fraction, but nearly always one with a high power of two in its denominator.
+    """
+    unit = PERCENT if values[-1] > 1 else 1
+    count = 1
+    errors = []
+    steps = []  # between the numbers of the shortest type in which a loss is computed
     for value in reversed(values):
-        error = float(np.spacing(np.float32(value))) if float(np.float32(value)) == value else math.ulp(value)
-        ratio = Fraction(value).limit_denominator(int((2 * error) ** -0.5))
-        if abs(float(ratio) - value) > error:
+        is_single = float(np.float32(value)) == value
+        last_place = float(np.spacing(np.float32(value))) if is_single else math.ulp(value)
+        error = last_place if unit == 1 else 2 * last_place / unit  # a percentage is rounded twice
+        exact = Fraction(value) / unit
+        ratio = exact.limit_denominator(int((2 * error) ** -0.5))
+        if abs(ratio - exact) > error:
             return False
         count = math.lcm(count, ratio.denominator)
         errors.append(error)
+        steps.append(math.ldexp(1 / unit, math.frexp(value)[1] - _BFLOAT16_BITS))
         is_rounded = 10**64 % count == 0  # as constants are, and losses in half precision
-        if count >= _FEWEST and not is_rounded and count * math.prod(count * each for each in errors) < chance:
+        as_float = count * math.prod(count * each for each in errors)
+        as_mean = math.prod(math.gcd(count, unit << 64) * each for each in steps)
+        is_proven = as_float < 1 if is_named else max(as_float, as_mean) < _CHANCE
+        if count >= _FEWEST and not is_rounded and is_proven:
             return True
     return False
 

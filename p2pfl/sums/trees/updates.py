@@ -178,6 +178,7 @@ class UpdateEncoding:
             weight_digits=self._wide_digits,
             hides_weight=False,  # `clip` and the check for a dominating site need the total, which the sum shows anyway
             most_lost=_MOST_LOST,
+            is_pooled=False,
         )
         return tree, [slice(*pair) for pair in pairwise(ends)]
 

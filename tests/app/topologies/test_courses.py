@@ -53,9 +53,8 @@ def test_a_function_equals_the_hand_written_loop_without_a_needless_warning(topo
     monkeypatch.chdir(tmp_path)
     run(script.main, {"topology.family": topology}, SITES[topology], arguments=["pytree"])
     check_results(topology)
-    warnings = [each for each in caplog.messages if "weight=n" not in each]  # its means of whole numbers are ratios
     expected = ["sites' own models", "model of its own"] * (topology == "torus")
-    assert all(words in each for words, each in zip(expected, warnings, strict=True))
+    assert all(words in each for words, each in zip(expected, caplog.messages, strict=True))
 
 
 def fitting(count=12):

@@ -74,7 +74,7 @@ def test_a_mean_of_doubles_is_within_rounding(masked, given):
 
 
 def test_the_most_members_do_not_wrap_around():
-    tree = {"count": np.int64(2**24 - 1), "real": 1 - 2**-30, "large": np.full(LARGE, 1.999, np.float32)}
+    tree = {"count": np.int64(2**24 - 1), "real": 0.5 - 2**-31, "large": np.full(LARGE, 1.999, np.float32)}
     total = added([tree] * MOST_MEMBERS)
     assert (total["count"], total["real"]) == (MOST_MEMBERS * tree["count"], MOST_MEMBERS * tree["real"])
     np.testing.assert_allclose(total["large"], MOST_MEMBERS * tree["large"], rtol=MOST_MEMBERS * 2**-22)

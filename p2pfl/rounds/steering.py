@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, NamedTuple
 
+from p2pfl.errors import PolicyError
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
@@ -44,6 +45,10 @@ class Steering:
         """Awaited at the start of each round. `end_after` cancels it."""
         self.on_lost: Callable[[int], None] = lambda round: None
         """Called before a client trains a round again because the sum of that round was lost."""
+        self.on_refusal: Callable[[PolicyError], None] = lambda error: None
+        """Called if the site's policy keeps an update out of a sum. The script then gets that error, as among peers."""
+        self.scales_changes = False
+        """Whether the sites of gossip scale their changes by their weights; see `ScriptCourse.scales_changes`."""
         self.patience = 0.0
         """The shortest wait for a dead or slow site, in seconds. Whoever raises it calls `notify_change`."""
         self.lifted_limits: Collection[str] = ()

@@ -1,4 +1,8 @@
-"""The gate through which a site enters every sum: its own minimum requirements, which no course can lower."""
+"""The gate through which a site enters every sum: its own minimum requirements, which no course can lower.
+
+Updates and pooled calls pass it in every topology. It counts contributions, and not seats: a site with the weight 0
+hides nobody, and a site with a tiny weight hides little.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import AggregationAborted, PolicyError, require
+from p2pfl.sums.protocols.cover import most_share_beside
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
@@ -50,7 +55,7 @@ class SiteMinimums:
     all_read: bool = False
     """Whether every member gets the sum, as with an elected leader. Any of them then stands for the server."""
     forbids_unequal_sums: bool = False
-    """Whether the site stays out of a sum in which it would have nearly all the weight."""
+    """Whether the site stays out of a sum in which it would have nearly all the weight; see `admit_share`."""
     hosts: KnownHosts | None = None
     """The hosts that count in this sum among peers; None under a fixed server."""
     forbids_fallback: bool = False
@@ -73,9 +78,11 @@ class SiteMinimums:
         """Whether enough clients must collude to unmask one. `server_holds`: the server has one share itself."""
         return plan.threshold - server_holds > self.min_threshold * (plan.degree + 1 - server_holds)
 
-    def counted(self, peers: Collection[str]) -> int:
-        """The number of these members that count for `min_cohort`."""
-        return len(peers) - (not self.counts_server and self._has_reader(peers))
+    def fewest(self, *, has_reader: bool) -> int:
+        """The members of the smallest sum that this site accepts. `has_reader`: whether one of them gets the sum."""
+        if has_reader and not self.counts_server:
+            return self.min_cohort + 1
+        return self.min_cohort
 
     def _has_reader(self, peers: Collection[str]) -> bool:
         """Whether one of these members, other than this site, gets their sum."""
@@ -94,12 +101,13 @@ class SiteMinimums:
             return
         if strangers := tuple(peer for peer in peers if not self.admits(peer)):
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
-        if (count := self.counted(peers)) < self.min_cohort:
-            raise AggregationAborted(f"{count} clients are on the list, but this client asks for {self.min_cohort}")
-        self.admit_hosts(peers)
+        self.admit_contributors(peers)
 
-    def admit_hosts(self, peers: Collection[str]) -> None:
-        """The part of `admit` that counts known hosts. It holds for the survivors of a list too."""
+    def admit_contributors(self, peers: Collection[str]) -> None:
+        """The part of `admit` that counts. It holds for each part of a list whose total somebody learns."""
+        fewest = self.fewest(has_reader=self._has_reader(peers))
+        if len(peers) < fewest:
+            raise AggregationAborted(f"only {len(peers)} sites contribute to the sum, but this site asks for {fewest}")
         if self.needs_all_sites and (self.hosts is None or not self.hosts.are_exactly(peers)):
             raise AggregationAborted(f"the sum lacks a listed host or has another node, which {ALL_SITES} forbids")
         if self.hosts is not None:
@@ -111,6 +119,25 @@ class SiteMinimums:
             raise PolicyError(
                 f"the policy has {ALL_SITES}, but this update has the weight 0 or no privacy budget, which shows as "
                 "much as an absence; train in every round, or declare this site gone"
+            )
+
+    def admit_share(self, weight: float, cover: float | None) -> None:
+        """Raise PolicyError if the others weigh too little to hide this site. `cover`: see protocols/cover.py.
+
+        Raises AggregationAborted if the policy needs a cover, and none has come.
+        """
+        if not (self.forbids_unequal_sums and weight):
+            return
+        if cover is None:
+            raise AggregationAborted(
+                "the node that adds has not sent the weight that hides this site; upgrade p2pfl on that host"
+            )
+        share = most_share_beside(cover, weight)
+        if share >= NEARLY_ALL:
+            raise PolicyError(
+                f"weight is up to {share:.0%} of the total without the heaviest other member, which could nearly read "
+                "this member's value; pass a weight nearer to the others', or set unequal_sums in the policy",
+                ("unequal_sums",),
             )
 
     def admit_rows(self, rows: int) -> None:

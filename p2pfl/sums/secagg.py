@@ -55,7 +55,9 @@ SHARE_HASH_BYTES = 16  # a collision would help only a dealer and a holder that 
 HASHED_BYTES = SEALED_BYTES + 2 * SHARE_HASH_BYTES
 """The same, followed by the hashes of the two shares."""
 HAS_AES = 1
-ASKS_FOR_COVER = 2  # set only among peers, where no node has a release that would misread it
+ASKS_FOR_COVER = 2
+NEEDS_ALL_SITES = 4
+IS_IDLE = 8
 WITHOUT_AES = "-no-aes"
 """Ends the nonce of a session whose server has no AES instructions. It has to unmask, and may not be in the list."""
 Verifies = Callable[[str, bytes, str], bool]
@@ -135,7 +137,7 @@ class AggregationSession:
 class AdvertisedKeys:
     """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order.
 
-    One more byte follows. Its bits are HAS_AES and ASKS_FOR_COVER.
+    One more byte follows. Its bits are HAS_AES, ASKS_FOR_COVER, NEEDS_ALL_SITES and IS_IDLE.
     """
 
     peer: str
@@ -151,6 +153,11 @@ class AdvertisedKeys:
     def has_aes(self) -> bool:
         """Whether the client draws masks from AEGIS quickly and in constant time."""
         return bool(self.keys[-1] & HAS_AES)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether a neighbour in gossip passes its model on without a training, so that it hides nobody."""
+        return bool(self.keys[-1] & IS_IDLE)
 
     def check(self, session: AggregationSession, verifies: Verifies) -> None:
         """Raise AggregationAborted unless the peer has signed these keys for exactly this session, model and terms."""

@@ -70,7 +70,7 @@ class CallMember(HoldingMember):
         self._meeting = meeting
         self._places = places
         self._node = meeting.node
-        self._floors = replace(floors, admits=self._admits, forbids_unequal_sums=False)  # that rule is for updates
+        self._floors = replace(floors, admits=self._admits)
         self._on_held = on_held
         self._open: tuple[ScriptPlace, GroupCall] | None = None
         self._begun: BeginCall | None = None  # of the present session
@@ -201,7 +201,8 @@ class StageRouter:
 
     @MaskForCall.handler
     async def mask(self, request: MaskForCall, peer: Peer) -> MaskedValue:
-        masked = await self._member.mask(Mask(request.session, request.sharers, request.sealed, request.ranges), peer)
+        mask = Mask(request.session, request.sharers, request.sealed, request.ranges, request.cover)
+        masked = await self._member.mask(mask, peer)
         return MaskedValue(masked.words, masked.signature)
 
     @RevealForCall.handler

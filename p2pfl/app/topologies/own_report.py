@@ -26,8 +26,7 @@ class OwnReport:
         all_sites = floors.hosts.count if floors.hosts else 0
         fewest = 1
         if seat.course.is_masked:
-            has_reader = 0 in seat.course.sites and not floors.counts_server
-            fewest = max(all_sites, floors.min_cohort + has_reader)
+            fewest = max(all_sites, floors.fewest(has_reader=0 in seat.course.sites))
         self.timer = WorkTimer(Journal(seat.home.disk, run))
         self.told = PlaceTold(run, ScriptPlace(), all_sites=all_sites, fewest=fewest, pace=self.timer.summary)
         self.verdict: Verdict | None = None

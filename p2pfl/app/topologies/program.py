@@ -36,7 +36,7 @@ from p2pfl.errors import (
     UserError,
     require,
 )
-from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.call import GroupCall, WeightDominates
 from p2pfl.group.calls.comparison import CallsDiffer
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import CallId, Position
@@ -46,6 +46,7 @@ from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tre
 from p2pfl.group.loop.recorder import NumberNames
 from p2pfl.node.peer import Peer
 from p2pfl.sums.exact.messages import bulk
+from p2pfl.sums.minimums import NEARLY_ALL
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.numbers import converted
@@ -82,6 +83,7 @@ class CourseProgram:
         self._differences: set[tuple[CallVerdict, str]] = set()  # that the user has been told of
         self._absent: set[int] = set()  # the seats that the last result lacked
         self._has_told_of_own_models = False
+        self._has_dominated = False
         self._node.add(self, StageRouter(self._member))
 
     @property
@@ -156,8 +158,22 @@ class CourseProgram:
         pooled: float = flat.rebuilt(np.frombuffer(outcome.content, np.uint8))
         if outcome.call.operation == "average":  # as format 8 has stored it
             return pooled, set()
+        if self.seat.course.is_masked:
+            self._check_share(weight, pooled)
         idle = {*outcome.idle, *outcome.left}
         return pooled / (len(outcome.seats) + len(idle)), idle
+
+    def _check_share(self, weight: float, total: float) -> None:
+        """Judge a weight of gossip before it scales the change. Raises PolicyError.
+
+        Each neighbourhood's sum is judged again. But by then the change is in this site's own model, and one that
+        outweighs all others would still show in the sums of the next round.
+        """
+        self.seat.floors.admit_share(weight, cover=total - weight)
+        share = weight / total
+        if share >= NEARLY_ALL and not self._has_dominated:
+            self._has_dominated = True
+            self._node.emit(WeightDominates(share))
 
     @contextmanager
     def _taking_place(self) -> Iterator[None]:

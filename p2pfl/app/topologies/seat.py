@@ -93,7 +93,9 @@ class ScriptSeat:
         self.referee = LoopReferee(self.meeting, self.places, self.means)
         self.steering = Steering(self.means.note)
         self.steering.lifted_limits = course.lifted_limits
+        self.steering.scales_changes = course.scales_changes
         self.steering.before_round = self._before_round
+        self.steering.on_refusal = self._fail
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=_own_kinds(course))
         self.is_stopping = False
         self._options = options
@@ -165,11 +167,14 @@ class ScriptSeat:
             try:
                 await work()
             except Exception as error:  # noqa: BLE001 - `until` raises it
-                if self._failure is None or isinstance(self._failure, LinkClosed):  # that only follows from a stop
-                    self._failure = error
-                self.node.notify_change()
+                self._fail(error)
 
         self._tasks.append(asyncio.create_task(guarded(), context=self._context.copy()))
+
+    def _fail(self, error: Exception) -> None:
+        if self._failure is None or isinstance(self._failure, LinkClosed):  # that only follows from a stop
+            self._failure = error
+        self.node.notify_change()
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
         """Wait for a condition whose writers call `notify_change`, but at most so long."""

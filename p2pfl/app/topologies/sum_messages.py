@@ -84,6 +84,7 @@ class MaskForCall(Request[MaskedValue], reveals=Reveals.RANGES, task="send a mas
     sharers: list[int]
     sealed: dict[str, bytes]
     ranges: bytes
+    cover: float | None
 
 
 class RevealForCall(HoldAndReveal, reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):

@@ -140,7 +140,7 @@ class CallAdder(HoldingMember):
     @property
     def fewest(self) -> int:
         """The members of the smallest sum that this one accepts."""
-        own = self._minimums.min_cohort + (not self._minimums.counts_server)
+        own = self._minimums.fewest(has_reader=True)
         return max(own, self.census.count) if self.all_sites.binds else own
 
     def _note_end(self, call: GroupCall) -> None:

@@ -23,7 +23,6 @@ from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
 from p2pfl.sums.outliers import NO_NORMS, Excess, Norms, WeightedChange, excess_of
-from p2pfl.sums.protocols.cover import most_share_beside
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.ranges import Measurement, own_and_others
 from p2pfl.sums.protocols.secagg_masks import EncodingPass
@@ -214,7 +213,8 @@ class CallVector:
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
-        self._check_policy(addend.weight)
+        with self._ending_call():
+            self.minimums.admit_share(addend.weight, self.cover)
         if self.call.id.is_opening:
             self.call.unequal = encoding.unequal_leaves(unpacked)
         self._note_share(_most_share(own, float(unpacked[0])))
@@ -243,25 +243,13 @@ class CallVector:
         """Give an error to the caller, and not to the leader."""
         try:
             yield
-        except InvalidTree as error:
+        except (InvalidTree, PolicyError) as error:
             self.call.outcome = error
             raise AggregationAborted(_WITHDRAWN) from None
 
     def _check_bits(self, members: int) -> None:
         if self.sum.encoding.has_narrow_leaves and (refusal := too_few_bits("bits", self.call.id.bits, members)):
             self.call.outcome = ConfigError(refusal)
-            raise AggregationAborted(_WITHDRAWN)
-
-    def _check_policy(self, weight: float) -> None:
-        if not self.minimums.forbids_unequal_sums:
-            return
-        if self.cover is None:
-            raise AggregationAborted("the leader has not sent the weight that hides this member")
-        if (share := most_share_beside(self.cover, weight)) >= NEARLY_ALL:
-            self.call.outcome = PolicyError(
-                f"weight is up to {share:.0%} of the total without the heaviest other member, which could nearly read "
-                "this member's value; pass a weight nearer to the others', or set unequal_sums in the policy"
-            )
             raise AggregationAborted(_WITHDRAWN)
 
     def _note_share(self, share: float) -> None:

@@ -16,6 +16,7 @@ import msgspec
 from p2pfl.errors import JournalError
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.member.site_rules import RowRule
 from p2pfl.group.status.watching import GROUP_EPSILON
 from p2pfl.host.status.status import PrivacyAnswer, PrivacyStatus
 from p2pfl.journal.disk import Folder
@@ -64,6 +65,7 @@ class GroupNoise:
         self._site = site
         self._warnings: deque[str] = deque()  # from other threads, too
         self._guard = RecordGuard(site.policy, self._warnings.append)
+        self._rows = RowRule(site.node, site.policy)
         self._round = 0
 
     async def adopt(self, noise: NoisyTraining | None) -> None:
@@ -97,6 +99,8 @@ class GroupNoise:
 
     async def before_mean(self, weight: float) -> float:
         """Returns the weight with which the model may leave."""
+        if self._guard.noise is None:  # otherwise the guard has counted the rows of the loader
+            self._rows.check(weight)
         home = self._site.home
         if weight and home is not None and self._guard.mark_if_plain(home) and (home / GROUP_EPSILON).exists():
             spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
@@ -111,6 +115,8 @@ class GroupNoise:
         named = walk(tree)[0]
         if noise is None or operation == "sum" or not all(noise.trains(leaf) for _, leaf in named):
             await self._guarded(lambda: self._guard.check_values(f"the values of group.{operation}", named))
+            if operation in ("average", "sum"):  # first weights have no rows behind them
+                self._rows.check(weight)
         elif operation == "average":
             await self._guarded(lambda: self._guard.note_unwatched("a model outside of rounds"))
             return await self.before_mean(weight)

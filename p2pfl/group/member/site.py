@@ -17,7 +17,7 @@ from p2pfl.group.member.dialling import MemberDialling, stored_addresses
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.member.runs import KeptRun
-from p2pfl.group.member.site_rules import RowsUncounted, checked_policy
+from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.host.status.status_file import is_of_group
 from p2pfl.host.token_file import MonitorOptions
@@ -163,9 +163,6 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         await held.enter_async_context(dialling.running(node.dialler.wanted if network is None else ()))
         if folder is not None:
             held.enter_context(_SentTap(site).writing_to(folder))
-        counts_rows = options.noise is not None or bool(policy.noise_rule)  # RecordNoise knows them
-        if policy.min_rows is not None and policy.min_rows > 1 and not counts_rows:
-            node.emit(RowsUncounted(policy.min_rows))
         yield site
 
 

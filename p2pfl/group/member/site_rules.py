@@ -1,7 +1,8 @@
-"""A site's policy in a group. Each rule binds, or is refused; only `min_rows` is left to the program, with a warning.
+"""A site's policy in a group. Each rule binds, or is refused.
 
-The rules about sums bind through `Policy.floors`, and those about noise through `RecordGuard`. The others that are not
-named here only allow something that a group never does, such as running a peer's code or choosing seeds.
+The rules about sums bind through `Policy.floors`, those about noise through `RecordGuard`, and `min_rows` through
+`RowRule`. The others that are not named here only allow something that a group never does, such as running a peer's
+code or choosing seeds.
 """
 
 from __future__ import annotations
@@ -11,23 +12,47 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import read_policy
 
-__all__ = ["RowsUncounted", "checked_policy", "given_policy"]
+__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy"]
 
 
 @dataclass(frozen=True, slots=True)
 class RowsUncounted(Trouble):
-    """The policy has `min_rows`, as every policy file does."""
+    """The policy has `min_rows`, and a value is about to leave whose weight is no number of rows."""
 
     min_rows: int
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the policy has min_rows = {self.min_rows}, but a group never sees the rows behind a value; "
-            "check that in your program, and set min_rows = 1 to end this warning"
+            f"WARNING: the policy has min_rows = {self.min_rows}, but neither group.sum nor a weight of 1 or less "
+            "tells the rows behind a value; check them in your program, and set min_rows = 1 to end this warning"
         )
+
+
+class RowRule:
+    """Holds the weight of each update and pooled call against `min_rows`, since a group never sees the rows."""
+
+    def __init__(self, node: Node, policy: Policy) -> None:
+        self._node = node
+        self._min_rows = policy.min_rows or 1  # the default is for courses, which count the rows themselves
+        self._has_warned = False
+
+    def check(self, weight: float) -> None:
+        """Raise PolicyError for too few rows. Warn once of the default weight or a fraction, which count nothing."""
+        if not weight or weight >= self._min_rows or self._min_rows == 1:
+            return
+        if weight > 1:
+            raise PolicyError(
+                f"min_rows is {self._min_rows}, but the weight is {weight:g}; bring more rows, or if the weight is no "
+                "number of rows, check those in your program and set min_rows = 1",
+                ("min_rows",),
+            )
+        if not self._has_warned:
+            self._has_warned = True
+            self._node.emit(RowsUncounted(self._min_rows))
 
 
 def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_folder: bool) -> Policy:

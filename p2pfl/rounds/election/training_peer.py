@@ -465,7 +465,7 @@ class TrainingPeer:
         if (secrecy := self._parts.secrecy) is None:
             return of_course
         own = self._context.floors or SiteMinimums()
-        of_site = max(own.min_cohort + (not own.counts_server), own.hosts.count if own.hosts else 0)
+        of_site = max(own.fewest(has_reader=True), own.hosts.count if own.hosts else 0)
         return max(of_course, of_site, self.fewest_in_a_sum, secrecy.terms.encoding.least(0))
 
     def is_leader(self, peer: Peer) -> bool:

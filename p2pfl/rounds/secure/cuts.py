@@ -9,17 +9,15 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 
-from p2pfl.errors import AggregationAborted
+from p2pfl.errors import AggregationAborted, PolicyError
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
-from p2pfl.sums.protocols.cover import most_share_beside
 
-__all__ = ["CutWatch", "SumDistorted", "SumDominated"]
+__all__ = ["CutWatch", "SumDistorted", "SumDominated", "admit_update"]
 
 _EVEN_OUT = 'ask for course.weights = "equal", or for a course.secagg.most_examples near the size of the other sites'
-_WEIGHT_STEPS = 12  # for each doubling; with much fewer, a site with ten times the weight of two others would stay out
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +54,19 @@ class SumDistorted(Trouble):
         )
 
 
+def admit_update(node: Node, minimums: SiteMinimums, weight: float, cover: float | None) -> None:
+    """`SiteMinimums.admit_share` for a member of a course, which stays out of the sum. Raises AggregationAborted."""
+    try:
+        minimums.admit_share(weight, cover)
+    except PolicyError as error:
+        if (steering := steering_of(node)) is not None:
+            steering.on_refusal(error)
+        raise AggregationAborted(  # the leader reads this, so it has no number
+            "the other sites have too little weight to hide this site's update from a reader of the sum, and its "
+            f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
+        ) from None
+
+
 class CutWatch:
     """Compares the values of one node with the bounds. It reports the 1st, 10th, 100th... round of each kind."""
 
@@ -64,17 +75,8 @@ class CutWatch:
         self._last: dict[str, int] = {}
         self._has_dominated = False
 
-    def weight(
-        self, node: Node, round: int, total: float, weight: float, minimums: SiteMinimums, cover: float | None
-    ) -> None:
-        """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if its policy forbids it."""
-        if not weight:
-            return
-        if minimums.forbids_unequal_sums and _is_exposed(weight, total, cover):
-            raise AggregationAborted(  # the leader reads this, so it has no number
-                "the other sites have too little weight to hide this site's update from a reader of the sum, and its "
-                f"policy does not set unequal_sums; {_EVEN_OUT}, or allow it with --unequal-sums"
-            )
+    def weight(self, node: Node, round: int, total: float, weight: float) -> None:
+        """Check a node's share of a sum, in a round from 0."""
         share = weight / max(total, weight)
         if share >= NEARLY_ALL and not self._has_dominated:
             self._has_dominated = True
@@ -110,11 +112,3 @@ class CutWatch:
         self._times[setting] += 1
         if str(times := self._times[setting]).rstrip("0") == "1":
             node.emit(SumDistorted(round + 1, setting, cause, fix, times))
-
-
-def _is_exposed(weight: float, total: float, cover: float | None) -> bool:
-    """A leader that forges totals can find the number on which a refusal depends, so that is not the exact weight."""
-    if cover is not None:
-        return most_share_beside(cover, weight) >= NEARLY_ALL
-    rounded_up = math.exp2(math.ceil(math.log2(weight) * _WEIGHT_STEPS) / _WEIGHT_STEPS)
-    return rounded_up >= NEARLY_ALL * total

@@ -164,7 +164,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._free_pledge(request.round)
         update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
         self._last_request = Train(request.round, params) if self._duties.endless else None
-        if update.abstains:
+        if not update.num_examples:  # it would take a seat in the sum, and hide nobody
+            if not update.abstains:  # if the others are too few, the next request must find a new training
+                self.outbox.forget()
             return Abstention(b"", "")
         floors = await self._floors_with(peer, request.round)
         with self._watched(node, request.round):
@@ -177,7 +179,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                     return Keys(b"", "")
                 self._begin(peer, session, update, (trained, base), name, floors)
             pledge = self._pledged(request.session)
-        fewest = 0 if self.elected is None else floors.min_cohort + (not floors.counts_server)
+        fewest = 0 if self.elected is None else floors.fewest(has_reader=True)
         advert = pledge.client.advert
         if floors.needs_all_sites and floors.hosts is not None:
             fewest = max(fewest, floors.hosts.count)

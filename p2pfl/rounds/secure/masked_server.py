@@ -324,6 +324,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
         async def take(peer: Peer, keys: Keys) -> None:
             self._repeaters.pop(seat_of(peer), None)
+            if isinstance(keys, Abstention):
+                return
             if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
                 self._is_model_spent = self._refused = True
                 refusals.append(peer)

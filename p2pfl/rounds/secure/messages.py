@@ -28,12 +28,10 @@ class Keys(Message, reveals=Reveals.NOTHING):
     """Whether the keys are empty because the client has sent the very same update before, from another model."""
     hosts: HostSeats | None = None
     """Only among peers."""
-    is_idle: bool = False
-    """In a script's gossip: whether the site's model has no training of this round, so that it is no contributor."""
 
 
 class Abstention(Keys, reveals=Reveals.NOTHING):
-    """The answer to Enlist of a site whose script has given the weight 0. Its keys are empty."""
+    """The answer to Enlist of a site whose update has the weight 0. Its keys are empty."""
 
 
 class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="finish training"):

@@ -38,7 +38,7 @@ from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.gossip.catch_up import Lead
 from p2pfl.rounds.gossip.partial import PartialSharing
 from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
-from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.messages import Keys
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
 from p2pfl.sums.encoding import Mean, Words
@@ -46,8 +46,9 @@ from p2pfl.sums.masked.member import AggregationLeft, signer_of
 from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
 from p2pfl.sums.masked.pledges import UNSAVED
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.cover import split_off_cover
 from p2pfl.sums.protocols.exposure import refuse_exposure, without
-from p2pfl.sums.protocols.neighbourhood import LeftOutSeats, Neighbour, neighbourhood_session
+from p2pfl.sums.protocols.neighbourhood import LeftOutSeats, Neighbour, admit_neighbours, neighbourhood_session
 from p2pfl.sums.protocols.ranges import Measurement, total_ranges
 from p2pfl.sums.protocols.secagg_masks import masking
 from p2pfl.sums.protocols.unanimous import Collector
@@ -66,7 +67,7 @@ __all__ = ["GiveMasked", "HoodSum", "JoinSum", "SummingMixer"]
 
 _LEFT_OUT = "left_out"
 _SHOWN = "shown"
-_IS_IDLE = "is_idle"
+_SCALE = "scale"
 _NONCE_BYTES = 16
 _FLOAT_ERROR = 2.0**-21  # relative; from scaling in float32, and from rounding the mean to it
 _ROUNDS_KEPT = 2  # a neighbour that waits for us is at most one round behind
@@ -87,6 +88,8 @@ class GiveMasked(Request[Masked], reveals=Reveals.RANGES):
 
     session: str
     ranges: bytes
+    cover: float | None = None
+    """As in Mask."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,8 @@ class _Pledge:
     measured: Measurement
     seats: Mapping[str, int]
     """By id, the seats of the receiver's neighbours."""
+    weight: float
+    """That of our training in this sum."""
 
 
 class SummingMixer(Stepping):
@@ -141,8 +146,8 @@ class SummingMixer(Stepping):
         self._cuts = CutWatch()
         self._whole = spec.colluders > 1 or spec.window > 1
         self._shown: dict[int, Tensor] = {}  # by round: the model that we contribute
-        self._idle_rounds: set[int] = set()  # in which a script has added no training to that model
-        self._idle_seats: set[int] = set()  # the neighbours that have said so in our latest session
+        self._scales: dict[int, float] = {}  # by round: the `_scale` of the training in that model
+        self._idle_seats: set[int] = set()  # the neighbours without a training in our latest session
         self._pledged: dict[int, _Pledge] = {}  # by the seat of the receiver: our last contribution
         kept = None if context.journal is None else context.journal.intact(JournalEntry.SUMS)
         self._gave = {int(seat): int(str(round)) for seat, round in (kept or {}).items()}
@@ -160,7 +165,7 @@ class SummingMixer(Stepping):
         is_patient = self._script is not None and self._script.steering.patience > 0
         if is_patient and self._round - 1 in self._shown:  # a neighbour that has no sum yet waits out our restart
             state[_SHOWN] = self._shown[self._round - 1]
-            state[_IS_IDLE] = int(self._round - 1 in self._idle_rounds)
+            state[_SCALE] = self._scales[self._round - 1]
         return state
 
     def resume(self, state: RoleState) -> None:
@@ -168,8 +173,7 @@ class SummingMixer(Stepping):
         self._recall(state)
         if _SHOWN in state:
             self._shown[self._round - 1] = as_tensor(state[_SHOWN])
-        if state.get(_IS_IDLE):
-            self._idle_rounds.add(self._round - 1)
+            self._scales[self._round - 1] = float(state.get(_SCALE, 0.0))
 
     def _recall(self, state: Mapping[str, object]) -> None:
         """Take a stored record, unless ours is newer. Older releases stored none, and left nobody out."""
@@ -204,8 +208,8 @@ class SummingMixer(Stepping):
         """
         self._shown[round] = shared
         self._shown.pop(round - _ROUNDS_KEPT, None)
-        if self._script is not None and not self._training.weight:
-            self._idle_rounds.add(round)
+        self._scales[round] = self._scale
+        self._scales.pop(round - _ROUNDS_KEPT, None)
         self._idle_seats.clear()
         node.notify_change()
         signer = signer_of(node)
@@ -221,6 +225,14 @@ class SummingMixer(Stepping):
         except (AggregationAborted, RemoteProtocolError) as error:
             node.emit(AggregationFailed(round + 1, str(error)))
             return HoodSum(shared, frozenset(), 0.0)
+
+    @property
+    def _scale(self) -> float:
+        """The factor by which the last training counts in our model, up to a constant that all sites share."""
+        weight = self._training.weight
+        if self._script is not None and self._script.steering.scales_changes:
+            return weight
+        return float(weight > 0)
 
     async def _await_trainings(self, node: Node, round: int) -> None:
         """In a script's course, wait until all neighbours have trained and are linked.
@@ -284,8 +296,6 @@ class SummingMixer(Stepping):
                     if not keys.keys:
                         missing[peers[peer]] = TimeoutError("it is in a later round, or its model is not finite")
                         continue
-                    if keys.is_idle:
-                        self._idle_seats.add(peers[peer])
                     try:
                         collector.enlist(peer.id, AdvertisedKeys(peer.id, keys.keys, keys.signature))
                         del missing[peers[peer]]
@@ -303,16 +313,19 @@ class SummingMixer(Stepping):
         Raises AggregationAborted if the sum would hide nobody or a member is lost.
         """
         adverts = [(each.peer, each.keys, each.signature) for each in collector.close_list()]
-        self._admitting(node).check(collector.roster)
+        floors = self._admitting(node, receiver=node.id)
+        floors.check(collector.roster)
+        admit_neighbours(floors, collector.roster)
         peers = [node.peer(peer_id) for peer_id, _, _ in adverts]
         nonce, bits = collector.session.nonce, encoding.sum_bits
         async with node.ask_all(peers, MeasureExtents(nonce, list(range(len(peers))), adverts)) as measured:
             summands = [extents.summand async for _, extents in measured]
         _require_all(measured.failed)
-        ranges = total_ranges(summands, encoding.range_count)
+        extents, cover = split_off_cover(summands, has_counts=collector.roster.finds_cover)
+        ranges = total_ranges(extents, encoding.range_count)
         if self._packed:
             node.agree(_packed_schema(collector.size, bits))
-        async with node.ask_all(peers, GiveMasked(nonce, ranges)) as replies:
+        async with node.ask_all(peers, GiveMasked(nonce, ranges, cover)) as replies:
             async for peer, masked in replies:
                 words = await offload(collector.size, self._words, masked.words, collector, bits)
                 collector.add(peer.id, words, await digest(words), masked.signature)
@@ -321,6 +334,8 @@ class SummingMixer(Stepping):
         total = sign_extended(total, bits) if self._packed else total
         mean = await offload(len(total), encoding.mean, total, len(peers), ranges)
         seats = frozenset(require_seat(peer, *self._neighbors) for peer in peers)
+        idle = (peer for peer in peers if collector.roster[peer.id].is_idle)
+        self._idle_seats = {require_seat(peer, *self._neighbors) for peer in idle}
         return HoodSum(await offload(len(own), _settled, mean, encoding, ranges, own), seats, mean.clipped)
 
     def _words(self, tensors: Tensors, collector: Collector, bits: int) -> Words:
@@ -358,14 +373,15 @@ class SummingMixer(Stepping):
         self._record.begin(self._floors.sessions_per_hour)
         members = {member.id: other for other in graph.senders(seat) if (member := node.members.at(other)) is not None}
         session = self._session(request.round, seat, peer.id, request.session)
-        party = Neighbour(
-            session, signer_of(node), self._admitting(node), members, whole=self._whole and not self._regroups
-        )
+        floors = self._admitting(node, receiver=peer.id)
+        scale = self._scales[request.round]
+        needs_all = self._whole and not self._regroups
+        party = Neighbour(session, signer_of(node), floors, members, whole=needs_all, scale=scale)
         addend = self._addend(shared, topology_weights(graph, seat))
         encoding = self._encoding(request.round, seat)
         measured = encoding.measurement(addend, signer_of(node).draw(SEED_BYTES))
-        self._pledged[seat] = _Pledge(party, request.round, addend, encoding, measured, members)
-        return Keys(party.advert.keys, party.advert.signature, is_idle=request.round in self._idle_rounds)
+        self._pledged[seat] = _Pledge(party, request.round, addend, encoding, measured, members, addend.weight * scale)
+        return Keys(party.advert.keys, party.advert.signature)
 
     @MeasureExtents.handler
     async def measure(self, request: MeasureExtents, peer: Peer) -> MaskedExtents:
@@ -379,6 +395,7 @@ class SummingMixer(Stepping):
     async def give(self, request: GiveMasked, peer: Peer) -> Masked:
         with self._taking_part(peer, request.session) as (seat, pledge):
             party = pledge.party
+            admit_update(peer.node, self._floors, pledge.weight, request.cover)
             party.fix_ranges(request.ranges)
             masks, binding = party.masks()
             words = await self._encoded(peer.node, pledge, request.ranges)
@@ -463,9 +480,9 @@ class SummingMixer(Stepping):
 
     # -- shared parts ----------------------------------------------------------------------------------------------
 
-    def _admitting(self, node: Node) -> SiteMinimums:
+    def _admitting(self, node: Node, receiver: str) -> SiteMinimums:
         """The conditions that every sum must meet, our own and those of others."""
-        return replace(self._floors, admits=node.transport.admits)
+        return replace(self._floors, admits=node.transport.admits, server=receiver)
 
     def _session(self, round: int, seat: int, receiver: str, nonce: str) -> AggregationSession:
         """The session in which the node in this seat receives a sum."""

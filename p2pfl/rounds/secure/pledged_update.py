@@ -11,7 +11,7 @@ from torch import Tensor
 from p2pfl.errors import AggregationAborted, SessionOutdated
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
-from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import SiteMinimums
@@ -61,9 +61,10 @@ class PledgedUpdate:
         if isinstance(way, UpdateEncoding):
             if self._extents is None:
                 raise AggregationAborted("the ranges of the sum were found without this client")
+            admit_update(self.node, self.minimums, given.weight, self.cover)
             clipped, excess = await offload(context.work if way.clip else 0, way.clipping, given.addend, ranges)
             self.cuts.clipping(self.node, round, way.clip, excess)
-            self.cuts.weight(self.node, round, way.total_weight(ranges), given.weight, self.minimums, self.cover)
+            self.cuts.weight(self.node, round, way.total_weight(ranges), given.weight)
             ranges, noise = fit_ranges(self.node, ranges, self._extents, given.seed)
         if self.reread is not None and self.given is not None:
             self.given = replace(given, update=given.update.new_empty(0))

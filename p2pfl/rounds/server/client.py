@@ -106,9 +106,13 @@ class Outbox:
                 return await offload(self._strategy.up.numel, self._strategy.up.vector, update.params)
         except TrainingDiverged:
             self._last_round = update.round - 1  # no sum was lost if it trains again
-            if self._owed is not None:
-                self._owed.forget()
+            self.forget()
             raise
+
+    def forget(self) -> None:
+        """See UpdateCache.forget."""
+        if self._owed is not None:
+            self._owed.forget()
 
     def release(self) -> bool:
         """See UpdateCache.release. A client with a state keeps its update: a damaged file would make it train twice."""

@@ -28,7 +28,7 @@ from p2pfl.sums.masked.messages import (
     Share,
     Shares,
 )
-from p2pfl.sums.protocols.cover import COUNTS_BYTES, cover_of
+from p2pfl.sums.protocols.cover import split_off_cover
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
@@ -132,12 +132,10 @@ class SumSession(Generic[AggregatorT]):
 
     def _add_extents(self, summands: Collection[bytes]) -> None:
         roster = self.aggregator.roster
-        extents = [each[:-COUNTS_BYTES] for each in summands] if roster.finds_cover else summands
+        extents, self.cover = split_off_cover(summands, has_counts=roster.finds_cover)
         roster.ranges = total_ranges(extents, roster.session.terms.encoding.range_count)
         if self.finds_outliers:
             self._exact_totals = exact_totals(extents)
-        if roster.finds_cover:
-            self.cover = cover_of(each[-COUNTS_BYTES:] for each in summands)
 
 
 class MaskedSum(SumSession[Aggregator]):

@@ -1,7 +1,8 @@
-"""Finds the weight that hides a member from the other members, if all of them read the sum. There is no I/O here.
+"""Finds the weight that hides a member from the other members of a sum. There is no I/O here.
 
-A reader can subtract its own value, so the heaviest other member hides nobody. The *cover* is the total weight without
-the two heaviest members. That is what hides each of these two, and any other member is part of it.
+In every topology, the members get the mean or a model that follows from it. A reader can subtract its own value, so the
+heaviest other member hides nobody. The *cover* is the total weight without the two heaviest members. That is what hides
+each of these two, and any other member is part of it.
 
 The members find it from masked counts of their weights by class, which travel with their extents. The leader sees the
 counts, so they are sent only if a member's policy asks for them. A member judges by its class alone, so a leader that
@@ -13,13 +14,13 @@ from __future__ import annotations
 import hashlib
 import math
 from bisect import bisect
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import numpy as np
 
 from p2pfl.errors import RemoteProtocolError
 
-__all__ = ["COUNTS_BYTES", "cover_of", "masked_counts", "most_share_beside"]
+__all__ = ["COUNTS_BYTES", "cover_of", "masked_counts", "most_share_beside", "split_off_cover"]
 
 # Coarser classes could not both stop nine tenths of the weight and accept sites that differ tenfold.
 _RATIO = 2**0.5
@@ -47,6 +48,16 @@ def cover_of(parts: Iterable[bytes]) -> float:
         raise RemoteProtocolError("the masks on the counts of weights do not cancel; a member has sent invalid ones")
     classes = np.repeat(np.arange(_CLASSES), counts).tolist()
     return math.fsum(map(_lower_end, classes[:-2]))
+
+
+def split_off_cover(summands: Collection[bytes], *, has_counts: bool) -> tuple[list[bytes], float | None]:
+    """The masked extents in the members' summands, and the cover if counts follow them. Raises RemoteProtocolError."""
+    if not has_counts:
+        return list(summands), None
+    if len(set(map(len, summands))) > 1:  # releases before 0.7.0 send no counts
+        raise RemoteProtocolError("a member has not counted its weight, as a policy asks; upgrade p2pfl on all hosts")
+    extents = [each[:-COUNTS_BYTES] for each in summands]
+    return extents, cover_of(each[-COUNTS_BYTES:] for each in summands)
 
 
 def most_share_beside(cover: float, weight: float) -> float:

@@ -16,6 +16,8 @@ from p2pfl.sums.protocols.ranges import masked_extents
 from p2pfl.sums.secagg import (
     ASKS_FOR_COVER,
     HAS_AES,
+    IS_IDLE,
+    NEEDS_ALL_SITES,
     WITHOUT_AES,
     AdvertisedKeys,
     AggregationSession,
@@ -28,7 +30,6 @@ from p2pfl.sums.secagg import (
 __all__ = ["ListKeeper", "ListedClient", "needs_all_sites", "session_nonce"]
 
 _NONCE_BYTES = 16
-_NEEDS_ALL_SITES = 4  # a further bit in the last byte of AdvertisedKeys
 
 
 def session_nonce(signer: Signer) -> str:
@@ -38,7 +39,7 @@ def session_nonce(signer: Signer) -> str:
 
 def needs_all_sites(keys: bytes) -> bool:
     """Whether the member that has signed these keys refuses every sum that lacks a site."""
-    return bool(keys[-1] & _NEEDS_ALL_SITES)
+    return bool(keys[-1] & NEEDS_ALL_SITES)
 
 
 class ListedClient(ABC):
@@ -46,12 +47,14 @@ class ListedClient(ABC):
 
     advert: AdvertisedKeys
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums, scale: float = 1.0) -> None:
+        """`scale`: the factor by which the training in its vector counts, beyond the weight of that vector."""
         self.session = session
         self.me = signer.peer_id
         self.stage = SessionStage.ADVERTISED
         self._signer = signer
         self._floors = floors
+        self._scale = scale
         self._roster: SessionRoster | None = None
         self._factors: dict[bytes, Doubles | float] = {}  # of the ranges, by the scope of their masks
         self._digests: dict[int, bytes] = {}  # of our values that are compared, by number
@@ -84,17 +87,16 @@ class ListedClient(ABC):
         roster = self.roster
         chosen = roster.chosen(members)
         partners = [peer for peer in self._partners() if peer in chosen]
-        is_enough = self._floors.counted(chosen) >= self._floors.min_cohort
-        if self.me not in chosen or not is_enough or len(partners) + 1 < roster.plan.threshold:
+        if self.me not in chosen or len(partners) + 1 < roster.plan.threshold:
             raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
-        self._floors.admit_hosts(chosen)
+        self._floors.admit_contributors(chosen)
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents
         self._digests = dict(enumerate(digests))
         summand = masked_extents(extents, self.me, secrets, scope, factors, digests, norms)
         if roster.finds_cover:
-            summand += masked_counts(float(extents[0]), self.me, secrets, scope)
+            summand += masked_counts(float(extents[0]) * self._scale, self.me, secrets, scope)
         return summand
 
     @abstractmethod
@@ -114,9 +116,14 @@ class ListedClient(ABC):
             raise AggregationAborted(f"this request came in stage {self.stage.name}; it belongs after {stage.name}")
 
     def _advertise(self, keys: bytes) -> None:
-        needs_cover = self._floors.forbids_unequal_sums and self._floors.all_read
-        demands = ASKS_FOR_COVER * needs_cover | _NEEDS_ALL_SITES * self._floors.needs_all_sites
-        keys += bytes([HAS_AES * aes_available() | demands])
+        flags = {
+            HAS_AES: aes_available(),
+            # A sum with shared noise has no ranges, with which the counts could travel.
+            ASKS_FOR_COVER: self._floors.forbids_unequal_sums and self.session.terms.encoding.range_count > 0,
+            NEEDS_ALL_SITES: self._floors.needs_all_sites,
+            IS_IDLE: not self._scale,
+        }
+        keys += bytes([sum(bit for bit, is_set in flags.items() if is_set)])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 
     def _accept(self, adverts: Sequence[AdvertisedKeys], threshold: int = 0) -> SessionRoster:

@@ -12,6 +12,9 @@ round, and its row of the mixing matrix still sums to one. The same vectors must
 exposure.py checks, before a course begins, what several sums reveal together. A list without one of the neighbours
 would lead to other sums than those that were checked, so it is rejected wherever sums are combined, unless
 `LeftOutSeats` allows it.
+
+For the same reason, a neighbour that has not trained stays on the list. The receiver may know its model, so it signs
+that it is *idle*, and does not count among the sites that hide the others.
 """
 
 from __future__ import annotations
@@ -29,10 +32,10 @@ from p2pfl.sums.encoding import SumEncoding
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_masks import SeededMask
 from p2pfl.sums.protocols.unanimous import Party
-from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionStage, SessionTerms
+from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionRoster, SessionStage, SessionTerms
 from p2pfl.sums.thresholds import Resilience
 
-__all__ = ["LeftOutSeats", "Neighbour", "neighbourhood_session"]
+__all__ = ["LeftOutSeats", "Neighbour", "admit_neighbours", "neighbourhood_session"]
 
 
 def neighbourhood_session(
@@ -49,6 +52,15 @@ def neighbourhood_session(
     nobody = Resilience(0.0, 0.0, active=False)  # no neighbour may drop out, and nobody has shares of another's keys
     agreed = SessionTerms(encoding, nobody, len(weights), 0, schema)
     return AggregationSession(run, round, nonce, hashlib.sha256(purpose).hexdigest(), agreed)
+
+
+def admit_neighbours(floors: SiteMinimums, roster: SessionRoster) -> None:
+    """Raise AggregationAborted if too few on a list have trained. `floors.server` is the receiver.
+
+    The receiver mixes the sum with its own model, so it counts like a peer that reads a sum of which it is a member.
+    """
+    trained = [advert.peer for advert in roster.adverts if not advert.is_idle]
+    floors.admit_contributors([*trained, floors.server])
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +97,13 @@ class Neighbour(Party):
         members: Collection[str],
         *,
         whole: bool = True,
+        scale: float = 1.0,
     ) -> None:
-        """`members`: the peer ids of the receiver's neighbours in the graph; `whole`: whether all must take part."""
-        super().__init__(session, signer, floors)
+        """`members`: the peer ids of the receiver's neighbours in the graph; `whole`: whether all must take part.
+
+        `scale`: see ListedClient. It is 0 for an idle neighbour.
+        """
+        super().__init__(session, signer, floors, scale)
         self._members = frozenset(members)
         self._whole = whole
 
@@ -99,6 +115,7 @@ class Neighbour(Party):
         if self._whole and listed != self._members:
             raise AggregationAborted("the list lacks some neighbours of the receiver")
         super().join(adverts, threshold)
+        admit_neighbours(self._floors, self.roster)
 
     def masks(self) -> tuple[tuple[SeededMask, ...], Binding]:
         """The masks for our vector, which is encoded with its weight: see `masking`. Deletes the key afterwards."""

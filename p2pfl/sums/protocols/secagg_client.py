@@ -252,17 +252,15 @@ class Client(ListedClient):
             raise AggregationAborted("we have sent our vector, but are reported as lost")
         if not chosen <= self._sharers:
             raise AggregationAborted("a client is reported to have sent a vector, but it has not shared its seeds")
-        if (count := self._floors.counted(chosen)) < self._floors.min_cohort:
-            raise AggregationAborted(f"the sum has {count} vectors, but we ask for {self._floors.min_cohort}")
         self._enough(chosen, "have sent a vector")
         self.roster.check_sum(chosen)
         return chosen
 
     def _enough(self, peers: frozenset[str], what: str) -> None:
+        self._floors.admit_contributors(peers)
         there, threshold = peers.intersection(self.roster.holders(self.me)), self.roster.plan.threshold
         if len(there) < threshold:
             raise AggregationAborted(f"only {len(there)} of our neighbours and us {what}; {threshold} are needed")
-        self._floors.admit_hosts(peers)
 
     def _coefficient(self) -> int:
         return field_element(self._signer.draw(_FIELD_BYTES))

@@ -60,13 +60,12 @@ class Sharer(Splitter):
 
     def _givers(self, dealers: Sequence[int]) -> tuple[str, ...]:
         chosen = self.roster.chosen(dealers)
-        uncounted = len(chosen) - self._floors.counted(chosen)
-        least = max(self.roster.plan.threshold, self._floors.min_cohort + uncounted)
+        least = self.roster.plan.threshold
         if self.me not in chosen or len(chosen) < least:
             raise AggregationAborted(
                 f"{len(chosen)} clients are reported to have shared; {least} are needed, including us"
             )
-        self._floors.admit_hosts(chosen)
+        self._floors.admit_contributors(chosen)
         return tuple(peer for peer in self.others if peer in chosen)
 
     def _add(self, held: Words, share: Words) -> None:

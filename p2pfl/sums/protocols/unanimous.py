@@ -25,8 +25,8 @@ __all__ = ["Collector", "Party"]
 class Party(ListedClient):
     """The side of a node whose vector is part of the sum, in one session."""
 
-    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
-        super().__init__(session, signer, floors)
+    def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums, scale: float = 1.0) -> None:
+        super().__init__(session, signer, floors, scale)
         self._key = bytearray(signer.draw(KEY_BYTES))
         keys = public_of(self._key) + signer.draw(2 * KEY_BYTES)  # one key is enough: the rest is random
         self._advertise(keys)

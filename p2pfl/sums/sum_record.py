@@ -116,7 +116,7 @@ class SumRecord:
             raise self._unusable(error) from error
 
     def _unusable(self, error: Exception) -> JournalError:
-        fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers"
+        fix = "restore it from a copy, or name a folder that you can write with --privacy-ledgers (a script: --folder)"
         return JournalError(f"the record of masked sums {self._path} cannot be used ({error}); {fix}")
 
     @contextmanager

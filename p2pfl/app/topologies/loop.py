@@ -88,7 +88,6 @@ class CourseLoop:
         self._steps: MeasuredSteps | None = None
         self._record = MeanRecord()  # of the script's last round
         self._lost_round: int | None = None  # until it is trained again
-        self._unshifted: SiteModel | None = None  # the true start of a round that is repeated after a lost mean
         self._trained: SiteModel | None = None  # this site's weights in that mean
         self._mixed: MadeMean | None = None  # the last mean of a site in gossip
         self._final: SiteModel | None = None
@@ -103,6 +102,13 @@ class CourseLoop:
     def _end(self) -> int:
         end = self._home.facts.end
         return self._settings.count if end is None else min(end, self._settings.count)
+
+    @property
+    def _start(self) -> SiteModel:
+        """The global model of the present round. After a lost mean, the script has trained on from its own."""
+        if self._training is not None and self.common is self._trained:
+            return self._training.start
+        return self.common
 
     # -- the start ---------------------------------------------------------------------------------------------------
 
@@ -250,8 +256,6 @@ class CourseLoop:
         if unended is not None and unended.rounds < self.common.rounds:
             self.common = unended
             return unended.rounds
-        if unended is not None and unended.rounds == self._lost_round:
-            self.common = self._trained = self._unshifted = unended  # the server's model for that round is shifted
         if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
             return None
         last = self.common.rounds - 1
@@ -295,7 +299,7 @@ class CourseLoop:
         return self._program.turn()
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
-        before = self.common
+        before = self._start
         self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
         sent = await self._send(read, weight)
         self._report.end_half()
@@ -307,11 +311,7 @@ class CourseLoop:
             record = MeanRecord() if is_void or self._program.shortage else await self._fetch_record(sent)
         if after is self._final and self._course.has_server and 0 < record.rounds < after.rounds:
             after = self._final = after._replace(rounds=record.rounds)  # the course has ended by itself
-        if is_lost or self._program.shortage:  # the server shifts the model for a repeat, and that is no mean
-            self.common = self._unshifted = self._unshifted or before
-        else:
-            self.common = after
-            self._unshifted = None
+        self.common = before if self._program.shortage else after
         self._trained = None
         if is_lost and sent.sample is not None and not self._is_corrected:
             own = read()
@@ -344,8 +344,7 @@ class CourseLoop:
         self._seat.floors.admit_weight(weight)
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
-        origin = self._unshifted if self.common is self._trained else None
-        start = (origin or self.common).content
+        start = self._start.content
         steps = self._steps.plain_steps() if self._steps is not None and weight else 0
         self._unhook()
         if weight:
@@ -361,8 +360,7 @@ class CourseLoop:
             await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), start.data)
         if weight and sent.mean_weight:
             write = partial(self._vector.write, is_masked=self._course.is_masked)
-            with nullcontext() if origin is None else self._vector.measured_from(origin.content, asked.weights):
-                await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
+            await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
             sent = sent._replace(sample=await self._checks.sample(addend, start))
         if asked.answer.done():
             return sent
@@ -417,8 +415,7 @@ class CourseLoop:
         if not was_entered:
             return
         self._end_round()
-        if self._unshifted is not None and self.common is self._trained:
-            self.common = self._unshifted
+        self.common = self._start
         rounds = self.common.rounds
         count = self._settings.count
         leaving = None

@@ -50,6 +50,7 @@ __all__ = ["ScriptSeat", "at_home"]
 
 ResultT = TypeVar("ResultT")
 _ENDING_SECONDS = 5.0  # for a course that has just got the final model to save it
+_SUMS = "courses.sums"  # in the script's folder, so that `sessions_per_hour` counts over all its runs
 _MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 
 
@@ -97,6 +98,7 @@ class ScriptSeat:
         self.steering.before_round = self._before_round
         self.steering.on_refusal = self._fail
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=_own_kinds(course))
+        self.policy.sums_file = self.home.path.parent.parent / _SUMS
         self.is_stopping = False
         self._options = options
         self._own_records = ExitStack()

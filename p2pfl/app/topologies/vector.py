@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 
 import numpy as np
 
@@ -21,9 +20,9 @@ from p2pfl.wire.tensor import TensorSpec
 __all__ = ["CourseVector"]
 
 _HALF_BITS = {"f16": 11, "bf16": 8}  # significant ones
-# A masked server may shift its first model (see masked_server.py), and a wire in half precision rounds it.
-_MOST_SHIFT = 0.06
-_MOST_SHIFT_OF_ZERO = 1e-4
+# A wire in half precision rounds the first model: by the spacing of bfloat16, and near 0 by that of float16.
+_MOST_ROUNDING = 2.0**-7
+_MOST_ROUNDING_NEAR_ZERO = 2.0**-24
 _LARGEST_WHOLE = 1 << 24  # float32 holds all integers up to this
 _LARGEST_REAL = 1e29  # beyond it, a number stands for infinity, as in the mask of an attention
 
@@ -49,7 +48,7 @@ class CourseVector:
         """Whether two flat trees differ by no more than the course itself can make them."""
         for (_, one), (_, other) in zip(self._sent(own), self._sent(received), strict=True):
             for chunk in chunks_of(one.size):
-                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _MOST_SHIFT, _MOST_SHIFT_OF_ZERO):
+                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _MOST_ROUNDING, _MOST_ROUNDING_NEAR_ZERO):
                     return False
         return True
 
@@ -98,17 +97,6 @@ class CourseVector:
                 bits = _HALF_BITS[leaf.dtype] if is_masked else None
                 new = add_change(array, loaded.astype(np.float32), new, bits, is_trained=is_trained)
             array[...] = array + scale * (new - array) if is_trained and scale != 1 else new
-
-    @contextmanager
-    def measured_from(self, origin: Vector, weights: Mapping[str, Floats]) -> Iterator[None]:
-        """Let a `write` in the block add the change since `origin`, although the weights are shifted from it."""
-        shifts = {}
-        for leaf, values in self._sent(origin):
-            shifts[leaf.name] = weights[leaf.name] - values
-            weights[leaf.name][...] = values
-        yield
-        for name, shift in shifts.items():
-            weights[name][...] += shift
 
     def _sent(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         for leaf, entries in self._tree.views(content):

@@ -25,7 +25,7 @@ from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, Keys
 from p2pfl.rounds.secure.pledged_update import PledgedUpdate
 from p2pfl.rounds.secure.scores import HiddenScores
-from p2pfl.rounds.secure.session import SecAggContext, SessionInput
+from p2pfl.rounds.secure.session import SecAggContext, SessionInput, script_basis
 from p2pfl.rounds.server.allowed_requests import AllowedRequests
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.steering import steering_of
@@ -63,7 +63,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     """A client that sends the server nothing but its part of a masked sum.
 
     The basis of an update is the model that it was trained from; see sums/masked/pledges.py. So after a sum that was
-    lost while it was being revealed, the server has to send a different model: see `SecureAggregation`.
+    lost while it was being revealed, the server has to send a different model: see `SecureAggregation`. A script
+    has the `script_basis` instead.
     """
 
     client_type: type[ClientT]
@@ -156,13 +157,18 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         params = await self._model(request.round, request.params, peer)
         received = await offload(strategy.down.numel, strategy.down.vector, params)
         model = await self._learner.digest_of_sent(received, params)
-        session = AggregationSession(request.run, request.round, request.session, model, self._secrecy.terms)
+        is_script = steering_of(node) is not None
+        basis = script_basis(request.run, request.round, request.lost_sums, model) if is_script else model
+        session = AggregationSession(request.run, request.round, request.session, basis, self._secrecy.terms)
         is_new = self._pledge is None or self._pledge.client.session != session
-        if is_new and self._pledges.is_used(model):
+        # Before format 9, a script's first sum of a round was recorded by its model too.
+        is_used = self._pledges.is_used(basis) or (not request.lost_sums and self._pledges.is_used(model))
+        if is_new and is_used:
             self._leave()
             return Keys(b"", "")
         self._free_pledge(request.round)
-        update = await self.made_update(node, request.round, params, request.counted, self._salt(session))
+        salt = str(request.lost_sums or "") if is_script else self._salt(session)
+        update = await self.made_update(node, request.round, params, request.counted, salt)
         self._last_request = Train(request.round, params) if self._duties.endless else None
         if not update.num_examples:  # it would take a seat in the sum, and hide nobody
             if not update.abstains:  # if the others are too few, the next request must find a new training
@@ -172,8 +178,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         with self._watched(node, request.round):
             if self._pledge is None or self._pledge.client.session != session:
                 trained, base = await self.outbox.vector(update), strategy.base(received)
-                name = f"{request.round}/{model}/{await _difference_hash(trained, base)}"
-                if await self._must_keep_back(session, name, trained, base):
+                name = f"{request.round}/{basis}/{await _difference_hash(trained, base)}"
+                if await self._must_keep_back(node, session, name, trained, base):
                     return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, UpdateEncoding))
                 if self._has_given_in_other_round(session):
                     return Keys(b"", "")
@@ -199,7 +205,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         is_second = any(not each.startswith(f"{prefix}{session.model}/") for each in of_round)
         return session.model if is_second else ""
 
-    async def _must_keep_back(self, session: AggregationSession, name: str, trained: Tensor, base: Tensor) -> bool:
+    async def _must_keep_back(
+        self, node: Node, session: AggregationSession, name: str, trained: Tensor, base: Tensor
+    ) -> bool:
         """Whether an update was sent before, and must not be sent again. The leader then shifts the model.
 
         Without noise, it may be sent again from the same model, since no sum from that has been revealed. With noise
@@ -209,6 +217,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         given = self._pledges.given
         if isinstance(session.terms.encoding, Distributed):
             return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
+        if steering_of(node) is not None:  # a healthy script can repeat a change, as with the absolute error as loss
+            return False
         suffix = f"/{digest}"
         is_repeated = any(each.endswith(suffix) and each != name for each in given)
         return is_repeated and await offload(len(trained), _has_changes, trained, base)  # zeros have hidden nobody

@@ -11,7 +11,7 @@ import math
 import weakref
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Generic, TypeVar
 
@@ -32,7 +32,7 @@ from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
-from p2pfl.rounds.secure.session import SecAggContext
+from p2pfl.rounds.secure.session import SecAggContext, script_basis
 from p2pfl.rounds.server.aggregation import Aggregation
 from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
@@ -82,6 +82,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     crashes or because too few clients are left to reveal it. Then the next attempt sends a slightly different model,
     about as far from the server's own as an ordinary round moves it, and clients train on other batches. The server
     adds the mean change to its own model. Whoever has seen both sums can compare them, like those of two rounds.
+
+    The sites of a script get the same model again, with the number of lost sums; see `script_basis`.
     """
 
     fewest = FEWEST_MASKED
@@ -119,7 +121,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         if self._clients.sites is not None and request.round != self._round:
             self._round = request.round
             self._patient_retries = 0
-            self._spent_models = 0  # an edge that has given up a round gets a new model, which needs no shift
+            self._spent_models = 0  # an edge that has given up a round begins the next with a new basis
         down = self._secrecy.strategy.down
         self._received = await offload(down.numel, down.vector, request.params)
         try:
@@ -136,7 +138,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
     async def _attempt(self, node: Node, cohort: Cohort, request: Train) -> Collected:
         sent = request
-        if self._spent_models:
+        if self._spent_models and self._clients.sites is None:
             node.emit(ModelShifted(request.round + 1))
             sent = await offload(len(self._received), self._shifted, request.round)
         self._shortage = ""
@@ -264,6 +266,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         down = self._secrecy.strategy.down
         received = await offload(down.numel, down.vector, request.params)
         model = await self._learner.digest_of_sent(received, request.params)
+        if self._clients.sites is not None:
+            model = script_basis(self._secrecy.run, request.round, self._spent_models, model)
         nonce = session_nonce(signer_of(node))
         return AggregationSession(self._secrecy.run, request.round, nonce, model, self._secrecy.terms)
 
@@ -337,14 +341,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
         cohort = self._cohorts[state]  # it may have absent sites, which are not yet in the session
         enlist = Enlist(state.nonce, self._secrecy.run, request.round, self._clients.as_sent(request.params))
-        enough = self._rules.enough(self._clients.total)
-        if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
-            enough = enough * len(cohort) // self._rules.asked(self._clients.total)
-        enough = min(enough, len(cohort))
+        enough = self._quorum_of(cohort)
         if self._clients.sites is None:
             await self._ask(state.node, state.round, self._clients.to_each(state.peers.values(), enlist), take, enough)
         else:
-            await self._enlist_sites(state, cohort, enlist, take, enough)
+            await self._enlist_sites(state, cohort, replace(enlist, lost_sums=self._spent_models), take, enough)
         have_all_repeated = all(seat_of(peer) in self._repeaters for peer in refusals)
         has_repeats = any(keys.is_repeat for keys in joined.values())
         if refusals and (has_repeats or not joined):  # the others' updates may be in that sum too
@@ -362,6 +363,12 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             state.aggregator.threshold = max(needed, default=0)
         fewest = {each: keys.fewest for each, keys in joined.items()}
         state.check_size = partial(self._check_size, weakref.proxy(state), fewest)  # no reference cycle
+
+    def _quorum_of(self, cohort: Cohort) -> int:
+        enough = self._rules.enough(self._clients.total)
+        if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
+            enough = enough * len(cohort) // self._rules.asked(self._clients.total)
+        return min(enough, len(cohort))
 
     def _check_all_sites(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys]) -> None:
         """Raise AggregationAborted if a client needs all sites, and one is missing or does not keep that rule."""

@@ -43,6 +43,8 @@ class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="fin
     params: Tensors
     counted: int | None = None
     """As in Train."""
+    lost_sums: int = 0
+    """In a script's course: the sums of this round that may have been revealed, but have no result."""
 
 
 class EvaluateHidden(Request[SumKey], reveals=Reveals.EVALUATED_MODEL, task="evaluate the model"):

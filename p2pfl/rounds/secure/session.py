@@ -7,6 +7,7 @@ part of the sum and are never sent separately. If the sum has differential priva
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
@@ -42,7 +43,7 @@ from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector, has_short_w
 from p2pfl.sums.vectors import words_schema
 from p2pfl.wire.tensor import Schema
 
-__all__ = ["SecAggContext", "SessionInput", "distributed"]
+__all__ = ["SecAggContext", "SessionInput", "distributed", "script_basis"]
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
@@ -79,6 +80,15 @@ class SessionInput:
         base = None if self.base is None else self.base.numpy()
         loss = math.nan if self.loss is None else self.loss
         return WeightedVector(self.update.numpy(), self.weight, loss, base)
+
+
+def script_basis(run: str, round: int, lost_sums: int, model: str) -> str:
+    """Stands for the hash of the `model` in the session of a script; see sums/masked/pledges.py.
+
+    As among peers, each training of a script enters one sum. So an equal model may come again, in another round or
+    run, and after a lost sum the sites train further, where other clients get a shifted model.
+    """
+    return hashlib.sha256(f"{run} {round} {lost_sums} {model}".encode()).hexdigest()
 
 
 class _BlurSeeds:

@@ -97,6 +97,8 @@ class Outbox:
         if self._owed is None:
             return await train()
         key = f"{round}/{await self._learner.digest_of_sent(received, params)}"
+        if steering is not None and salt:  # a script repeats a round from the same model, and must train for it
+            key += f"/{salt}"
         return await self._owed.update(node, key, train, outlasts_request=is_elected or steering is not None)
 
     async def vector(self, update: Update) -> Tensor:

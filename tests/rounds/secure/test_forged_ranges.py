@@ -1,6 +1,7 @@
 """In a course too, the way in which a client answers does not depend on its update."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,7 +9,7 @@ from p2pfl.errors import AggregationAborted, CourseError
 from p2pfl.node.events import RoundEnded
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.secure.cuts import CutWatch
+from p2pfl.rounds.secure.cuts import admit_update
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.misfits import RangesTooSmall
@@ -66,14 +67,14 @@ async def test_attempts_with_one_update_have_one_blur():
 
 @pytest.mark.smoke
 def test_forged_totals_do_not_tell_near_weights_apart():
-    def answer(weight, total):
+    def answer(weight, cover):
         try:
-            return CutWatch().weight(None, 0, total, weight, STRICT, None)
+            return admit_update(SimpleNamespace(roles=()), STRICT, weight, cover)
         except AggregationAborted as error:
             return str(error)
 
-    assert answer(1540, 1700) and not answer(1540, 1850)
-    assert all(answer(1540, total) == answer(1620, total) for total in range(0, 2000, 10))
+    assert answer(1540, 160) and not answer(1540, 310) and "upgrade" in answer(1540, None)
+    assert all(answer(1540, cover) == answer(1620, cover) for cover in range(0, 2000, 10))
 
 
 @pytest.mark.pairings

@@ -27,7 +27,7 @@ def table(n: int = 3, floors: SiteMinimums | None = None) -> tuple[Collector, li
     ("adverts", "sentence"),
     [
         (lambda good: good[1:], "does not have our own entry"),
-        (lambda good: good[:2], "2 clients are on the list, but this client asks for 3"),
+        (lambda good: good[:2], "only 2 sites .* asks for 3"),
         (
             lambda good: (*good[:2], AdvertisedKeys(good[2].peer, good[2].keys, good[1].signature)),
             "has not signed these keys",

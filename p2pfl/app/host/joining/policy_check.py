@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 
 import orjson
 
@@ -29,6 +30,7 @@ from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
 from p2pfl.rounds.secure.all_sites import AllSites, allowed_nodes
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.sum_record import SumRecord
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["PolicyCheck"]
@@ -56,6 +58,8 @@ class PolicyCheck:
     """See `SiteFacts.own_noise`."""
     own_kinds: frozenset[Reveals] = frozenset()
     """The kinds of messages that a script's own calls add to those of the course."""
+    sums_file: Path | None = None
+    """The record of a script's masked sums, in its own folder; None: the host's, which all its courses share."""
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
         """The rules that a course breaks. Those that only warn count once the seat is known.
@@ -108,7 +112,11 @@ class PolicyCheck:
         """The gate for all sums of a run. `server`: its id. Raises JournalError if the record of sums is unusable."""
         if not terms.sums:
             return self.options.floors
-        floors = replace(self.options.floors, needs_masks=True, record=self.options.ledgers.sums(run, self.node.id))
+        if self.sums_file is None:
+            record = self.options.ledgers.sums(run, self.node.id)
+        else:
+            record = SumRecord(self.sums_file, run, self.node.id)
+        floors = replace(self.options.floors, needs_masks=True, record=record)
         if not floors.needs_all_sites:
             return floors
         if (allowed := self._allowed) is None:

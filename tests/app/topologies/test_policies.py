@@ -1,0 +1,199 @@
+"""Each rule of a policy, in each topology, for an update and for a pooled call. A wiretap decides what has left.
+
+Only the site `GUARDED` has the policy, so no other node keeps a rule for it.
+"""
+
+import asyncio
+import dataclasses
+from collections import defaultdict
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.errors import P2pflError
+from p2pfl.group.places.simulated import simulated_host
+from p2pfl.link.memory.link import MemoryLink
+from p2pfl.sums.masked.messages import Masked, Seeds
+from p2pfl.wire.codec import decode, unpack
+
+pytestmark = pytest.mark.slow
+GUARDED = 1
+PATIENCE_SECONDS = 40  # a refused sum is tried several times by then
+TOPOLOGIES = {
+    "peers": {"nodes": 5},
+    "star": {"nodes": 5, "topology.family": "star"},
+    "hierarchy": {"nodes": 10, "topology.family": "hierarchy"},
+    "gossip": {"nodes": 5, "topology.family": "full"},
+}
+KINDS = ("update", "pooled")
+SECURE = {"require": "secure-sum"}
+
+
+class Case(NamedTuple):
+    """The weights are those of the first sites. All further ones have the last of them."""
+
+    policy: dict
+    weights: tuple = (100,)
+    is_masked: bool = True
+    is_weighed: bool = True
+    """If not, gossip has no pooled call for the weights, so only the sums of its neighbourhoods judge them."""
+
+
+BREACHES = {
+    "secure-sum without masks": Case(SECURE, is_masked=False),
+    "secure-sum among weights of 0": Case(SECURE, (100, 100, 0)),
+    "unequal_sums with a giant": Case(SECURE, (100, 10_000, 100)),
+    "unequal_sums among tiny weights": Case(SECURE, (100, 100, 1e-6)),
+    "min_cohort": Case({"min_cohort": 11}),
+    "min_cohort among weights of 0": Case({"min_cohort": 4}, (100, 100, 100, 0), is_weighed=False),
+    "min_threshold": Case({"min_threshold": 0.99}),
+    "min_rows": Case({"min_rows": 10}, (5,)),
+    "all-sites": Case({"require": "all-sites"}, (100, 100, 100, 100, 0)),
+    "noise": Case({"require": "noise"}),
+    "epsilon_max": Case({"epsilon_max": 8.0}),
+    "example_epsilon_max": Case({"example_epsilon_max": 8.0}),
+    "columns": Case({"columns": ("age",)}),
+    "person": Case({"person": "id"}),
+}
+KEPT = {
+    "no policy, no masks": Case({}, is_masked=False),
+    "secure-sum": Case({**SECURE, "min_rows": 10, "min_cohort": 4}, (100, 400, 50, 100)),
+    "unequal_sums": Case({**SECURE, "unequal_sums": True}, (100, 10_000, 100)),
+}
+
+
+def value_of(index):
+    """Each site has entries of its own, so a mean shows exactly who is in it."""
+    value = np.zeros((10, 8), np.float32)
+    value[index] = np.random.default_rng(index).uniform(1, 2, 8)
+    return value
+
+
+class Tap:
+    """Reads all packets, and finds the sums whose masks come off."""
+
+    def __init__(self, monkeypatch, *, taps_neighbourhoods):
+        self.has_plain_value = False
+        self.unmasked = defaultdict(set)  # by session, or by the receiver of a neighbourhood: the ids in that sum
+        self.guarded_id = None
+        self.ids_with_weight = set()
+        self.guarded_is_in_a_result = False
+        self._taps_neighbourhoods = taps_neighbourhoods
+        send = MemoryLink.send
+
+        def tapped(link, packet):
+            self._read(link, packet)
+            send(link, packet)
+
+        monkeypatch.setattr(MemoryLink, "send", tapped)
+
+    def _read(self, link, packet):
+        secret = value_of(GUARDED)[GUARDED].tobytes()
+        self.has_plain_value |= any(secret in bytes(each) for each in packet.buffers)
+        content = unpack(packet)[2]
+        tag = getattr(content, "tag", None)
+        if self._taps_neighbourhoods and tag == Masked.tag:
+            self.unmasked[link.remote].add(link.local)
+        elif not self._taps_neighbourhoods and tag == Seeds.tag:
+            seeds = decode(Seeds, content)
+            self.unmasked[seeds.session].update(seeds.own)
+
+    @property
+    def sums_with_guarded(self):
+        return [ids for ids in self.unmasked.values() if self.guarded_id in ids]
+
+    @property
+    def has_left(self):
+        return self.has_plain_value or bool(self.sums_with_guarded)
+
+
+def tapped(topology, kind, case, monkeypatch, times=1):
+    """Give each site's value so many times, and return the tap."""
+    tap = Tap(monkeypatch, taps_neighbourhoods=(topology, kind) == ("gossip", "update"))
+
+    async def give(group):
+        index = group.index
+        weight = case.weights[min(index, len(case.weights) - 1)]
+        if weight:
+            tap.ids_with_weight.add(group.node.id)
+        if kind == "pooled":
+            for _ in range(times):
+                yield await group.average(value_of(index), weight)
+            raise TimeoutError  # a course would go on to need a loop
+        async for round in group.rounds(np.zeros((10, 8), np.float32), times):
+            round.state = round.state + value_of(index)
+            await round.average(weight)
+            yield round.state
+
+    async def site():
+        is_guarded = simulated_host().plan.index == GUARDED
+        policy = p2pfl.Policy(**case.policy) if is_guarded else None
+        with suppress(P2pflError, TimeoutError):
+            async with asyncio.timeout(PATIENCE_SECONDS), p2pfl.Group(policy=policy, masked=case.is_masked) as group:
+                if is_guarded:
+                    tap.guarded_id = group.node.id
+                async for result in give(group):
+                    tap.guarded_is_in_a_result |= not is_guarded and result[GUARDED].min() > 1e-3
+
+    settings = {"train_seconds": 1, **TOPOLOGIES[topology]}
+    if topology == "gossip" and not case.is_weighed:
+        settings["course.weights"] = "equal"
+    p2pfl.simulate(site, settings=settings)
+    return tap
+
+
+@pytest.mark.costly(
+    but=[f"{each}-{kind}-unequal_sums among tiny weights" for each in ("star", "gossip") for kind in KINDS]
+)
+@pytest.mark.parametrize("rule", BREACHES)
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_no_value_leaves_against_a_rule(topology, kind, rule, monkeypatch):
+    tap = tapped(topology, kind, BREACHES[rule], monkeypatch)
+    assert not tap.has_left and not tap.guarded_is_in_a_result
+
+
+@pytest.mark.pairings
+@pytest.mark.costly
+@pytest.mark.parametrize("rule", ["min_cohort among weights of 0", "unequal_sums among tiny weights", "min_rows"])
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_the_same_value_leaves_without_the_rule(topology, kind, rule, monkeypatch):
+    assert tapped(topology, kind, BREACHES[rule]._replace(policy={}), monkeypatch).has_left
+
+
+@pytest.mark.costly(but=["gossip-update"])
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monkeypatch):
+    tap = tapped(topology, kind, Case({}, (100, 100, 0), is_weighed=False), monkeypatch)
+    assert all(len(ids & tap.ids_with_weight) > 1 for ids in tap.sums_with_guarded)
+    assert bool(tap.sums_with_guarded) == ((topology, kind) == ("gossip", "update"))  # for those that have not trained
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypatch):
+    tap = tapped(topology, kind, Case({"sessions_per_hour": 2}, is_weighed=False), monkeypatch, times=3)
+    assert len(tap.sums_with_guarded) == 2
+
+
+def test_the_table_has_each_rule_that_forbids_something():
+    only_allow = {"single_rows", "values", "code", "seeds", "unequal_sums", "site_statistics", "epsilon_delta"}
+    in_table = {name for case in BREACHES.values() for name in case.policy} | {"sessions_per_hour"}
+    assert {rule.name for rule in dataclasses.fields(p2pfl.Policy)} == in_table | only_allow
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("rule", KEPT)
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", TOPOLOGIES)
+def test_a_value_leaves_if_the_rules_are_kept(topology, kind, rule, monkeypatch):
+    case = KEPT[rule]
+    tap = tapped(topology, kind, case, monkeypatch)
+    assert tap.has_left and tap.guarded_is_in_a_result
+    assert tap.has_plain_value != case.is_masked

@@ -60,8 +60,7 @@ class Policy:
     unless train.function names the same code."""
     unequal_sums: bool = field(default=False, metadata={"example": True})
     """Accept a masked sum whose members the course makes train differently, or in which this site has nine tenths
-    of the weight. Among peers, the heaviest other member does not count. Such a sum can be nearly the update of one
-    site."""
+    of the weight. The heaviest other member does not count. Such a sum can be nearly the update of one site."""
     site_statistics: bool = field(default=False, metadata={"example": True})
     """Accept `statistics` with course.sites, and regressions with course.site_intercepts or course.by_site. They show
     this site's own counts, means or estimates."""

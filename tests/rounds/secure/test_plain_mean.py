@@ -10,8 +10,9 @@ import p2pfl
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.node.events import RoundEnded
+from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.secure.cuts import SumDominated
 from p2pfl.rounds.secure.masked_client import SecretTrainer
@@ -209,3 +210,15 @@ def test_noise_is_refused_for_variances_among_bare_arrays(name):
     first = FirstModel((("weight", (2,), (1,)), (name, (2,), (1,))), 2, "", torch.ones(4).numpy())
     with pytest.raises(ConfigError, match="running statistics"):
         check_model(BareModel.like(first, "float32"), "ldp")
+
+
+@pytest.mark.parametrize("privacy", ["secagg", "threshold"])
+def test_a_client_without_examples_is_not_in_the_sum(privacy, monkeypatch):
+    async def fit(learner, *arguments, real=Learner.fit, **options):
+        result = await real(learner, *arguments, **options)
+        return replace(result, num_examples=0) if learner.seat == 2 else result
+
+    monkeypatch.setattr(Learner, "fit", fit)
+    played = replace(fedavg(privacy=privacy), events=[]).play()
+    assert [ended.participants for ended in played.told(RoundEnded)] == [5, 5]
+    assert not played.told(UpdateMissing)

@@ -64,6 +64,16 @@ async def test_a_policy_file_binds_and_its_min_rows_is_a_warning(name, tmp_path,
     assert hosts.troubles == [RowsUncounted(10)] * 4
 
 
+async def test_a_weight_stands_for_the_rows():
+    async def pool(group, number):
+        assert await group.average(2.5, weight=10) == 2.5
+        return await group.average(1.0, weight=9)
+
+    hosts = Hosts(3, policy=Policy(min_rows=10))
+    assert [each.rules for each in await hosts.run(pool)] == [("min_rows",)] * 3
+    assert not hosts.troubles
+
+
 @pytest.mark.parametrize("policy", ["missing.toml", {"min_cohort": 5}])
 async def test_a_policy_that_cannot_be_read_is_refused(policy):
     (refused,) = await Hosts(1, masked=False, policy=policy).run(add_one)

@@ -21,7 +21,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Admit", "Admitted", "Admitter"]
 
-_PROTOCOL = 4  # of groups; 0.7.0 has 3
+_PROTOCOL = 5  # of groups; 0.8.0 has 4
 _SETTINGS = {
     "the protocol of groups (upgrade p2pfl where it is unset)": "2",
     "protocol 3 (upgrade p2pfl where it is unset)": "set",

@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 __all__ = [
-    "cell", "decode_text", "joined", "json_line", "log_line", "name_cell", "name_key", "one_line", "plain", "printable",
-    "some", "toml_value", "with_pronoun",
+    "cell", "decode_text", "joined", "json_line", "log_line", "log_note", "name_cell", "name_key", "one_line", "plain",
+    "printable", "some", "toml_value", "with_pronoun",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -86,6 +86,17 @@ def log_line(log: logging.Logger, level: int, sentence: object, **extra: object)
     is_bare = any(type(each) is logging.Formatter and "levelname" not in (each._fmt or "") for each in formats)
     line = sentence if is_bare or not handlers else str(sentence).replace("WARNING: ", "", 1)
     log.log(level, "%s", line, extra=extra, stacklevel=2)
+
+
+def log_note(log: logging.Logger, sentence: object) -> None:
+    """Log a line with the level INFO wherever a warning would be seen. Python would hide it by default."""
+    if not log.isEnabledFor(logging.WARNING):
+        return
+    record = log.makeRecord(log.name, logging.INFO, __file__, 0, "%s", (sentence,), None)
+    if log.hasHandlers():
+        log.handle(record)
+    elif logging.lastResort is not None and log.filter(record):
+        logging.lastResort.handle(record)
 
 
 def with_pronoun(name: str, reason: str) -> str:

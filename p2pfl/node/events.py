@@ -29,9 +29,9 @@ from p2pfl.text import log_line, plain, with_pronoun
 
 __all__ = [
     "AggregationFailed", "BudgetSpent", "Bystander", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream",
-    "HandlerFailed", "Listening", "MessageIgnored", "Observer", "Observers", "PeerJoined", "PeerLost", "PeerMisbehaved",
-    "PeerNamed", "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded", "RoundStarted",
-    "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting",
+    "HandlerFailed", "Listening", "MessageIgnored", "Note", "Observer", "Observers", "PeerJoined", "PeerLost",
+    "PeerMisbehaved", "PeerNamed", "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded",
+    "RoundStarted", "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
@@ -58,6 +58,16 @@ class Trouble(Event):
     """An event that needs attention. The node continues."""
 
     level = logging.WARNING
+
+
+@dataclass(frozen=True, slots=True)
+class Note(Event):
+    """Something that the user should know, although nothing is wrong. It is shown wherever a warning would be."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"note: {self.sentence}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.node.events import Note
 from tests.node.kit import Log
 
 Program = Callable[[Group, int], Awaitable[Any]]
@@ -112,9 +113,9 @@ class Hosts:
         return [event for _, event in self.events if isinstance(event, kind)]
 
     @property
-    def troubles(self) -> list[Trouble]:
-        """All but those of dialling a host that is down."""
-        return [event for event in self.told(Trouble) if not isinstance(event, PeerUnreached)]
+    def troubles(self) -> list[Trouble | Note]:
+        """All but those of dialling a host that is down, and the notes."""
+        return [event for event in self.told(Trouble | Note) if not isinstance(event, PeerUnreached)]
 
     @property
     def leader(self) -> int:

@@ -13,9 +13,10 @@ from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.group.status.notices import LaterLoopBegun, RunFinished
+from p2pfl.group.status.notices import LaterLoopBegun
 from p2pfl.modules.checksums import FrozenChecksums
 from p2pfl.modules.meanings import meanings_of
+from p2pfl.node.events import Note
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
@@ -121,7 +122,7 @@ async def test_a_restart_passes_finished_loops_and_warns_if_it_lengthens_one(tmp
     hosts = Hosts(1, tmp_path, masked=False)
     assert await hosts.run(script(1, 1)) == [2]
     assert await hosts.run(script(1, 2)) == [3] and hosts.troubles == []
-    assert await hosts.run(script(1, 2)) == [3] and str(*hosts.told(RunFinished)).startswith("WARNING: loop 2 of")
+    assert await hosts.run(script(1, 2)) == [3] and str(*hosts.told(Note)).startswith("note: loop 2 of")
     assert await hosts.run(script(2, 2)) == [3] and hosts.told(LaterLoopBegun) == [LaterLoopBegun(1)]
 
 

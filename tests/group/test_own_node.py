@@ -55,11 +55,11 @@ def warnings(caplog):
 
 
 async def warned(caplog, words, *members):
-    """Let members try to enter, until all these words have been in warnings."""
+    """Let members try to enter, until all these words have been in warnings or notes."""
     tasks = [asyncio.create_task(add_one(**options)) for options in members]
     try:
         async with asyncio.timeout(20):
-            while not all(any(each in line for line in warnings(caplog)) for each in words):  # noqa: ASYNC110
+            while not all(any(each in line for line in caplog.messages) for each in words):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
     finally:
         for task in tasks:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,7 @@ from p2pfl import Group, MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreach
 from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.status.notices import ModelShared
-from p2pfl.node.events import UpdateMissing
+from p2pfl.node.events import Note, UpdateMissing
 from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
@@ -46,6 +47,22 @@ async def test_a_long_wait_is_told_ever_less_often_and_its_cause_once(is_member,
         await push(log, wrong_key, PeerUnreached("unlisted", "wrong key", 1.0), Waiting("north", seconds))
     first, *later = (f"waiting for north ({seconds} s)" for seconds in times)
     assert caplog.messages == [first, str(wrong_key), *later]
+
+
+async def test_a_wait_is_a_note_until_it_is_very_long_or_a_peer_is_lost(caplog):
+    log = log_of(is_member=False)
+    await push(log, REFUSED, Waiting("north", 300))
+    await push(log, Waiting("north", 600))
+    await push(log, PeerLost("id", "silent"), Waiting("south", 10))
+    assert [each.levelname for each in caplog.records] == ["INFO", "WARNING", "WARNING"]
+
+
+@pytest.mark.parametrize(("level", "shown"), [(logging.WARNING, "note: hello\n"), (logging.ERROR, "")])
+async def test_a_note_is_shown_wherever_a_warning_would_be(level, shown, monkeypatch, caplog, capsys):
+    caplog.set_level(level, quiet_log.log.name)
+    monkeypatch.setattr(quiet_log.log, "propagate", False)  # as without any setup of logging
+    await push(log_of(is_member=True), Note("hello"))
+    assert capsys.readouterr().err == shown
 
 
 async def test_a_cause_from_before_a_link_is_not_told(caplog):

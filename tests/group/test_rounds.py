@@ -31,6 +31,7 @@ from p2pfl.group.status.notices import (
     RunJoined,
     WeightsDiscarded,
 )
+from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.disclosures import SumDiscloses
@@ -483,7 +484,8 @@ async def test_a_finished_run_loads_its_model_and_a_larger_count_continues_it(st
     assert await hosts.run(Counting(count, stop)) == [2] * 3
     assert await hosts.run(again := Counting(count, stop)) == [2] * 3
     assert await hosts.start(1, again) == 2
-    assert again.log == [] and kinds(hosts) == [RunFinished] * 4 and f"count above {count}" in str(hosts.troubles[0])
+    assert again.log == [] and kinds(hosts) == [RunFinished if stop else Note] * 4
+    assert f"count above {count}" in str(hosts.troubles[0])
     assert await hosts.run(Counting(4)) == [4] * 3
 
 

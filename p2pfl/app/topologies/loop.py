@@ -468,4 +468,5 @@ class CourseLoop:
             return
         model = "its model is loaded" if is_in_place else "its model is in `rounds.state`, not in your pytree"
         cure = "; pass another name in run= to begin a new run" * self._home.facts.has_left
-        self._program.warn(f"the run has finished after {self._end} rounds, so the loop is skipped and {model}{cure}")
+        tell = self._program.note if is_in_place else self._program.warn
+        tell(f"the run has finished after {self._end} rounds, so the loop is skipped and {model}{cure}")

@@ -44,6 +44,7 @@ from p2pfl.group.calls.step_messages import CallVerdict, Shortage
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
 from p2pfl.group.loop.recorder import NumberNames
+from p2pfl.node.events import Note
 from p2pfl.node.peer import Peer
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.minimums import NEARLY_ALL
@@ -97,6 +98,9 @@ class CourseProgram:
 
     def warn(self, sentence: str) -> None:
         self._node.emit(ScriptWarning(sentence))
+
+    def note(self, sentence: str) -> None:
+        self._node.emit(Note(sentence))
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -300,7 +304,7 @@ class CourseProgram:
     def _tell_of_own_models(self) -> None:
         if not (self.seat.course.has_server or self._has_told_of_own_models):
             self._has_told_of_own_models = True
-            self.warn(
+            self.note(
                 "in gossip, a number that is pooled within a round describes the sites' own models, and the agreed "
                 "model can score far worse; to score that one, evaluate and pool after the loop"
             )

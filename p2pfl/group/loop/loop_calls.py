@@ -374,7 +374,7 @@ class LoopCalls:
         if self.common.rounds and self._history.shortage is None and not self._has_later_loop:
             run = str(self._member.site.run)
             run = run if self._number == 1 else f"loop {self._number} of {run}"
-            self.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place))
+            self.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place).as_told())
 
 
 def _fragment_of(call: GroupCall) -> int | None:

@@ -11,6 +11,7 @@ from p2pfl.group.status.notices import ModelShared
 from p2pfl.node.events import (
     Event,
     HandlerFailed,
+    Note,
     Observer,
     PeerJoined,
     PeerLost,
@@ -23,15 +24,16 @@ from p2pfl.node.naming import called, without_ids
 from p2pfl.node.node import Node
 from p2pfl.node.outages import Outages
 from p2pfl.node.waiting import Patience
-from p2pfl.text import log_line
+from p2pfl.text import log_line, log_note
 
 __all__ = ["QuietLog"]
 
 log = logging.getLogger("p2pfl.events")
-_JOINING_SECONDS = 9.5  # after which a wait is a warning; the node reports every five seconds
+_JOINING_SECONDS = 9.5  # after which a wait is told; the node reports every five seconds
 _STEP_SECONDS = 59.5  # the same for a member, which waits for the slowest one in every step
 _UNUSUAL_SECONDS = 9.5  # a wait is unusual if it is so much longer than twice the longest recent one
 _RECENT_WAITS = 20  # a wait is forgotten after so many times its length
+_STUCK_SECONDS = 599.5  # hosts start and train at different speeds, so a shorter wait for a live one is no warning
 _MAX_REFUSALS = 100
 
 
@@ -39,8 +41,9 @@ class QuietLog(Observer):
     """Hosts start, die and return at any time, so a failed dial is a warning only once a wait has become long.
 
     Python prints warnings even if a program has not set up logging. If they go to a terminal, somebody is watching:
-    then a wait for a missing host is a warning at once, and so are an unusually long wait, the loss of a peer and its
-    return. A terminal also gets the line that says what a loop shares. All other events keep their levels.
+    then a wait for a missing host is told at once, and so are an unusually long wait, the loss of a peer and its
+    return. A wait is only a note, unless a peer is lost or silent, or it has lasted ten minutes. A terminal also gets
+    the line that says what a loop shares. All other events keep their levels.
     """
 
     def __init__(
@@ -56,7 +59,7 @@ class QuietLog(Observer):
         self._is_expected: Callable[[str], bool] = lambda address: address in listed and not is_vacant(address)
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._patience = Patience()
-        self._warning_patience = Patience()
+        self._told_patience = Patience()
         self._outages = Outages(node, self._is_expected)
         self._waits: list[Waiting] = []  # those of one report, which share a line
         self._wait_seconds = 0.0  # the length of the present wait, as it was last reported
@@ -93,7 +96,9 @@ class QuietLog(Observer):
                 self._log(logging.DEBUG, event)
 
     def _log(self, level: int, event: Event) -> None:
-        if log.isEnabledFor(level):
+        if isinstance(event, Note):
+            log_note(log, event)
+        elif log.isEnabledFor(level):
             log_line(log, level, without_ids(event, self._node.members))
         elif isinstance(event, ModelShared) and self._is_terminal and not log.hasHandlers():
             sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
@@ -152,10 +157,14 @@ class QuietLog(Observer):
         longest = waits[-1]  # it sets the pace of the lines, since the others come and go
         wait = Waiting(", and for ".join(dict.fromkeys(wait.what for wait in waits)), longest.seconds)
         self._time_wait(longest.seconds)
-        if not self._is_warning(longest.seconds):
+        if not self._is_worth_a_line(longest.seconds):
             self._log(logging.INFO if self._patience.tells(longest) else logging.DEBUG, wait)
-        elif self._warning_patience.tells(longest):
-            log.warning("%s", self._outages.line(wait))
+        elif self._told_patience.tells(longest):
+            line = self._outages.line(wait)
+            if wait.seconds >= _STUCK_SECONDS or self._lacks_a_peer(wait.seconds):
+                log.warning("%s", line)
+            else:
+                log_note(log, line)
             self._tell_causes()
 
     def _time_wait(self, seconds: float) -> None:
@@ -170,13 +179,17 @@ class QuietLog(Observer):
         self._wait_seconds = seconds
         self._reported_at = now
 
-    def _is_warning(self, seconds: float) -> bool:
+    def _is_worth_a_line(self, seconds: float) -> bool:
         if not self._is_member():
             return self._is_terminal or seconds >= _JOINING_SECONDS
         if seconds < _STEP_SECONDS and not self._is_terminal:
             return False
         if seconds >= 2 * self._usual_seconds + _UNUSUAL_SECONDS:  # a member that is always slower is named once
             return True
+        return self._lacks_a_peer(seconds)
+
+    def _lacks_a_peer(self, seconds: float) -> bool:
+        """Whether a peer is silent, or was lost during a wait of this length or shortly before."""
         return bool(self._outages.silent()) or self._outages.has_lost_peer(seconds + _STEP_SECONDS)
 
     def _tell_causes(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.host.status.words import size
 from p2pfl.modules.buffers import KEEP_LOCAL
-from p2pfl.node.events import Event, Trouble
+from p2pfl.node.events import Event, Note, Trouble
 
 __all__ = [
     "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "LaterLoopBegun",
@@ -45,6 +45,12 @@ class RunFinished(Trouble):
     count: int
     is_in_place: bool
     """Whether the user's model could be loaded in place."""
+
+    def as_told(self) -> Event:
+        """This warning, or a note if the script has what it asks for: all its rounds, and their model."""
+        if self.is_in_place and self.rounds >= self.count:
+            return Note(str(self).removeprefix("WARNING: "))
+        return self
 
     def __str__(self) -> str:
         model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your pytree"

@@ -11,6 +11,9 @@ from torch import nn
 
 import p2pfl
 from p2pfl.app.host.joining.given_buffers import with_checked_buffers
+from p2pfl.app.terminal.console import LoggedDisplay
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.own_module import OwnModule
 from tests.app.client.sites import files
 from tests.end_to_end.process import free_port
@@ -67,6 +70,15 @@ def test_such_a_policy_allows_pretrained_statistics_and_sends_no_integers():
     policy = SimpleNamespace(options=p2pfl.Policy(require="secure-sum"), display=SimpleNamespace(line=[].append))
     first = with_checked_buffers(OwnModule(model).first(), policy)
     assert [each.name for each in first.state if each.values] == ["num_batches_tracked"]
+
+
+@pytest.mark.parametrize(("name", "level"), [("bn.num_batches_tracked", "INFO"), ("scale", "WARNING")])
+def test_a_script_only_notes_the_buffers_of_a_pretrained_model(name, level, caplog):
+    layout = ArrayLayout.of({"weight": (1,), name: (1,)})
+    first = FirstModel(layout.entries, 1, "", np.array([1, 5000], np.float32))
+    rules = p2pfl.Policy(require="secure-sum" if level == "INFO" else None)
+    with_checked_buffers(first, SimpleNamespace(options=rules, display=LoggedDisplay()))
+    assert [each.levelname for each in caplog.records] == [level] and name in caplog.text
 
 
 @pytest.mark.parametrize(("algorithm", "warnings"), [("fedavg", 0), ("fedavgm", 2)])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
 
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -11,11 +12,12 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.state_entries import StateEntry
 from p2pfl.modules.buffers import KEEP_LOCAL, is_blank
-from p2pfl.text import joined
+from p2pfl.text import joined, log_note
 
 __all__ = ["with_checked_buffers"]
 
-_PRETRAINED = ("running_mean", "running_var")  # only a training fills these, so they are as public as the weights
+# Only a training fills these, so they are as public as the weights.
+_PRETRAINED = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
@@ -34,12 +36,21 @@ def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
         state = (replace(each, values="") if _may_hold_data(each) else each for each in first.state)
         first = replace(first, state=tuple(state))
     if names := [*filled, *(each.name for each in first.state if _may_hold_data(each))]:
-        kind = "WARNING" if isinstance(policy.display, LoggedDisplay) else "note"  # a log hides its notes by default
-        policy.display.line(
-            f"{kind}: the course begins with this site's values of {joined(names)}, without a mask; if such a buffer "
-            f"comes from your data, {KEEP_LOCAL}"
-        )
+        _tell_of_buffers(names, policy)
     return first
+
+
+def _tell_of_buffers(names: list[str], policy: PolicyCheck) -> None:
+    sentence = (
+        f"the course begins with this site's values of {joined(names)}, without a mask; if such a buffer comes from "
+        f"your data, {KEEP_LOCAL}"
+    )
+    if not isinstance(policy.display, LoggedDisplay):
+        policy.display.line(f"note: {sentence}")
+    elif all(name.endswith(_PRETRAINED) for name in names):
+        log_note(logging.getLogger("p2pfl.events"), f"note: {sentence}")
+    else:
+        policy.display.line(f"WARNING: {sentence}")
 
 
 def _may_hold_data(entry: StateEntry) -> bool:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from p2pfl.app.runs.rehearsals import SimulatedSite
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
 from p2pfl.host.launched import coordinator_name, site_name
-from p2pfl.text import log_line
+from p2pfl.text import log_line, log_note
 
 __all__ = ["CourseRun", "GroupRecord", "SiteRecord", "node_name"]
 
@@ -189,7 +189,11 @@ class GroupRecord:
     def note_warning(self, site: SiteRecord, level: int, text: str) -> None:
         if not self.is_baseline and self.is_news(text, asyncio.get_running_loop().time()):
             label = site.index if site.index >= 0 else site.name
-            log_line(logging.getLogger("p2pfl.events"), level, f"[{label}] {text}")
+            log = logging.getLogger("p2pfl.events")
+            if level == logging.INFO:
+                log_note(log, f"[{label}] {text}")
+            else:
+                log_line(log, level, f"[{label}] {text}")
 
     def is_news(self, warning: str, now: float) -> bool:
         """False if another member has just given a warning in the same words."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,7 +15,7 @@ from p2pfl.sums.thresholds import Resilience
 
 __all__ = [
     "ADDITIVE", "CONSISTENT", "FIXED_BOUNDS", "HOOD", "MASKED", "NARROWING", "PRIVACY", "SECAGG", "THRESHOLD",
-    "HoodSpec", "SecAggSpec", "absence_notes", "plain_notes", "server_notes", "stranger_notes",
+    "HoodSpec", "SecAggSpec", "absence_notes", "plain_notes", "server_notes",
 ]  # fmt: skip
 
 MASKED = "masked"  # the exact sums of a method on tables
@@ -118,20 +118,6 @@ def server_notes(settings: Any) -> list[str]:
     who = "the course has no server, so every peer" if course.is_elected else "course.server_trains is true, so the hub"
     return [
         f"{who} can subtract its own update from each masked sum; among only three, it knows the sum of the other two"
-    ]
-
-
-def stranger_notes(settings: Any, policies: Collection[str]) -> list[str]:
-    """A warning for a client that would join any nodes that the server names.
-
-    `policies`: the client's trust policies. With an elected leader, a client checks the members by its own links.
-    """
-    course = CommonSettings(settings)
-    if course.privacy not in (*PRIVACY[1:], MASKED) or course.is_elected or "allow_list" in policies:
-        return []
-    return [
-        "course.privacy hides this node's update among those of the other clients, but without an allow list the "
-        "server could invent all of them; name the nodes with --allow or --allow-file"
     ]
 
 

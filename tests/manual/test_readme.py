@@ -1,4 +1,4 @@
-"""The uses of the README work as they stand there, on real processes.
+"""The uses of the README work as they stand there, on real processes, and print no warning.
 
 Most are forks of a Python that has loaded only third-party libraries. The first simulation starts a new Python.
 """
@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
     "way",
     [
         ways_in.comparison,
+        ways_in.peers,
         ways_in.ring,
         ways_in.star,
         ways_in.script,

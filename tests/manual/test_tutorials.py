@@ -19,6 +19,7 @@ from tests.end_to_end.process import free_port
 from tests.examples.forks import GROUP
 from tests.group.members import all_of
 from tests.manual.test_docs import ROOT, blocks
+from tests.manual.ways_in import Terminal, commands
 
 pytestmark = pytest.mark.slow
 MODEL, MESSAGES, SIMULATE = (f"docs/tutorials/{name}.md" for name in ("model", "messages", "simulate"))
@@ -76,6 +77,15 @@ def test_peers_end_with_one_model_unless_they_keep_their_buffers(only_trainable,
     assert main(["simulate", *command_lines(MODEL, "p2pfl simulate")[0]]) == 0
     found = re.findall(r"model hash (\w+)", capsys.readouterr().out)
     assert (len(found), len(set(found))) == (4, hashes)
+
+
+@pytest.mark.costly
+@pytest.mark.sockets
+@pytest.mark.preloaded
+@pytest.mark.parametrize("line", commands((ROOT / MODEL).read_text("utf-8").partition("## Try it")[2])[:4])
+def test_a_trial_of_the_program_prints_no_warning(line: str, tmp_path: Path) -> None:
+    Path("train.py").write_text(blocks(MODEL, "python")[0].replace("ROUNDS = 100", "ROUNDS = 8"))
+    assert Terminal(tmp_path).type(line).count("model hash") == 4
 
 
 @pytest.mark.sockets

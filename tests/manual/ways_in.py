@@ -39,6 +39,11 @@ def block(text: str, language: str) -> str:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)[0]
 
 
+def assert_no_warning(printed: str) -> None:
+    """A healthy run prints none. That of a lost link has no mark."""
+    assert not re.search(r"WARNING|Warning| is gone: ", printed), printed
+
+
 class Terminal:
     """A folder, in which commands run with data of their own."""
 
@@ -49,9 +54,17 @@ class Terminal:
         self._environment = {**os.environ, "PATH": path, "PYTHONPATH": "", "XDG_DATA_HOME": str(folder / "share")}
 
     def type(self, line: str, *, by_name: bool = False) -> str:
-        """The output of a command that has ended well. `by_name`: the system finds and starts it, so it is no fork."""
+        """The output of a command that has ended well, without a warning.
+
+        `by_name`: the system finds and starts it, so it is no fork.
+        """
         words = shlex.split(line) if by_name else self._with_python(line)
-        return subprocess.check_output(words, cwd=self.folder, env=self._environment, text=True, timeout=SECONDS)
+        done = subprocess.run(
+            words, cwd=self.folder, env=self._environment, capture_output=True, text=True, timeout=SECONDS, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert_no_warning(done.stdout + done.stderr)
+        return done.stdout
 
     def _with_python(self, line: str) -> list[str]:
         """A command as this Python with its arguments. The mark `preloaded` forks only such commands."""
@@ -73,6 +86,7 @@ class Terminal:
         finally:
             self._process.kill()
             self._process.wait()
+        assert_no_warning(self._shown())
 
     def until(self, find: Callable[[], object]) -> None:
         """Wait for a condition, while the command that was started runs."""
@@ -126,25 +140,42 @@ def comparison(home: Path) -> None:
 
 
 def four_sites(home: Path, site: str, *servers: str) -> None:
-    """Run the script on hosts, until all have one model and can export it."""
+    """Run the script on hosts, until all have one model and can export it. A second start gives that model again."""
     Terminal(home).type(commands(section(SCRIPT))[4], by_name=True)
     lines = [f"{site} -- --rounds 2"] * 4 + [*servers]
     terminals = [Terminal(home / str(number)) for number in range(len(lines))]
-    with ExitStack() as started:
-        for terminal in terminals:
-            shutil.copy(home / "network.key", terminal.folder)
-            (terminal.folder / "job.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
-        for terminal in terminals[:4]:
-            shutil.copy(ROOT / "examples/train.py", terminal.folder)
-        processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
-        for server in terminals[4:]:
-            server.see("round")  # or the sites would wait for one that has failed
-        ends = {terminal.see(r"model \w{16}  test accuracy \S+\n") for terminal in terminals[:4]}
-        assert all(process.wait(SECONDS) == 0 for process in processes)
+    for terminal in terminals:
+        shutil.copy(home / "network.key", terminal.folder)
+        (terminal.folder / "job.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
+    for terminal in terminals[:4]:
+        shutil.copy(ROOT / "examples/train.py", terminal.folder)
+    if servers:
+        exchange_ids(terminals[:4], terminals[4])
+    ends = set()
+    for _ in range(2):
+        with ExitStack() as started:
+            processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
+            for server in terminals[4:]:
+                server.see("round|finished run")  # or the sites would wait for one that has failed
+            ends |= {terminal.see(r"model \w{16}  test accuracy \S+\n") for terminal in terminals[:4]}
+            assert all(process.wait(SECONDS) == 0 for process in processes)
     assert len(ends) == 1, ends
     print(end := ends.pop())
     assert float(end.split()[-1]) > 0.7
     assert ".safetensors" in terminals[0].type(*commands(section("Get the model")))
+
+
+def exchange_ids(sites: list[Terminal], server: Terminal) -> None:
+    """Give each site the list, and the policy that would warn without it."""
+    of_site, of_server = commands(section(SCRIPT))[9:]
+    ids = [*(site.type(of_site) for site in sites), server.type(of_server)]
+    for site in sites:
+        (site.folder / "ids.txt").write_text("".join(ids), "utf-8")
+        (site.folder / "policy.toml").write_text('require = "secure-sum"', "utf-8")
+
+
+def peers(home: Path) -> None:
+    four_sites(home, on_this_host(commands(section(SCRIPT))[5], free_addresses(4)))
 
 
 def ring(home: Path) -> None:
@@ -153,7 +184,7 @@ def ring(home: Path) -> None:
 
 def star(home: Path) -> None:
     hub = free_addresses(1)
-    four_sites(home, *(on_this_host(line, hub) for line in commands(section(SCRIPT))[7:]))
+    four_sites(home, *(on_this_host(line, hub) for line in commands(section(SCRIPT))[7:9]))
 
 
 def script(home: Path) -> None:
@@ -168,7 +199,8 @@ def script(home: Path) -> None:
     terminal.type(f"p2pfl report {run} --html")
     assert "pooled" in (home / "report.html").read_text("utf-8")
     models = re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
-    assert len(models) == 4 and len(set(models)) == 1, models
+    models += re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
+    assert len(models) == 8 and len(set(models)) == 1, models
     member = Terminal(home / "runs/train-launch-4/site-0")
     assert (member.folder / re.findall(r"\S+\.safetensors", member.type(export))[0]).is_file()
 
@@ -239,7 +271,7 @@ def program(home: Path) -> None:
 
 
 if __name__ == "__main__":
-    for way in (demo, comparison, ring, star, script, hosts, simulations, program):
+    for way in (demo, comparison, peers, ring, star, script, hosts, simulations, program):
         print(f"== {way.__name__}", flush=True)
         with TemporaryDirectory(prefix="p2pfl-") as folder:
             way(Path(folder))

@@ -2,7 +2,7 @@ import pytest
 
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec, absence_notes, stranger_notes
+from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec, absence_notes
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 
@@ -38,10 +38,3 @@ def test_what_differences_tell_is_said(privacy: str) -> None:
     assert "exactly the number of its examples" in note and "all-sites" in note
     (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7, weights="equal"), "plain")
     assert "number of its examples" not in note
-
-
-@pytest.mark.parametrize("privacy", PRIVACY)
-def test_clients_whom_a_server_could_have_invented_are_warned_of(privacy: str) -> None:
-    settings = FedAvgSettings(privacy=privacy)
-    assert len(stranger_notes(settings, ("network_key",))) == (privacy != "plain")
-    assert not stranger_notes(settings, ("allow_list", "network_key"))

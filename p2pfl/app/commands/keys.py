@@ -9,9 +9,11 @@ from pathlib import Path
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 
 __all__ = ["id_command", "key_command"]
+
+_OF_COURSES = Path(".p2pfl/identity.key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +29,12 @@ class KeyOptions:
 
 @dataclass(frozen=True, slots=True)
 class IdOptions:
-    """Print the peer id of an identity file. Peer ids are public."""
+    """Print a node's peer id, for allow lists. Peer ids are public. The key is created if it does not exist."""
 
-    file: Positional[Path] = Path(".p2pfl/identity.key")
-    """The key file. It is created if it does not exist."""
+    file: Positional[Path] = _OF_COURSES
+    """A key file, or a script such as train.py. The default is the key of a server, or of a node with a course."""
+    folder: Path | None = None
+    """The folder of a script, if its command or its Group names one; by default state."""
     renew: bool = False
     """First replace the key by a new one, signed by the old one. Peers that trusted the old key trust the new one."""
 
@@ -59,11 +63,24 @@ def key_command(arguments: list[str]) -> int:
 def id_command(arguments: list[str]) -> int:
     """Run `p2pfl id`. Returns the exit code; raises UserError."""
     options = parse(IdOptions, arguments, "p2pfl id")
+    file = _key_file(options)
     if options.renew:
         from p2pfl.host.link_options import own_identity  # noqa: PLC0415 - loads the node
 
-        identity, held = own_identity(options.file)
+        identity, held = own_identity(file)
         with held:  # fails while a node uses this identity
-            identity.renewed().save(options.file, replace=True)
-    sys.stdout.write(f"{Identity.load_or_create(options.file).peer_id}\n")
+            identity.renewed().save(file, replace=True)
+    sys.stdout.write(f"{Identity.load_or_create(file).peer_id}\n")
     return 0
+
+
+def _key_file(options: IdOptions) -> Path:
+    is_script = options.file.suffix == ".py"
+    if not (is_script or options.folder):
+        return options.file
+    require(is_script or options.file == _OF_COURSES, "a key file and --folder are both given; leave one of them out")
+    from p2pfl.app.runs.script_folders import MEMBER_KEY  # noqa: PLC0415 - loads numpy
+    from p2pfl.group.places.variables import USUAL_FOLDER, HostSettings  # noqa: PLC0415 - only a script needs it
+
+    folder = options.folder or HostSettings.here().folder or Path(USUAL_FOLDER)
+    return folder.expanduser() / MEMBER_KEY

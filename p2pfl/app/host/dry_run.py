@@ -21,7 +21,7 @@ from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_named
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure_settings import absence_notes, server_notes, stranger_notes
+from p2pfl.rounds.secure_settings import absence_notes, server_notes
 
 __all__ = ["Review", "review_course"]
 
@@ -72,7 +72,7 @@ async def review_course(enrolment: Enrolment) -> Review:
             more += (Breach("data", note, binding=False) for note in setup.reading_notes)
         except ConfigError as error:
             more.append(Breach("fitting data", f"the data of this site do not fit the course: {error}"))
-    return Review(terms, facts, more, _notes(enrolment, config, options.seat))
+    return Review(terms, facts, more, _notes(config, options.seat))
 
 
 async def _review_own(enrolment: Enrolment, config: Config[Any]) -> Review:
@@ -84,11 +84,11 @@ async def _review_own(enrolment: Enrolment, config: Config[Any]) -> Review:
     if not site.is_absent(config, seat):
         setup = await site.read(config, seat, ExpectedSchema.unknown())
         facts, more = site.facts(setup, seat, describes=True), enrolment.opener.budget_breaches(setup, seat)
-    return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(enrolment, config, seat))
+    return Review(terms_of(config), replace(facts, is_hub=True), more, _notes(config, seat))
 
 
-def _notes(enrolment: Enrolment, config: Config[Any], seat: int | None) -> list[str]:
+def _notes(config: Config[Any], seat: int | None) -> list[str]:
     """The risks that remain in a course with protection."""
-    strangers = server_notes(config.course) if seat == 0 else stranger_notes(config.course, enrolment.options.policies)
+    of_server = server_notes(config.course) if seat == 0 else []
     absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
-    return [*strangers, *absences, *config.privacy.notes]
+    return [*of_server, *absences, *config.privacy.notes]

@@ -19,10 +19,10 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.app.runs.method_results import result_entries
 from p2pfl.app.site.exposure import exposure_notes
+from p2pfl.app.site.rules import SiteFacts
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
 from p2pfl.rounds.algorithm import HoldsResult
-from p2pfl.rounds.secure_settings import stranger_notes
 from p2pfl.sums.minimums import SiteMinimums
 
 if TYPE_CHECKING:
@@ -97,11 +97,11 @@ class SeatRun:
         """Print these notes, and between them those about what this site exposes."""
         config, exposed = self.setup.config, list[str]()
         if self.setup.data_of(self.seat) is not None:
-            strangers = stranger_notes(config.course, self.options.policies) if self.seat else []
+            self.policy.tell_of_strangers(terms_of(config), SiteFacts(seat=self.seat))
             rows = exposure_notes(terms_of(config))
             is_covered = self.policy.has_own_noise and config.privacy.plain
             of_updates = [] if is_covered else privacy_notes(config)
-            exposed = [*of_updates, *strangers, *filterfalse(self.policy.has_warned, rows)]
+            exposed = [*of_updates, *filterfalse(self.policy.has_warned, rows)]
         self.display.lines(self.setup.noise_warnings, "WARNING: ")
         self.display.lines((*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data), "note: ")
 

@@ -270,6 +270,8 @@ class StatusBoard:
             spent, budget = self.record_budget.status()
             if not (self.record_budget.uncovered or self.record_budget.is_simulated):
                 readers = PrivacyAnswer(readers.answer, "The script's noise limits what they learn about each record.")
+        if unlisted := self._troubles.unlisted:  # a finished run shows no troubles
+            readers = PrivacyAnswer(readers.answer, f"{unlisted} {readers.detail}".rstrip())
         return PrivacyStatus(
             left=left,
             readers=readers,

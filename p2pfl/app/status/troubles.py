@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
+from p2pfl.app.site.strangers import SitesUnlisted
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker
 from p2pfl.host.status.status import BudgetStatus, MemberStatus, NodeStatus, TroubleRow
 from p2pfl.host.status.troubles import MAX_ROWS, SHOWN_SECONDS, gone_row, loss_words, since_words, warning_row
-from p2pfl.host.status.words import clock, counted, listed, short
+from p2pfl.host.status.words import as_sentence, clock, counted, listed, short
 from p2pfl.node.events import Event, PeerRefused, PeerUnreached, Trouble, UpdateMissing
 from p2pfl.node.introductions import OneRelayOnly, only_relay
 from p2pfl.node.naming import with_name
@@ -28,6 +29,8 @@ class TroubleList:
 
     def __init__(self, tracker: RoundTracker, table: MemberTable) -> None:
         self.disks = DiskReports(tracker)
+        self.unlisted = ""
+        """The warning of SitesUnlisted. It holds until the node starts again."""
         self._tracker = tracker
         self._table = table
         self._recent: dict[str, tuple[float, str]] = {}  # by type: when the latest event happened, and its text
@@ -41,6 +44,8 @@ class TroubleList:
                 self.disks.failed_here(full=disk == "full")
             case SumDistorted(setting=setting):
                 self._distortions[setting] = (time.time(), event)
+            case SitesUnlisted(sentence):
+                self.unlisted = as_sentence(sentence)
             case PeerRefused() | UpdateMissing(cause="late" | "lost"):
                 pass  # strangers need nobody's attention, and missing members have rows of their own
             case Trouble():
@@ -110,6 +115,8 @@ class TroubleList:
             )
 
     def _warnings(self, status: NodeStatus) -> Iterator[TroubleRow]:
+        if self.unlisted:
+            yield TroubleRow(key="unlisted", kind="warning", title="This site has no allow list", meaning=self.unlisted)
         for setting, (moment, event) in self._distortions.items():
             yield TroubleRow(
                 key=f"secagg {setting}",

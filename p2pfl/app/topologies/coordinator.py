@@ -6,7 +6,7 @@ import shlex
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
@@ -118,7 +118,10 @@ class _CoordinatorProgram:
             )
         else:
             address = (*options.advertise, *map(by_ip_address, node.given_addresses), *options.relay)[0]
-            place = f"--{'relay' if address in options.relay else 'peers'} {address}{options.for_others(node.id)}"
+            unlisted = replace(options, trust=(), allow=(), allow_file=None)  # sites must not get their ids from here
+            place = f"--{'relay' if address in options.relay else 'peers'} {address}{unlisted.for_others(node.id)}"
+            if "allow_list" in options.policies:
+                place += " --allow-file ids.txt"
         command = self._process.board.command = f"python -m p2pfl.node SCRIPT.py {self._course_words} {place}"
         display.line(f"{len(self._course.sites)} sites join with: {command}")
 

@@ -11,7 +11,9 @@ from typing import Any
 from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
+from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
+from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.topologies.coordinator import coordinate_trial
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.loop import CourseLoop
@@ -145,7 +147,17 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         self._seat.meeting.hear_patience(self._options.patience)
         self._seat.policy.has_own_noise = self._course.shape.noise.plain  # GroupNoise then keeps those rules
         await self._stack.enter_async_context(self._seat.running(trains=True))
+        if self._options.masked and not self._course.is_masked:
+            self._warn_of_plain_updates()
         self._start_coordinators()
+
+    def _warn_of_plain_updates(self) -> None:
+        """Somebody else may have written the course, and this site's user expects masks."""
+        readers = "the server sees" if self._course.has_server else "the other sites see"
+        self._seat.policy.warn(
+            f'course.privacy = "plain" turns masks off, so {readers} this site\'s updates and pooled numbers; to '
+            "accept that, add --unmasked, or else remove that setting from the course at all nodes"
+        )
 
     def _process(self, options: NodeOptions) -> NodeProcess:
         return NodeProcess(options, is_embedded=True)
@@ -202,6 +214,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     async def _be_admitted(self) -> CourseProgram:
         seat = self._seat
         await seat.take_seat(self._options.run)
+        # The script may pool numbers long before its course begins, which would say this too.
+        seat.policy.tell_of_strangers(terms_of(self._course.config()), SiteFacts(seat=seat.meeting.seat))
         indexes: dict[int | None, int] = {each: index for index, each in enumerate(self._course.sites)}
         self.node.members.index_of = lambda peer_id: indexes.get(self.node.members.seat_of(peer_id))
         site = NoiseSite(

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.loop.program import checked_name
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.variables import HostSettings, TopologyChoice, option_of, variable_of
+from p2pfl.group.places.variables import USUAL_FOLDER, HostSettings, TopologyChoice, option_of, variable_of
 from p2pfl.host.launched import Launched, site_name
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
@@ -19,7 +19,6 @@ from p2pfl.sums.trees.digits import MOST_MEMBERS
 
 __all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed"]
 
-_FOLDER = "state"  # of a member whose script and command name none
 _ARGUMENTS = {"relay": "relays", "allow_file": "allow"}  # of `Group`, where the setting has another name
 _SECURING = ("network_key", "allow", "tls_cert", "tls_key", "tls_ca")
 _OF_CHOICE = ("course", "course_settings", "unmasked")
@@ -91,10 +90,10 @@ def _stand_in(folder: str | Path | None) -> str:
     >>> _stand_in(None), _stand_in("./state-2/"), _stand_in("/srv/p2pfl")
     ('state', 'state-2', 'state-f16f5a11')
     """
-    name = _FOLDER if folder is None else str(Path(folder))
+    name = USUAL_FOLDER if folder is None else str(Path(folder))
     if _PLAIN_NAME.fullmatch(name):
         return name
-    return f"{_FOLDER}-{hashlib.blake2b(name.encode(errors='surrogateescape'), digest_size=4).hexdigest()}"
+    return f"{USUAL_FOLDER}-{hashlib.blake2b(name.encode(errors='surrogateescape'), digest_size=4).hexdigest()}"
 
 
 def _on_host(options: GroupOptions, settings: HostSettings) -> GroupOptions:
@@ -107,7 +106,7 @@ def _on_host(options: GroupOptions, settings: HostSettings) -> GroupOptions:
     check_size("the number of peers", len(settings.peers))
     checked_name("run", options.run)
     if options.folder is None and (settings.peers or settings.track or options.has_course):
-        return replace(options, folder=_FOLDER)
+        return replace(options, folder=USUAL_FOLDER)
     return options
 
 

@@ -12,10 +12,12 @@ import msgspec
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.tracker_processes import TrackerName, check_trackers
 
-__all__ = ["COURSE_TABLES", "HostSettings", "TopologyChoice", "option_of", "variable_of"]
+__all__ = ["COURSE_TABLES", "USUAL_FOLDER", "HostSettings", "TopologyChoice", "option_of", "variable_of"]
 
 COURSE_TABLES = ("course", "topology", "compress", "privacy")
 """The tables of a course file whose settings are options for a script."""
+USUAL_FOLDER = "state"
+"""The folder of a member whose script and command name none."""
 _IN_JSON = {"seat": int, "course_settings": dict[str, Any]}
 _SWITCH = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 

@@ -10,10 +10,11 @@ from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.exposure import exposures
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.site.strangers import strangers
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.secure_settings import PRIVACY, absence_notes, server_notes, stranger_notes
+from p2pfl.rounds.secure_settings import PRIVACY, absence_notes, server_notes
 from p2pfl.wire.reveals import Reveals
 
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 3.0}}
@@ -61,7 +62,7 @@ def test_notes_name_invitations_and_deaths_instead_of_an_allow_list(privacy: str
     course = terms(4, privacy=privacy)
     settings, detail = course.tables["course"], who_can_read(course.tables, "client").detail
     assert "invitations" in detail and "cheats" in detail and "allow list" not in detail
-    assert not stranger_notes(settings, ("network_key",))
+    assert not strangers(Policy(min_cohort=3), course, SiteFacts(seat=1, allowed=frozenset({"own"})), None)
     assert "every peer" in "".join(server_notes(settings))
     assert "dies" in "".join(absence_notes(settings, "plain"))
     assert not absence_notes(settings, "ddp")

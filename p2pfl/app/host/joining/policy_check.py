@@ -19,6 +19,7 @@ from p2pfl.app.runs.run_folder import RunMark, finished_trials
 from p2pfl.app.site.disclosures import barred
 from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse, single_rows
 from p2pfl.app.site.search import AnnouncedTrial, trial_breaches
+from p2pfl.app.site.strangers import strangers
 from p2pfl.app.site.terms import Terms
 from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.status.sent import SentRecord
@@ -60,6 +61,7 @@ class PolicyCheck:
     """The kinds of messages that a script's own calls add to those of the course."""
     sums_file: Path | None = None
     """The record of a script's masked sums, in its own folder; None: the host's, which all its courses share."""
+    _has_told_of_strangers: bool = field(default=False, init=False)
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
         """The rules that a course breaks. Those that only warn count once the seat is known.
@@ -86,6 +88,16 @@ class PolicyCheck:
         refuse(found := self.review(terms, site))
         for breach in found:
             self.warn(breach.sentence)
+        if site.seat is not None:
+            self.tell_of_strangers(terms, site)
+
+    def tell_of_strangers(self, terms: Terms, site: SiteFacts) -> None:
+        """Say once if others choose the members of this site's sums. Call it before the first value leaves."""
+        if self._has_told_of_strangers:
+            return
+        if event := strangers(self.options, terms, replace(site, allowed=self._allowed), self.options.identity):
+            self._has_told_of_strangers = True
+            self.node.emit(event)
 
     async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
         """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
@@ -175,7 +187,10 @@ class PolicyCheck:
         `more`: breaches that were found elsewhere; `notes`: risks that remain.
         """
         terms = terms.with_train(self.own_train)
-        found = [*more, *breaches(self.options, terms, replace(site, allowed=self._allowed))]
+        site = replace(site, allowed=self._allowed)
+        found = [*more, *breaches(self.options, terms, site)]
+        if event := strangers(self.options, terms, site, self.options.identity):
+            notes = [event.sentence, *notes]
         lines = terms_page(terms, site, self.options, self.options.policy, found, notes)
         self.display.lines(lines)
         self.display.row("terms", text="\n".join(lines), breaches=[asdict(breach) for breach in found])

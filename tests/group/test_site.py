@@ -71,7 +71,7 @@ async def test_a_weight_stands_for_the_rows():
 
     hosts = Hosts(3, policy=Policy(min_rows=10))
     assert [each.rules for each in await hosts.run(pool)] == [("min_rows",)] * 3
-    assert not hosts.troubles
+    assert RowsUncounted(10) not in hosts.troubles
 
 
 @pytest.mark.parametrize("policy", ["missing.toml", {"min_cohort": 5}])

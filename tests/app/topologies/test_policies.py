@@ -6,16 +6,16 @@ Only the site `GUARDED` has the policy, so no other node keeps a rule for it.
 import asyncio
 import dataclasses
 from collections import defaultdict
-from contextlib import suppress
 from typing import NamedTuple
 
 import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import P2pflError
+from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.link.memory.link import MemoryLink
+from p2pfl.rounds.secure.neighbourhood import JoinSum
 from p2pfl.sums.masked.messages import Masked, Seeds
 from p2pfl.wire.codec import decode, unpack
 
@@ -78,6 +78,8 @@ class Tap:
     def __init__(self, monkeypatch, *, taps_neighbourhoods):
         self.has_plain_value = False
         self.unmasked = defaultdict(set)  # by session, or by the receiver of a neighbourhood: the ids in that sum
+        self.asks_for_a_neighbourhood = set()
+        self.error = None  # that the script of the guarded site has got
         self.guarded_id = None
         self.ids_with_weight = set()
         self.guarded_is_in_a_result = False
@@ -95,7 +97,9 @@ class Tap:
         self.has_plain_value |= any(secret in bytes(each) for each in packet.buffers)
         content = unpack(packet)[2]
         tag = getattr(content, "tag", None)
-        if self._taps_neighbourhoods and tag == Masked.tag:
+        if tag == JoinSum.tag:
+            self.asks_for_a_neighbourhood.add(link.local)
+        elif self._taps_neighbourhoods and tag == Masked.tag:
             self.unmasked[link.remote].add(link.local)
         elif not self._taps_neighbourhoods and tag == Seeds.tag:
             seeds = decode(Seeds, content)
@@ -131,12 +135,15 @@ def tapped(topology, kind, case, monkeypatch, times=1):
     async def site():
         is_guarded = simulated_host().plan.index == GUARDED
         policy = p2pfl.Policy(**case.policy) if is_guarded else None
-        with suppress(P2pflError, TimeoutError):
+        try:
             async with asyncio.timeout(PATIENCE_SECONDS), p2pfl.Group(policy=policy, masked=case.is_masked) as group:
                 if is_guarded:
                     tap.guarded_id = group.node.id
                 async for result in give(group):
                     tap.guarded_is_in_a_result |= not is_guarded and result[GUARDED].min() > 1e-3
+        except (P2pflError, TimeoutError) as error:
+            if is_guarded:
+                tap.error = error
 
     settings = {"train_seconds": 1, **TOPOLOGIES[topology]}
     if topology == "gossip" and not case.is_weighed:
@@ -154,6 +161,22 @@ def tapped(topology, kind, case, monkeypatch, times=1):
 def test_no_value_leaves_against_a_rule(topology, kind, rule, monkeypatch):
     tap = tapped(topology, kind, BREACHES[rule], monkeypatch)
     assert not tap.has_left and not tap.guarded_is_in_a_result
+    if rule.startswith("unequal_sums"):
+        assert isinstance(tap.error, PolicyError) and tap.error.rules == ("unequal_sums",)
+
+
+@pytest.mark.costly
+def test_in_gossip_a_giant_is_refused_before_its_change_enters_its_own_model(monkeypatch):
+    tap = tapped("gossip", "update", BREACHES["unequal_sums with a giant"], monkeypatch)
+    assert tap.asks_for_a_neighbourhood and tap.guarded_id not in tap.asks_for_a_neighbourhood
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("topology", ["star", "gossip"])
+def test_without_a_policy_a_giant_is_warned(topology, kind, monkeypatch, caplog):
+    tapped(topology, kind, BREACHES["unequal_sums with a giant"]._replace(policy={}), monkeypatch)
+    assert sum("% of the weight" in each for each in caplog.messages) == 1
 
 
 @pytest.mark.pairings

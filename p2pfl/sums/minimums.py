@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import AggregationAborted, PolicyError, require
-from p2pfl.sums.protocols.cover import most_share_beside
+from p2pfl.sums.protocols.cover import NEARLY_ALL, most_share_beside
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 __all__ = ["ALL_SITES", "NEARLY_ALL", "SiteMinimums"]
 
 ALL_SITES = 'require = "all-sites"'
-NEARLY_ALL = 0.9
-"""A sum does not hide a site that has this share of its weight."""
 
 
 @dataclass(frozen=True, slots=True)

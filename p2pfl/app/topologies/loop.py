@@ -237,7 +237,7 @@ class CourseLoop:
             )
             return
         cause = "agreeing on one would show what the masks hide" if self._course.is_masked else "course.finish is 'own'"
-        self._program.warn(f"each site ends with a model of its own, close to the others, since {cause}")
+        self._program.note(f"each site ends with a model of its own, close to the others, since {cause}")
 
     async def _check_first(self, own: SiteModel) -> None:
         """Only a site that gets the first round as it is can compare. A compressed model differs anyway."""
@@ -313,7 +313,7 @@ class CourseLoop:
             after = self._final = after._replace(rounds=record.rounds)  # the course has ended by itself
         self.common = before if self._program.shortage else after
         self._trained = None
-        if is_lost and sent.sample is not None and not self._is_corrected:
+        if is_lost and sent.sample is not None and self._trains_further:
             own = read()
             self._trained = SiteModel(own.layout.joined(own.lent or own.content), self._round)
         self._has_averaged = True
@@ -325,9 +325,13 @@ class CourseLoop:
         return RoundMean(self.common, is_counted)
 
     @property
-    def _is_corrected(self) -> bool:
-        """Whether the algorithm measures the steps of this training, which must then begin at the server's model."""
-        return self._training is not None and self._training.correction is not None
+    def _trains_further(self) -> bool:
+        """Whether this site repeats a lost round from its own weights, so that no update enters two sums."""
+        if self._seat.floors.needs_all_sites:
+            # Both sums then have all sites. A server that called a sum lost to one site would read its second training.
+            return False
+        # An algorithm that measures the steps of a training needs them to begin at the server's model.
+        return self._training is None or self._training.correction is None
 
     def _move_past_mean(self, *, is_void: bool) -> None:
         """The calls that follow describe the loaded model. After a void round, that is the one of the round before."""

@@ -284,11 +284,13 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             fewest = elected.fewest_in_a_sum - (not floors.counts_server)
             hosts = floors.hosts or await elected.known_hosts(server.node, round)
             return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True, hosts=hosts)
-        return replace(
-            self._floors,
-            admits=lambda peer: peer == me or (trains if peer == server.id else trusts(peer)),
-            server="" if server.id == me else server.id,
-        )
+
+        def admits(peer: str) -> bool:
+            if peer == server.id and peer != me:
+                return trains
+            return peer == me or (trusts(peer) and self._floors.admits(peer))
+
+        return replace(self._floors, admits=admits, server="" if server.id == me else server.id)
 
     @property
     def _finds_ranges(self) -> bool:

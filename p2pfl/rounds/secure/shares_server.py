@@ -84,7 +84,7 @@ class ShareAggregation(SecureAggregation[Adder]):
         self._cohorts[state] = cohort
         await self._advertise(state, request)
         await self._split(state)
-        state.check_size(len(state.survivors))
+        state.check_sum()
         await self._add(state)
         for peer in state.of(state.aggregator.added):
             self._clients.welcome(node, peer, request.round)

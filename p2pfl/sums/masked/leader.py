@@ -28,7 +28,7 @@ from p2pfl.sums.masked.messages import (
     Share,
     Shares,
 )
-from p2pfl.sums.protocols.cover import split_off_cover
+from p2pfl.sums.protocols.cover import may_expose, split_off_cover
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
@@ -94,6 +94,7 @@ class SumSession(Generic[AggregatorT]):
         self.survivors: list[int] = []
         self.cover: float | None = None
         """It is found with the ranges, if a member asks for it; see protocols/cover.py."""
+        self._counted: Collection[bytes] = ()  # the summands from which the cover was found
         self.finds_outliers = False
         """Whether the members get the first ranges with more digits too; see `exact_totals`."""
         self._exact_totals = b""
@@ -136,6 +137,18 @@ class SumSession(Generic[AggregatorT]):
         roster.ranges = total_ranges(extents, roster.session.terms.encoding.range_count)
         if self.finds_outliers:
             self._exact_totals = exact_totals(extents)
+        if roster.finds_cover:
+            self._counted = list(summands)
+
+    def check_sum(self) -> None:
+        """Raise AggregationAborted if the sum of the survivors must not be revealed.
+
+        The members have judged their weights beside a cover that had the lost ones. A new attempt finds a true one.
+        """
+        self.check_size(len(self.survivors))
+        lost = len(self._counted) - len(self.survivors)
+        if lost > 0 and may_expose(self._counted, lost):
+            raise AggregationAborted("members were lost whose weight may have hidden another, as a policy demands")
 
 
 class MaskedSum(SumSession[Aggregator]):
@@ -157,7 +170,7 @@ class MaskedSum(SumSession[Aggregator]):
         await self._mask(summands)
         signatures = {} if self.slicing is None else await self._add_by_slices(self.slicing)
         self.survivors = self.aggregator.close_sum()
-        self.check_size(len(self.survivors))
+        self.check_sum()
         if self.check_survivors is not None and len(self.survivors) < len(self.aggregator.roster):
             await self.check_survivors(self.of(self.aggregator.survivors))
         if self._needs_confirmations:

@@ -20,8 +20,18 @@ import numpy as np
 
 from p2pfl.errors import RemoteProtocolError
 
-__all__ = ["COUNTS_BYTES", "cover_of", "masked_counts", "most_share_beside", "split_off_cover"]
+__all__ = [
+    "COUNTS_BYTES",
+    "NEARLY_ALL",
+    "cover_of",
+    "masked_counts",
+    "may_expose",
+    "most_share_beside",
+    "split_off_cover",
+]
 
+NEARLY_ALL = 0.9
+"""A sum does not hide a site that has this share of its weight."""
 # Coarser classes could not both stop nine tenths of the weight and accept sites that differ tenfold.
 _RATIO = 2**0.5
 _CLASSES = 328  # they span the weights that ranges.py can add, up to 2^100
@@ -42,12 +52,26 @@ def masked_counts(weight: float, me: str, secrets: Mapping[str, bytes], scope: b
 
 def cover_of(parts: Iterable[bytes]) -> float:
     """A lower bound on the cover, from the parts of all members. Raises RemoteProtocolError."""
+    return math.fsum(_weights(parts)[:-2])
+
+
+def may_expose(summands: Iterable[bytes], lost: int) -> bool:
+    """Whether a member may have nearly all the weight, if so many of those that have counted are not in the sum.
+
+    The counts have no names, so the lost ones are taken to be the heaviest beside that member.
+    """
+    weights = _weights(each[-COUNTS_BYTES:] for each in summands)
+    return most_share_beside(math.fsum(weights[: -2 - lost]), weights[-1]) >= NEARLY_ALL
+
+
+def _weights(parts: Iterable[bytes]) -> list[float]:
+    """The lower ends of the members' classes, the lightest first."""
     rows = [np.frombuffer(part, _COUNT) for part in parts]
     counts = np.sum(rows, axis=0, dtype=_COUNT)
     if counts.sum() != len(rows):
         raise RemoteProtocolError("the masks on the counts of weights do not cancel; a member has sent invalid ones")
     classes = np.repeat(np.arange(_CLASSES), counts).tolist()
-    return math.fsum(map(_lower_end, classes[:-2]))
+    return [_lower_end(each) for each in classes]
 
 
 def split_off_cover(summands: Collection[bytes], *, has_counts: bool) -> tuple[list[bytes], float | None]:

@@ -15,7 +15,9 @@ import p2pfl
 from p2pfl.errors import P2pflError, PolicyError
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.link.memory.link import MemoryLink
+from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.neighbourhood import JoinSum
+from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Masked, Seeds
 from p2pfl.wire.codec import decode, unpack
 
@@ -114,23 +116,20 @@ class Tap:
         return self.has_plain_value or bool(self.sums_with_guarded)
 
 
+async def results_of(group, kind, weight, times):
+    if kind == "pooled":
+        for _ in range(times):
+            yield await group.average(value_of(group.index), weight)
+        raise TimeoutError  # a course would go on to need a loop
+    async for round in group.rounds(np.zeros((10, 8), np.float32), times):
+        round.state = round.state + value_of(group.index)
+        await round.average(weight)
+        yield round.state
+
+
 def tapped(topology, kind, case, monkeypatch, times=1):
     """Give each site's value so many times, and return the tap."""
     tap = Tap(monkeypatch, taps_neighbourhoods=(topology, kind) == ("gossip", "update"))
-
-    async def give(group):
-        index = group.index
-        weight = case.weights[min(index, len(case.weights) - 1)]
-        if weight:
-            tap.ids_with_weight.add(group.node.id)
-        if kind == "pooled":
-            for _ in range(times):
-                yield await group.average(value_of(index), weight)
-            raise TimeoutError  # a course would go on to need a loop
-        async for round in group.rounds(np.zeros((10, 8), np.float32), times):
-            round.state = round.state + value_of(index)
-            await round.average(weight)
-            yield round.state
 
     async def site():
         is_guarded = simulated_host().plan.index == GUARDED
@@ -139,7 +138,10 @@ def tapped(topology, kind, case, monkeypatch, times=1):
             async with asyncio.timeout(PATIENCE_SECONDS), p2pfl.Group(policy=policy, masked=case.is_masked) as group:
                 if is_guarded:
                     tap.guarded_id = group.node.id
-                async for result in give(group):
+                weight = case.weights[min(group.index, len(case.weights) - 1)]
+                if weight:
+                    tap.ids_with_weight.add(group.node.id)
+                async for result in results_of(group, kind, weight, times):
                     tap.guarded_is_in_a_result |= not is_guarded and result[GUARDED].min() > 1e-3
         except (P2pflError, TimeoutError) as error:
             if is_guarded:
@@ -203,6 +205,37 @@ def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monke
 def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypatch):
     tap = tapped(topology, kind, Case({"sessions_per_hour": 2}, is_weighed=False), monkeypatch, times=3)
     assert len(tap.sums_with_guarded) == 2
+
+
+@pytest.mark.costly(but=["update"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(kind, monkeypatch):
+    dropped = []
+
+    async def without_two_giants(self, peer, masked, take=MaskedSum._take_words):
+        if self.seats[peer.id] in (1, 3):
+            dropped.append(peer)
+        else:
+            await take(self, peer, masked)
+
+    monkeypatch.setattr(MaskedSum, "_take_words", without_two_giants)
+    monkeypatch.setitem(TOPOLOGIES, "star", {"nodes": 7, "topology.family": "star"})
+    tap = tapped("star", kind, Case(SECURE, (10_000, 10_000, 10_000, 10)), monkeypatch)
+    assert dropped and not tap.has_left
+
+
+@pytest.mark.costly
+def test_the_root_of_a_hierarchy_is_no_member_of_a_sum(monkeypatch):
+    admitted = []
+
+    async def noting(self, server, round, floors_with=PledgedTrainer._floors_with):
+        floors = await floors_with(self, server, round)
+        admitted.append([floors.admits(each) for each in (server.node.at(0).id, server.id, "another site")])
+        return floors
+
+    monkeypatch.setattr(PledgedTrainer, "_floors_with", noting)
+    tapped("hierarchy", "update", Case({}), monkeypatch)
+    assert admitted and all(each == [False, False, True] for each in admitted)
 
 
 def test_the_table_has_each_rule_that_forbids_something():

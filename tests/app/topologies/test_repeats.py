@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.errors import AggregationAborted
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
@@ -16,10 +17,10 @@ pytestmark = pytest.mark.slow
 PRETRAINED = np.linspace(1, 2, 50, dtype=np.float32)
 
 
-def training(run_name="first", step=0.25, rounds=3):
+def training(run_name="first", step=0.25, rounds=3, policy=None):
     """Makes the same change in each round, as the absolute error does. Gives each round's start, and `counted`."""
     seen = []
-    with p2pfl.Group(run=run_name) as group:
+    with p2pfl.Group(run=run_name, policy=policy) as group:
         for round in group.rounds(w := PRETRAINED.copy(), rounds):
             start = w.copy()
             w += step * (1 + group.index)
@@ -69,3 +70,17 @@ def test_a_training_enters_one_sum_also_after_a_restart(monkeypatch, tmp_path):
         np.testing.assert_array_equal(lost[0], PRETRAINED)
         np.testing.assert_array_equal(repeated[0], PRETRAINED + np.float32(0.25 * (1 + index)))
         assert not lost[1] and repeated[1]
+
+
+def test_with_all_sites_a_lost_round_begins_at_the_global_model(monkeypatch):
+    losses = [AggregationAborted("too few shares have come")]
+
+    async def losing(self, recover=MaskedSum.recover_masks):
+        await recover(self)
+        if losses:
+            raise losses.pop()
+
+    monkeypatch.setattr(MaskedSum, "recover_masks", losing)
+    for lost, repeated in run(lambda: training(rounds=1, policy=p2pfl.Policy(require="all-sites")), STAR).results:
+        assert not lost[1] and repeated[1]
+        np.testing.assert_array_equal(repeated[0], PRETRAINED)

@@ -330,7 +330,7 @@ async def test_what_a_client_asks_of_sessions_counts() -> None:
     await asyncio.sleep(3601)
     await table.ask(1, table.enlist("fourth"))
     table = Table(SiteMinimums(min_cohort=7))
-    with pytest.raises(AggregationAborted, match="only 6 sites .* asks for 7"):
+    with pytest.raises(AggregationAborted, match=r"only 6 sites .* asks for 7"):
         await table.begin("first")
 
 

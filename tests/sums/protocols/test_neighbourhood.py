@@ -152,7 +152,7 @@ def test_who_is_not_there_may_lack_where_nobody_puts_sums_together() -> None:
 
 def test_two_neighbours_are_no_neighbourhood() -> None:
     table = hood(2)
-    with pytest.raises(AggregationAborted, match="only 2 sites .* asks for 3"):
+    with pytest.raises(AggregationAborted, match=r"only 2 sites .* asks for 3"):
         table.join()
 
 

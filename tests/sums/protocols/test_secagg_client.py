@@ -218,18 +218,18 @@ def test_masks_of_who_has_another_model_do_not_cancel() -> None:
 def test_a_cohort_below_what_a_client_asks_for() -> None:
     session = play(5, floors=SiteMinimums(min_cohort=6))
     session.advertise()
-    with pytest.raises(AggregationAborted, match="only 5 sites .* asks for 6"):
+    with pytest.raises(AggregationAborted, match=r"only 5 sites .* asks for 6"):
         session.clients[signer(0).peer_id].share(session.adverts)
     session = play(7, {"mask": [6]}, floors=SiteMinimums(min_cohort=7))
     session.run("mask")
-    with pytest.raises(AggregationAborted, match="only 6 sites .* asks for 7"):
+    with pytest.raises(AggregationAborted, match=r"only 6 sites .* asks for 7"):
         session.clients[signer(0).peer_id].confirm(session.survivors)
 
 
 def test_two_are_no_cohort() -> None:
     session = play(2, active=False)
     session.advertise()
-    with pytest.raises(AggregationAborted, match="only 2 sites .* asks for 3"):
+    with pytest.raises(AggregationAborted, match=r"only 2 sites .* asks for 3"):
         session.clients[signer(0).peer_id].share(session.adverts)
 
 

@@ -129,6 +129,8 @@ class PolicyCheck:
         else:
             record = SumRecord(self.sums_file, run, self.node.id)
         floors = replace(self.options.floors, needs_masks=True, record=record)
+        if terms.entry.receivers == "edge":  # the root is on each allow list, but has no data that could hide a site
+            floors = replace(floors, admits=server.__ne__)
         if not floors.needs_all_sites:
             return floors
         if (allowed := self._allowed) is None:

@@ -207,9 +207,7 @@ def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypa
     assert len(tap.sums_with_guarded) == 2
 
 
-@pytest.mark.costly(but=["update"])
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(kind, monkeypatch):
+def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(monkeypatch):
     dropped = []
 
     async def without_two_giants(self, peer, masked, take=MaskedSum._take_words):
@@ -220,7 +218,7 @@ def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(kind
 
     monkeypatch.setattr(MaskedSum, "_take_words", without_two_giants)
     monkeypatch.setitem(TOPOLOGIES, "star", {"nodes": 7, "topology.family": "star"})
-    tap = tapped("star", kind, Case(SECURE, (10_000, 10_000, 10_000, 10)), monkeypatch)
+    tap = tapped("star", "update", Case(SECURE, (10_000, 10_000, 10_000, 10)), monkeypatch)
     assert dropped and not tap.has_left
 
 

@@ -251,7 +251,7 @@ print("weight", model.weight.item())
 
 
 def program(home: Path) -> None:
-    """Each host adds its number in each step. Three can begin, so the first steps may lack the fourth."""
+    """Each host adds its number, from 1, in each step. Three can begin, so the first steps may lack the fourth."""
     addresses = free_addresses(4)
     text = on_this_host(block(section("A node in your own program"), "python"), addresses)
     Terminal(home).type("p2pfl key network.key", by_name=True)
@@ -259,14 +259,14 @@ def program(home: Path) -> None:
     for number, terminal in enumerate(terminals):
         shutil.copy(home / "network.key", terminal.folder)
         own = text.replace('":7700"', repr(addresses[number]))
-        (terminal.folder / "peer.py").write_text(own + TRAINING.format(step=number))
+        (terminal.folder / "peer.py").write_text(own + TRAINING.format(step=number + 1))
     with ExitStack() as started:
         processes = [started.enter_context(each.start("python -u peer.py")) for each in terminals]
         weights = {float(terminal.see(r"weight (\S+)\n")) for terminal in terminals}
         assert all(process.wait(SECONDS) == 0 for process in processes)
         for terminal in terminals:
             terminal.see(r"has finished round 98")
-    assert len(weights) == 1 and 100 <= min(weights) <= 200, weights
+    assert len(weights) == 1 and 200 <= min(weights) <= 300, weights
     print(f"{len(terminals)} programs have the weight {weights.pop()}")
 
 

@@ -1,7 +1,7 @@
 """A site knows who is in its masked sums, or is told that it does not. Masks are never off in silence."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.topologies.coordinator import coordinate_trial
+from p2pfl.app.topologies.coordinator import _CoordinatorProgram, coordinate_trial
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.seat import at_home
 from p2pfl.errors import P2pflError, TooFewMembers
@@ -186,8 +186,17 @@ async def test_the_sites_of_join_are_told_too_but_not_their_server(tmp_path, cap
     assert (printed.count(WARNED), printed.count(f"note: the server {NOTED}")) == (1, 2)
 
 
-def one_round(policy=None, masked=True):
-    with p2pfl.Group(policy=policy, masked=masked) as group:
+def test_the_command_that_a_server_prints_hands_out_no_ids(hosts_of, capsys):
+    hosts = hosts_of("star")
+    options = NodeOptions(allow=tuple(hosts.ids), listen=(hosts.hub,), advertise=("hub:7700",))
+    server = _CoordinatorProgram(hosts.course, options, "--course job.toml")
+    with closing(server._process):
+        server._show_command()
+    assert capsys.readouterr().out.endswith("--peers hub:7700 --allow-file ids.txt\n")
+
+
+def one_round(policy):
+    with p2pfl.Group(policy=policy) as group:
         for round in group.rounds(w := np.zeros(1, np.float32), 1):
             w += 1 + group.index
             round.average()

@@ -44,9 +44,10 @@ def strangers(policy: Policy, terms: Terms, site: SiteFacts, identity: Path | No
             "ids of all nodes in --allow-file"
         )
     command = "p2pfl id" if identity is None else f"p2pfl id {shlex.quote(str(identity))}"
-    source = "" if in_gossip else ", never through the server, add the server's"
+    way = "" if in_gossip else ", never through the server"
+    listed = "their ids" if in_gossip else "their ids and the server's"
     return SitesUnlisted(
         f"the policy has {policy.sum_rules[0]}, but this site has no allow list, so {chooser} could fill its sums with "
-        f"other nodes and read its values; exchange ids with the other sites (`{command}` prints yours){source}, and "
-        "start again with them in --allow-file ids.txt"
+        f"other nodes and read its values; exchange ids with the other sites{way} (`{command}` prints yours), and "
+        f"start again with {listed} in --allow-file ids.txt"
     )

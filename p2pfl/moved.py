@@ -322,6 +322,7 @@ MOVED = {
     "studies.jobs:{LoggedQuestion,PublishedData,SignedText,SiteDecision,SiteView,StudyDecision}": "studies.jobs.jobs:*",
     "studies.jobs:{StudyJob,StudyProposal,StudyView,local_time,question_of}": "studies.jobs.jobs:*",
     "studies.service:SiteService": "studies.service.service:SiteService",
+    "sums.protocols.cover": "sums.cover",
     "sums.protocols.exact:MIN_MASKED": "sums.thresholds:FEWEST_MASKED",
 }
 """The new path of each old one, as `module` or `module:name`. Paths begin below p2pfl, so `:Setup` is `p2pfl.Setup`.

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from p2pfl.errors import AggregationAborted, PolicyError, require
-from p2pfl.sums.protocols.cover import NEARLY_ALL, most_share_beside
+from p2pfl.sums.cover import NEARLY_ALL, most_share_beside
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class SiteMinimums:
             )
 
     def admit_share(self, weight: float, cover: float | None) -> None:
-        """Raise PolicyError if the others weigh too little to hide this site. `cover`: see protocols/cover.py.
+        """Raise PolicyError if the others weigh too little to hide this site. `cover`: see sums/cover.py.
 
         Raises AggregationAborted if the policy needs a cover, and none has come.
         """

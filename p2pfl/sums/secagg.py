@@ -263,7 +263,7 @@ class SessionRoster:
 
     @property
     def finds_cover(self) -> bool:
-        """Whether a member's policy asks for counts of the weights; see protocols/cover.py."""
+        """Whether a member's policy asks for counts of the weights; see sums/cover.py."""
         return any(advert.keys[-1] & ASKS_FOR_COVER for advert in self.adverts)
 
     @property

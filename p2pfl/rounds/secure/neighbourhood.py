@@ -41,12 +41,12 @@ from p2pfl.rounds.gossip.strategy import Adapt, MixedModel, Stepping
 from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.messages import Keys
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
+from p2pfl.sums.cover import split_off_cover
 from p2pfl.sums.encoding import Mean, Words
 from p2pfl.sums.masked.member import AggregationLeft, signer_of
 from p2pfl.sums.masked.messages import Masked, MaskedExtents, MeasureExtents
 from p2pfl.sums.masked.pledges import UNSAVED
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.cover import split_off_cover
 from p2pfl.sums.protocols.exposure import refuse_exposure, without
 from p2pfl.sums.protocols.neighbourhood import LeftOutSeats, Neighbour, admit_neighbours, neighbourhood_session
 from p2pfl.sums.protocols.ranges import Measurement, total_ranges

@@ -15,6 +15,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import unhurried
+from p2pfl.sums.cover import may_expose, split_off_cover
 from p2pfl.sums.masked.messages import (
     Confirm,
     Confirmation,
@@ -28,7 +29,6 @@ from p2pfl.sums.masked.messages import (
     Share,
     Shares,
 )
-from p2pfl.sums.protocols.cover import may_expose, split_off_cover
 from p2pfl.sums.protocols.enlisting import ListKeeper
 from p2pfl.sums.protocols.ranges import exact_totals, total_ranges
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
@@ -93,7 +93,7 @@ class SumSession(Generic[AggregatorT]):
         self.ask = ask
         self.survivors: list[int] = []
         self.cover: float | None = None
-        """It is found with the ranges, if a member asks for it; see protocols/cover.py."""
+        """It is found with the ranges, if a member asks for it; see sums/cover.py."""
         self._counted: Collection[bytes] = ()  # the summands from which the cover was found
         self.finds_outliers = False
         """Whether the members get the first ranges with more digits too; see `exact_totals`."""

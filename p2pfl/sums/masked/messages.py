@@ -75,7 +75,7 @@ class Mask(Request[Masked], reveals=Reveals.RANGES, task="send a masked update")
     ranges: bytes = b""
     """The packed ranges of the sum; empty if the clients share noise. To find outliers, `exact_totals` follow."""
     cover: float | None = None
-    """The weight without the two heaviest members, if a policy asks for it; see sums/protocols/cover.py."""
+    """The weight without the two heaviest members, if a policy asks for it; see sums/cover.py."""
     plan: SlicePlan | None = None
     """In place of that in Share, if the ranges show tensors that nobody has changed."""
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence, Sized
 from p2pfl.crypto.aead import aes_available
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted
+from p2pfl.sums.cover import masked_counts
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.cover import masked_counts
 from p2pfl.sums.protocols.ranges import masked_extents
 from p2pfl.sums.secagg import (
     ASKS_FOR_COVER,

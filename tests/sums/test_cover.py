@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.sums.cover import cover_of, masked_counts, most_share_beside
 from p2pfl.sums.minimums import NEARLY_ALL
-from p2pfl.sums.protocols.cover import cover_of, masked_counts, most_share_beside
 
 
 def parts(weights):

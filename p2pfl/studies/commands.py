@@ -17,9 +17,10 @@ from p2pfl.app.runs.summaries import Result
 from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.options import Positional
-from p2pfl.app.terminal.parser import parse
+from p2pfl.app.terminal.parser import parse, values_of
 from p2pfl.errors import ConfigError, require
-from p2pfl.studies.jobs.jobs import JobView, StudyView, local_time
+from p2pfl.studies.jobs.jobs import DataOffer, JobView, StudyView, local_time
+from p2pfl.studies.scripts.request import SCRIPT
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.text import one_line
 
@@ -42,7 +43,8 @@ class SitesOptions:
 
 @dataclass(frozen=True, slots=True)
 class SubmitOptions(SitesOptions):
-    """Give a course to the sites that offer these data, wait for it, and fetch its result. Ctrl-C leaves it running."""
+    """Give a course to the sites that offer these data, or have sites run a script that they list. Wait for the job,
+    and fetch its result. Ctrl-C leaves it running."""
 
     course: Positional[Path] = Path("course.toml")
     """The course file. The sites replace its data.source and its number of nodes."""
@@ -56,6 +58,8 @@ class SubmitOptions(SitesOptions):
     """Wait for the end of the job."""
     study: str = ""
     """The beginning of the id of your study that the job belongs to, as `p2pfl jobs` shows it."""
+    script: str = field(default="", kw_only=True)
+    """In place of a course: the name of a script, as `p2pfl sites` shows it. Its arguments come last, after --."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,28 +91,45 @@ def sites_command(arguments: list[str]) -> int:
     for site in service.sites():
         display.row("site", **msgspec.to_builtins(site))
         lines = [f"{site.name}: {'this site' if site.is_own else 'online' if site.is_online else 'away'}"]
-        for offer in site.offers:
-            left = [] if offer.epsilon_left is None else [f"epsilon left: {offer.epsilon_left:.3g}"]
-            lines += [f"  {offer.name}, version {offer.version}: {', '.join(offer.columns)}"]
-            lines += [f"    {offer.answers}", f"    {'; '.join((*offer.rules, *left))}"]
-        _print(display, lines)
+        _print(display, [*lines, *(line for offer in site.offers for line in _offer_lines(offer))])
     return 0
+
+
+def _offer_lines(offer: DataOffer) -> list[str]:
+    left = [] if offer.epsilon_left is None else [f"epsilon left: {offer.epsilon_left:.3g}"]
+    rules = f"    {'; '.join((*offer.rules, *left))}"
+    if offer.digest:
+        return [f"  script {offer.name}, {offer.digest[:12]}", *(f"    {each}" for each in offer.columns), rules]
+    return [f"  {offer.name}, version {offer.version}: {', '.join(offer.columns)}", f"    {offer.answers}", rules]
 
 
 def submit_command(arguments: list[str]) -> int:
     """Run `p2pfl submit`."""
-    options = parse(SubmitOptions, arguments, "p2pfl submit")
-    require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them")
-    tables = written_tables(options.course)
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    if not values_of("--script", arguments[:end]):  # then a course may follow --
+        end = len(arguments)
+    options = parse(SubmitOptions, arguments[:end], "p2pfl submit")
     service, display = options.opened()
-    seconds = 3600 * options.expires_hours
-    job = service.job(service.submit(tables, options.data, seconds, at=options.at, study=options.study))
+    job = service.job(_submitted(service, options, arguments[end + 1 :]))
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
+    if options.script and job.advice:  # of different scripts, which a quick job would not wait long enough to tell
+        _print(display, [job.advice])
     job = service.follow(job.id, display.line) if options.wait else job
     display.row("job", **msgspec.to_builtins(job))
     if options.wait:
         _fetch(service, display, job, Path("runs"))
     return 0
+
+
+def _submitted(service: SiteClient, options: SubmitOptions, words: list[str]) -> str:
+    seconds = 3600 * options.expires_hours
+    if options.script:
+        has_course = bool(options.data or options.study) or options.course != SubmitOptions().course
+        require(not has_course, "--script takes no course, --data or --study; put the script's arguments after --")
+        return service.submit_script(options.script, words, seconds, at=options.at)
+    require(bool(options.data), "--data is missing; name the data, as `p2pfl sites` shows them, or a --script")
+    tables = written_tables(options.course)
+    return service.submit(tables, options.data, seconds, at=options.at, study=options.study)
 
 
 def jobs_command(arguments: list[str]) -> int:
@@ -128,6 +149,8 @@ def jobs_command(arguments: list[str]) -> int:
         jobs = [job := service.wait(options.job, 0) if action == "fetch" else act(options.job)]
         advice = [job.advice] if job.advice and action != "approve" else []
         _print(display, [f"{job.title}: {job.standing}", *advice, *(_details(job) if action == "show" else ())])
+        if action == "show" and job.method == SCRIPT and job.state in ("running", "done"):
+            _print(display, [point.line for point in service.curves(job.id)])
         if action == "fetch":
             _fetch(service, display, job, options.runs)
     for job in jobs:
@@ -191,6 +214,8 @@ def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> N
                 (folder / name).write_bytes(content)
         except OSError as error:
             raise ConfigError(f"{folder}: {error.strerror}; fetch the job again, with another --runs") from error
+    elif job.method == SCRIPT:
+        service.fetch(job.id, folder)
     else:
         print_verdict(display, Result.read(service.fetch(job.id, folder), may_be_empty=True).report)
     display.line(f"run folder {folder}")

@@ -20,6 +20,7 @@ from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, SiteView
+from p2pfl.studies.scripts.request import script_sites
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.studies.sites.proposing import StudyScope, scope_of
 from p2pfl.studies.sites.submission import chosen_of
@@ -55,6 +56,8 @@ def study(  # noqa: PLR0913 - all but the name are optional keywords
     With a `purpose`, this asks each site at once to approve a study of these `columns` (by default all) and `methods`
     (the usual four), `until` a day (in 180 days). Without one, it asks only when a question would otherwise wait.
 
+    A name such as "tagger.py" opens a script that the sites list, for `Study.run`.
+
     `data`: in place of a name, a data frame for each site, to rehearse here. `epsilon`: each question has noise, and
     costs so much. `settings`: for all questions, such as {"data.ranges": {"age": [0, 100]}}. Raises ConfigError.
     """
@@ -66,6 +69,11 @@ def study(  # noqa: PLR0913 - all but the name are optional keywords
     scope = scope_of(purpose, columns, methods, until)
     service = SiteClient(folder)
     opened = Study(name, service, tuple(data or ()), given, _scope=scope)
+    if name.endswith(".py"):
+        is_plain = not given and scope == StudyScope()
+        require(is_plain, f"{name} is a script, which takes only arguments; leave out all keywords but folder")
+        script_sites(service.sites(), name, ())
+        return opened
     require(bool(opened.columns), f"no site offers the data {name!r}; `p2pfl sites` lists the names")
     if data is not None or not scope.purpose:
         return opened
@@ -188,6 +196,18 @@ class Study:
                 if not self._sites or site in self._sites:
                     log.warning("the answer is without %s: %s", site, reason)
         return cast("MethodResult", result_of(result_entries(method, answer)))
+
+    def run(self, *arguments: object, runs: str | Path = "runs") -> Path:
+        """Have the sites run the script with these arguments, such as "--lr", 0.01. Each call is a new job.
+
+        Returns its folder in `runs`, which `p2pfl.load_run` and `p2pfl report` open.
+        """
+        require(self.name.endswith(".py"), f"{self.name or 'a rehearsal'} is no script; write study('tagger.py')")
+        require(not self.settings, "a script chooses its own rows and columns; leave out where and derive")
+        job_id = self._service.submit_script(self.name, arguments, at=self._sites)
+        self._service.follow(job_id, log.warning)
+        self._service.result(job_id)  # raises the reason if it has none
+        return self._service.fetch(job_id, Path(runs, job_id[:8]))
 
     def _job(self, tables: dict[str, Any]) -> JobView:
         study = self._proposed or self._service.propose(self.name, self._scope)

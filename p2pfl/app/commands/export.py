@@ -12,6 +12,7 @@ from typing import Literal
 from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.predict import ModelOptions
 from p2pfl.app.course.run_files import EXPORT
+from p2pfl.app.runs.fetched_scripts import fetched_runs
 from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.terminal.parser import parse
@@ -53,7 +54,7 @@ class ExportOptions(ModelOptions):
 def export_command(arguments: list[str]) -> int:
     """Run the command. Returns the exit code; raises UserError."""
     options = parse(ExportOptions, arguments, "p2pfl export")
-    if is_in_group(options.run) or is_of_script(options.run):
+    if is_in_group(options.run) or is_of_script(options.run) or fetched_runs(options.run):
         _export_of_group(options)
         return 0
     for name in ("round", "loop"):

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
-from safetensors import SafetensorError
+from safetensors import SafetensorError, deserialize
 from safetensors.numpy import load_file
 
-from p2pfl.app.course.run_files import FIRST_LAYOUT
+from p2pfl.app.course.run_files import FIRST_LAYOUT, MODEL
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.fetched_scripts import fetched_runs, fetched_script
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder, members_in
 from p2pfl.errors import ConfigError, JournalError, require
@@ -34,7 +35,7 @@ from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
 from p2pfl.text import joined
 from p2pfl.wire.arrays import bytes_of, spec_of
-from p2pfl.wire.tensor import Tensors
+from p2pfl.wire.tensor import Tensors, TensorSpec
 
 __all__ = ["StoredModel", "stored_model"]
 
@@ -60,6 +61,10 @@ class StoredModel:
 
 def stored_model(path: Path, round: int | None = None, loop: int | None = None) -> StoredModel:
     """The model after so many rounds of a loop; by default the latest. Loops count from 1. Raises ConfigError."""
+    if fetched := fetched_runs(path):
+        require(len(fetched) == 1, f"{path} has several runs; name one of {', '.join(map(str, fetched))}")
+        require(round is None and loop is None, f"{path} has only its final model; leave out round and loop")
+        return _fetched_model(fetched[0])
     member = member_folder(path)
     if course_runs(member) and not is_in_group(member):
         runs = ", ".join(str(each.parent) for each in course_runs(path))
@@ -94,6 +99,20 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     earlier = {number: loops[number] for number in sorted(loops) if number < loop}
     tensors, notes = _with_earlier(common, _tensors(common, content), earlier, is_chosen=is_chosen)
     return StoredModel(run.home, tensors, description, [*_warnings(run, state, common), *notes], [*older.values()])
+
+
+def _fetched_model(folder: Path) -> StoredModel:
+    """That of a script's job, at its submitter."""
+    about = fetched_script(folder)
+    assert about is not None, "`fetched_runs` has found it"
+    require(bool(about.model), f"{folder} has no model, since its script has only pooled numbers")
+    try:
+        stored = deserialize((folder / MODEL).read_bytes())
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"the model in {folder} cannot be read ({error}); fetch the job again") from error
+    specs = [TensorSpec(name, each["dtype"].lower(), tuple(each["shape"])) for name, each in stored]
+    tensors = Tensors(specs, [memoryview(each["data"]) for _, each in stored])
+    return StoredModel(folder, tensors, about.model, list(about.warnings), [])
 
 
 def _without_state(run: StoredGroupRun, loss: JournalError, round: int | None, loop: int | None) -> StoredModel:

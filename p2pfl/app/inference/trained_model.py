@@ -32,6 +32,7 @@ from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.app.inference.table_module import TableModule
 from p2pfl.app.inference.table_run import has_table_result, open_table_run
 from p2pfl.app.inference.tokenizer_batches import TokenizerBatches, with_tokenizer_padding
+from p2pfl.app.runs.fetched_scripts import fetched_runs
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import is_of_script
 from p2pfl.compute.modes import default_modes
@@ -355,7 +356,7 @@ def load_run(
 
         model.load_state_dict(p2pfl.load_run("state"))
     """
-    if is_in_group(path := Path(folder).expanduser()) or is_of_script(path):
+    if is_in_group(path := Path(folder).expanduser()) or is_of_script(path) or fetched_runs(path):
         require(seat is None, f"seat is for a course, but {folder} has only the weights of a group; leave it out")
         return _state_dict_of_group(path, round, loop)
     require(round is None and loop is None, "round and loop are for the folder of a group; leave them out")

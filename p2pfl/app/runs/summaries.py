@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.fetched_scripts import fetched_script
 from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions
 from p2pfl.app.runs.verdict_lines import HELD_OUT, OWN_MODELS_NOTE, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
@@ -73,7 +74,11 @@ class Result:
         kind = CourseShape(config).algorithm
         run = str(object_of(path / "run.json").get("run", ""))
         torn = sum(bool(line.strip()) for line in content.splitlines()) - len(rows)
-        return cls(path, name or path.name, kind, rows, report, run, torn, config)
+        result = cls(path, name or path.name, kind, rows, report, run, torn, config)
+        if (about := fetched_script(path)) is None:
+            return result
+        names = frozenset(name for row in rows for name in row["metrics"])
+        return replace(result, course=f"{about.script} {about.arguments}".rstrip(), pooled=names)
 
     @property
     def metrics(self) -> list[str]:

@@ -66,6 +66,8 @@ class StepLeader:
         """The ids of the members that are gone, and that this leader's open calls wait for."""
         self.is_leaving = False
         """Whether this member's program has ended. Call `notify_change` after a change."""
+        self.can_be_mended = True
+        """Whether a user may mend a lack of members or weights, as by a restart. Otherwise patience is in vain."""
         self._node = node
         self._commits = commits
         self._consensus = commits.consensus
@@ -89,6 +91,10 @@ class StepLeader:
     def patience(self) -> float:
         """The largest that this member has heard of. It outlasts the member that has set it."""
         return self._pace.patience
+
+    @property
+    def _mending_seconds(self) -> float:
+        return self.patience if self.can_be_mended else 0.0
 
     @property
     def sent_patience(self) -> float | None:
@@ -176,7 +182,7 @@ class StepLeader:
         shortage = self._shortage(calls, beyond)
         if await self._end_needed_outliers(calls, beyond, is_due=not awaited and shortage is None):
             return ""
-        is_grace_over = self._grace.is_over(shortage is not None, self.patience)
+        is_grace_over = self._grace.is_over(shortage is not None, self._mending_seconds)
         if shortage is not None:
             return await self._give_up(calls, beyond, shortage, is_grace_over=is_grace_over)
         if have_all_reported and await self._let_join(heeded, calls, is_needed=False):
@@ -253,7 +259,7 @@ class StepLeader:
         withdrawn = [peer for peer, each in calls.items() if each.status.phase == "withdrawn"] if is_due else []
         wishes = (max(self.maker.fewest, each.fewest) for each in calls.values() if each.status.is_adding)
         is_stuck = bool(withdrawn) and (self.maker.lacks_hosts or not can_sum(wishes))
-        is_grace_over = self._outlier_grace.is_over(is_stuck, self.patience)
+        is_grace_over = self._outlier_grace.is_over(is_stuck, self._mending_seconds)
         if not is_stuck or not (is_grace_over or self._shortage(calls, beyond, ("watching", "withdrawn"))):
             return False
         return await self._end(calls, withdrawn, "needed")

@@ -91,5 +91,7 @@ class GroupEntry(ProcessEntry[Program]):
             await program.member.finish_founding()
         if error is InvalidTree:
             await program.outlast_restart()
+        if error is None and self._options.job is not None:
+            await program.member.stay_for(self._options.job.await_others, program.ended_loops)
         if error is None:
             await program.member.take_leave(program.ended_loops)

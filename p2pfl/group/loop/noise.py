@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
-from p2pfl.errors import JournalError
+from p2pfl.errors import JournalError, PrivacySpent
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.member.site_rules import RowRule
@@ -56,6 +56,7 @@ class NoiseSite(NamedTuple):
     is_simulated: bool
     show_budget: Callable[[RecordBudget], None]
     on_charge: Callable[[], object] = bool
+    is_in_job: bool = False
 
 
 class GroupNoise:
@@ -105,7 +106,11 @@ class GroupNoise:
         if weight and home is not None and self._guard.mark_if_plain(home) and (home / GROUP_EPSILON).exists():
             spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
             await Folder(home).write(GROUP_EPSILON, msgspec.json.encode(PrivacyStatus(spent=spent)))
-        return await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
+        allowed = await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
+        noise = self._guard.noise
+        if self._site.is_in_job and noise is not None and weight and not allowed:
+            raise PrivacySpent(noise.budget.refusal)  # the submitter sees no warning, and counts on every site
+        return allowed
 
     async def before_call(self, operation: str, tree: Any, weight: float) -> float:
         """The same for a call of `start_from`, `average` or `sum`. A script without `rounds` sends its model so."""

@@ -496,6 +496,7 @@ def _noise_site(member: GroupMember) -> NoiseSite:
         is_simulated=site.is_simulated,
         show_budget=partial(setattr, member.script, "budget"),
         on_charge=lambda: member.script.on_charge(),
+        is_in_job=site.is_in_job,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from typing import Any
 
@@ -151,6 +151,7 @@ class GroupMember:
         self.caller = GroupCaller(self.commits, rule, departures, timer, pledges, site.minimums, str(run))
         self.caller.history.ended_at = 0 if self.program_end is None else self.program_end.version
         self.caller.steps.hear_patience(site.patience)
+        self.caller.steps.can_be_mended = not site.is_in_job
         self._admitter = admitter
         self._seat = seat
         self._forks = ForkWatch(self.node, self.commits, str(run))
@@ -204,6 +205,8 @@ class GroupMember:
         some = f"{lacking} of " if lacking < len(missing) else ""
         why = "" if voters.issuperset(self.ids) else ", since hosts that were away have no vote yet"
         start = f"start {some}{joined(self._names(missing)) if missing else 'the missing hosts'}{why}"
+        if self.site.is_in_job:
+            return f" (the job goes on once {joined(self._names(missing)) if missing else 'each site'} runs its script)"
         cure = f"restart all others with every host's present address in peers, and gone={self._to_declare(missing)}"
         return f" ({start}; {_FINISHED_WITHOUT}; if they are lost for good, {cure})"
 
@@ -434,6 +437,15 @@ class GroupMember:
 
         await wait_while(self.node, is_any_outside, _FOUNDING_SECONDS)
         await asyncio.sleep(_NEWS_SECONDS)
+
+    async def stay_for(self, others: Callable[[], Awaitable[None]], loops: dict[int, LoopEnd]) -> None:
+        """Remain a full member until `others` returns, since one that restarts needs a majority to catch up.
+
+        The program's end is saved first. From then on, this member can itself restart without the others.
+        """
+        await self._keep_program_end(loops, ())
+        with self.node.waiting("the other sites to end this run"):
+            await others()
 
     async def take_leave(self, loops: dict[int, LoopEnd]) -> None:
         """Finish a step that this member leads, hand on the last result, and give up the vote.

@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.node.credentials.invitation import Invitation
-from p2pfl.node.credentials.security import LinkSecurity
+from p2pfl.node.credentials.security import LinkSecurity, TransportType
 
 if TYPE_CHECKING:
     from p2pfl.host.host import Host
@@ -32,6 +32,8 @@ class GroupNetwork:
     security: LinkSecurity
     is_listed: bool = True
     """Whether its user has listed the hosts. An invitation or a relay leads only to some."""
+    transport_type: TransportType = None
+    """See `JobHost`."""
 
     @classmethod
     def of(
@@ -87,7 +89,7 @@ class GroupNetwork:
         """Run a host for the run with this tag. Raises ListenFailed."""
         from p2pfl.host.host import open_host  # noqa: PLC0415 - loads aiohttp
 
-        host = open_host(identity, self.security, self.addresses, name=name)
+        host = open_host(identity, self.security, self.addresses, name=name, transport_type=self.transport_type)
         node = host.node
         if is_named:
             node.runs.confine(tag)

@@ -39,6 +39,7 @@ from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
+    from p2pfl.group.places.job import JobHost
     from p2pfl.host.host import Host
 
 __all__ = ["GroupOptions", "GroupSite", "open_site"]
@@ -78,6 +79,8 @@ class GroupOptions:
     course_settings: Mapping[str, Any] = field(default_factory=dict)
     seat: int | None = None
     """For these three, see HostSettings."""
+    job: JobHost | None = None
+    """Set if a standing site runs the script."""
 
     @property
     def has_course(self) -> bool:
@@ -105,6 +108,7 @@ class GroupSite:
     """The stored address of each member, by id, also of those that were declared gone."""
     policy: Policy = field(default_factory=Policy)
     is_simulated: bool = False
+    is_in_job: bool = False
     is_proxied: bool = False
     """Whether a proxy on this host may forward requests to the node's port."""
     step: Callable[[], int] = int
@@ -150,6 +154,7 @@ async def open_site(options: GroupOptions) -> AsyncIterator[GroupSite]:
         site = GroupSite(node, hosts, run, minimums, network, folder, options.monitor, dialling, host, options.patience)
         site.policy = policy
         site.is_simulated = options.is_simulated
+        site.is_in_job = options.job is not None
         for addresses in (*map(stored_addresses, run.former_disks()), stored):
             site.addresses |= {owner: short_address(address) for address, owner in addresses.items()}
         if network is None:
@@ -186,9 +191,10 @@ def _network_of(options: GroupOptions) -> GroupNetwork | None:
     if options.node is None:
         require(not (options.dial_only and options.listen), "dial_only and listen exclude each other; leave one out")
         securing = {"network_key": None, **options.securing, "folder": options.folder}
-        return GroupNetwork.of(
+        network = GroupNetwork.of(
             options.peers, options.listen, relays=options.relays, advertise=options.advertise, **securing
         )
+        return network if options.job is None else replace(network, transport_type=options.job.transport_type)
     given = [name for name in ("listen", "advertise", "dial_only", "relays") if getattr(options, name)]
     if given := [*given, *options.securing]:
         raise ConfigError(f"a node of yours sets up its links itself, and {' and '.join(given)} cannot; leave them out")

@@ -11,13 +11,14 @@ from typing import Any
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.loop.program import checked_name
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.places.job import job_host
 from p2pfl.group.places.variables import USUAL_FOLDER, HostSettings, TopologyChoice, option_of, variable_of
 from p2pfl.host.launched import Launched, site_name
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
-__all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed"]
+__all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed", "stand_in", "unplaced"]
 
 _ARGUMENTS = {"relay": "relays", "allow_file": "allow"}  # of `Group`, where the setting has another name
 _SECURING = ("network_key", "allow", "tls_cert", "tls_key", "tls_ca")
@@ -28,7 +29,9 @@ _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
 
 
 def placed(options: GroupOptions) -> GroupOptions:
-    """The options under `p2pfl launch`, or with the variables of this host. Raises UserError."""
+    """The options in a job, under `p2pfl launch`, or with the variables of this host. Raises UserError."""
+    if (job := job_host()) is not None:
+        return job.placed(options)
     launched = Launched.here()
     if launched is None:
         return _on_host(options, HostSettings.here())
@@ -69,10 +72,13 @@ def on_trial(options: GroupOptions, index: int, home: Path) -> GroupOptions:
         )
         if name in _ALSO_ON_TRIAL:
             options = _with_setting(options, name, value)
+    return replace(unplaced(options), name=site_name(index), folder=home / site_name(index) / stand_in(options.folder))
+
+
+def unplaced(options: GroupOptions) -> GroupOptions:
+    """The options without any address, port or key of the script."""
     return replace(
         options,
-        name=site_name(index),
-        folder=home / site_name(index) / _stand_in(options.folder),
         peers=(),
         listen=(),
         advertise=(),
@@ -84,10 +90,10 @@ def on_trial(options: GroupOptions, index: int, home: Path) -> GroupOptions:
     )
 
 
-def _stand_in(folder: str | Path | None) -> str:
+def stand_in(folder: str | Path | None) -> str:
     """A name for a script's folder. Two folders never get the same one, since they would then share their runs.
 
-    >>> _stand_in(None), _stand_in("./state-2/"), _stand_in("/srv/p2pfl")
+    >>> stand_in(None), stand_in("./state-2/"), stand_in("/srv/p2pfl")
     ('state', 'state-2', 'state-f16f5a11')
     """
     name = USUAL_FOLDER if folder is None else str(Path(folder))

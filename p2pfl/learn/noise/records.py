@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from p2pfl.errors import ConfigError, needs_package, require
 from p2pfl.group.loop.models import memory_of
+from p2pfl.group.places.job import job_host
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.learn.noise.clipping import add_noise
 from p2pfl.learn.seeded import SecretSeed, seed_generators
@@ -68,7 +69,7 @@ class RecordNoise:
         these data. At the limit, the optimizer makes no more steps.
 
         `privacy_data`: the name of the data, each of which has its own ledger. `privacy_ledgers`: their folder; by
-        default that of courses. A simulation uses neither.
+        default that of courses. A simulation uses neither, and a job has those of its site.
 
         Raises ConfigError for a training whose steps cannot be counted. `optimizer.step` raises it too, if the step is
         not made on exactly one new batch of the loader.
@@ -82,6 +83,11 @@ class RecordNoise:
         if (host := simulated_host()) is not None:
             folder, self._source = host.noise_home()
             ledgers = HostLedgers(folder, privacy_data)
+        elif (job := job_host()) is not None:
+            is_own = privacy_data != USUAL_DATA or privacy_ledgers is not None
+            cure = "but a job has the ledger of site.toml; leave that out"
+            require(not is_own or ledgers == job.ledgers, f"RecordNoise has privacy_data or privacy_ledgers, {cure}")
+            ledgers = job.ledgers
         limit = Limit(float(epsilon), float(delta), "epsilon of RecordNoise")
         self.budget = RecordBudget(limit, ledgers, is_simulated=host is not None)
         self.loader = loader

@@ -24,6 +24,7 @@ from p2pfl.studies.jobs.store import JobRecord
 from p2pfl.studies.rows.row_record import RowSets
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.federation import Federation
+from p2pfl.studies.sites.site_file import MemberRules
 
 __all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objections", "party_terms", "review_course"]
 
@@ -72,10 +73,10 @@ def check_offer(job: StudyJob, own: str, served: Mapping[str, ServedData]) -> Se
 
 
 def member_objections(
-    record: JobRecord, data: ServedData, federation: Federation, records: Collection[JobRecord]
+    record: JobRecord, rules: MemberRules, federation: Federation, records: Collection[JobRecord]
 ) -> Iterator[Objection]:
     """The objections to those who take part. Raises OpenRefusal. This reads no data."""
-    job, rules, own, name_of = record.job, data.rules, federation.signer.peer_id, federation.name_of
+    job, own, name_of = record.job, federation.signer.peer_id, federation.name_of
 
     def unless_budget(objection: Objection) -> Iterator[Objection]:
         """A budget holds against any submitter. But what has been put to a person stays with that person."""
@@ -99,6 +100,7 @@ def member_objections(
         yield from unless_budget(Objection("submitter_may_lead", leads))
     joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
     # A job of an earlier release waits as it did then, and its stored approval keeps its meaning. See consent.py.
+    # That of a script has no consents either.
     if job.left_out is None and joined and {*job.sites} != (last := {*joined[-1].job.sites}):
         differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
         shown = f"the last job had other sites, and the two results can show the share of {differing}"

@@ -15,19 +15,22 @@ from msgspec import Meta, Struct
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
-from p2pfl.host.status.words import counted
+from p2pfl.host.status.words import counted, number
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "LoggedQuestion",
-    "PublishedData", "SignedText", "SiteDecision", "SiteView", "StudyDecision", "StudyJob", "StudyProposal",
-    "StudyView", "local_time", "question_of",
+    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "CurvePoint", "DataOffer", "JobState", "JobView", "LeftOut",
+    "LoggedQuestion", "PublishedData", "SignedText", "SiteDecision", "SiteView", "StudyDecision", "StudyJob",
+    "StudyProposal", "StudyView", "local_time", "question_of",
 ]  # fmt: skip
 
 JobState = Literal["waiting", "running", "done", "refused", "failed", "cancelled", "expired", "aside"]
 FINAL = ("done", "refused", "failed", "cancelled", "expired", "aside")
 EXPIRES_SECONDS = 7 * 86400.0
 MAX_PURPOSE = 300  # characters, so that the page for approving fits one screen
-_QUESTION = {"course": ("formula", "by", "strata", "weight"), "data": ("use", "label", "time", "where", "derive")}
+_QUESTION = {
+    "course": ("formula", "by", "strata", "weight", "arguments"),
+    "data": ("use", "label", "time", "where", "derive"),
+}
 _SHORT_QUESTION = 60  # characters
 _Name = Annotated[str, Meta(max_length=100)]
 _Time = Annotated[float, Meta(ge=0, le=1e11)]
@@ -46,6 +49,8 @@ class DataOffer(Struct, frozen=True):
     epsilon_left: float | None = None
     """The limit for the epsilon of these data, less what is spent; None without a limit."""
     is_noise_only: bool = False
+    digest: _Name = ""
+    """Set if a script is offered in place of a data set: the SHA-256 of its file."""
 
     @property
     def answers(self) -> str:
@@ -221,6 +226,22 @@ class LoggedQuestion(Struct, frozen=True):
         earlier = f" with job {self.earlier[0][:8]}" if self.earlier else ""
         question = textwrap.shorten(self.question, _SHORT_QUESTION, placeholder=" ...")
         return f"{local_time(self.time)}, {persons}: job {self.job[:8]}{earlier} ({question})"
+
+
+class CurvePoint(Struct, frozen=True):
+    """The numbers that the scripts of a job have pooled in one round, which counts from 1."""
+
+    run: str
+    round: int
+    sites: int
+    numbers: dict[str, float | None]
+
+    @property
+    def line(self) -> str:
+        """The point for a person."""
+        numbers = {name: value for name, value in self.numbers.items() if name != "round.average" and value is not None}
+        values = "".join(f"  {name} {number(value)}" for name, value in numbers.items())
+        return f"{self.run} round {self.round}, with {counted(self.sites, 'site')}{values}".lstrip()
 
 
 class StudyView(Struct, frozen=True):

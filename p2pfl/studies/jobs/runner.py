@@ -17,34 +17,45 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.jobs import StudyJob
 from p2pfl.tables.sums.supported import DesignFindings
 
-__all__ = ["JobRunner", "LocalJob"]
+__all__ = ["JobRunner", "LocalJob", "SiteJob"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class LocalJob:
+class SiteJob:
     """A job, with all that one site adds to it."""
 
     node: Node
     id: str
     job: StudyJob
     folder: Path
-    config: Config[Any]
-    """The course, with this site's frozen file as data.source, and with its own names of columns."""
     policy: Policy
     """The site's rules, with what a person has allowed for this job."""
     ledgers: HostLedgers
     keys: Mapping[str, str] = field(default_factory=dict)
     """The key in each site's yes, by the site's id."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-    admit: Callable[[DesignFindings], Awaitable[None]] | None = None
-    """Gets each final design before anything is added on it, and may wait for a person. None: noise protects."""
-    consent: Callable[[], Awaitable[None]] | None = None
-    """Awaits the consent of all sites to totals that masks do not hide. A job has it once it runs."""
 
     @property
     def seat(self) -> int:
         """The seat of this site. Seat 0 leads."""
         return self.job.sites.index(self.node.id)
+
+    @property
+    def child_keys(self) -> tuple[str, ...]:
+        """The peer ids of the sites' child processes, by seat."""
+        return tuple(self.keys[site] for site in self.job.sites)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalJob(SiteJob):
+    """A job with a course."""
+
+    config: Config[Any]
+    """The course, with this site's frozen file as data.source, and with its own names of columns."""
+    admit: Callable[[DesignFindings], Awaitable[None]] | None = None
+    """Gets each final design before anything is added on it, and may wait for a person. None: noise protects."""
+    consent: Callable[[], Awaitable[None]] | None = None
+    """Awaits the consent of all sites to totals that masks do not hide. A job has it once it runs."""
 
 
 class JobRunner(Protocol):

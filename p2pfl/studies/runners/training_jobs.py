@@ -1,9 +1,8 @@
-"""Runs the jobs that train a model: leases their slots, and starts and watches their child processes."""
+"""Runs the jobs that train by a course, and hands out the model of any finished training."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
@@ -19,34 +18,28 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.data.names import matches
 from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import ConfigError, CourseError, LinkError, PeersLost, PolicyError, require
-from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.compatibility import CourseRefused
 from p2pfl.studies.jobs.runner import LocalJob
-from p2pfl.studies.jobs.store import JobStore, save
+from p2pfl.studies.jobs.store import JobStore
 from p2pfl.studies.rows.served_data import ServedData
-from p2pfl.studies.runners.training_links import LinkCarrier
-from p2pfl.studies.training.plan import KEY, OUTCOME, PLAN, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
-from p2pfl.studies.training.process_group import TrainingLimits, run_limited
+from p2pfl.studies.runners.children import JobChildren
+from p2pfl.studies.training.plan import KEY, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
 from p2pfl.studies.training.published import FetchPart, FilePart, download, read_part
-from p2pfl.studies.training.slots import LEASE_SECONDS, SlotLeases
+from p2pfl.studies.training.slots import LEASE_SECONDS
 from p2pfl.text import plain
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["TrainingJobs"]
 
-_FINISH_SECONDS = 600.0  # for a child that is slower than the leader
-_STARTS = 3  # of a child that ends without an outcome, as when it is killed
-
 
 class TrainingJobs:
     """The JobRunner of trainings."""
 
-    def __init__(self, node: Node, limits: TrainingLimits, data: Mapping[str, ServedData], store: JobStore) -> None:
-        self._node, self._limits, self._data, self._store = node, limits, data, store
-        self._carrier, self._leases = LinkCarrier(), SlotLeases(node, limits.slots, self._has_finished)
-        node.add(self, self._carrier, self._leases)
+    def __init__(self, node: Node, children: JobChildren, data: Mapping[str, ServedData], store: JobStore) -> None:
+        self._node, self._children, self._data, self._store = node, children, data, store
+        node.add(self)
 
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
         """Unless the course says otherwise, all sites train, a server waits for all, and gossip ends in one model."""
@@ -93,22 +86,10 @@ class TrainingJobs:
 
     async def run(self, local: LocalJob) -> bytes:
         """See JobRunner."""
-        if not self._has_finished(local.id):
-            async with interrupted_by(partial(_left_behind, local)):
-                await self._leases.lease(local.id, local.job.sites, partial(self._train, local))
-        outcome = (local.folder / OUTCOME).read_bytes()
-        if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
-            raise PolicyError(end.error, end.broken_rules) if end.broken_rules else CourseError(end.error)
-        return outcome
-
-    def _has_finished(self, job_id: str) -> bool:
-        return job_id in self._store.records and (self._store.records[job_id].folder / OUTCOME).exists()
-
-    async def _train(self, local: LocalJob) -> None:
-        folder, spec = local.folder.absolute(), SiteSpec.of(local.config.data)
+        spec = SiteSpec.of(local.config.data)
         plan = TrainingPlan(
             course=local.job.tables,
-            keys=tuple(local.keys[site] for site in local.job.sites),
+            keys=local.child_keys,
             seat=local.seat,
             name=local.node.name,
             source=spec.source,
@@ -117,15 +98,10 @@ class TrainingJobs:
             ledgers=str(local.ledgers.folder),
             ledger_name=local.ledgers.data,
         )
-        save(folder / PLAN, plan)
-        command = (sys.executable, "-P", "-m", f"{__package__}.training_child", str(folder))
-        log = folder / "training.log"
-        async with self._carrier.carrying(local), interrupted_by(partial(_gossip_pause, local)):
-            for _ in range(_STARTS):
-                code = await run_limited(command, log, self._limits)
-                if (folder / OUTCOME).exists():
-                    return
-        raise CourseError(f"the training's process ended {_STARTS} times, last with code {code}; see {log}")
+        outcome = await self._children.outcome(local, "training_child", plan, partial(_gossip_pause, local))
+        if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
+            raise PolicyError(end.error, end.broken_rules) if end.broken_rules else CourseError(end.error)
+        return outcome
 
     async def fetch(self, job_id: str) -> str:
         """The folder with the model of a job: this site's own run, or else what the leader has published."""
@@ -133,12 +109,13 @@ class TrainingJobs:
         is_trained = record.state == "done" and CourseShape(record.job.tables).flow != "tables"
         require(is_trained, f"job {record.id[:8]} is no finished training; `p2pfl jobs` shows how it stands")
         require(record.gets_result(self._node.id), f"job {record.id[:8]} has left this site out; ask its submitter")
-        while record.id in self._leases.held:  # the leader may end first
-            await self._node.change()
+        await self._children.await_end(record.id)
         if (record.folder / RUN / REPORT).exists():
             return str(record.folder / RUN)
         result = msgspec.json.decode(record.result_file.read_bytes(), type=TrainingOutcome)
         require(not result.withheld, f"the model of job {record.id[:8]} stays at the sites: {plain(result.withheld)}")
+        if self._node.id == record.job.leader and result.files:  # that of a script has no other run folder
+            return str(record.folder / PUBLISHED)
         try:
             await download(self._node.peer(record.job.leader), record.id, result, record.folder / PUBLISHED)
         except LinkError as error:
@@ -163,12 +140,6 @@ async def _gossip_pause(local: LocalJob) -> PeersLost | None:
             return PeersLost("a site is offline")
         await node.change()
     return None
-
-
-async def _left_behind(local: LocalJob) -> CourseError:
-    await local.ended.wait()
-    await asyncio.sleep(_FINISH_SECONDS)
-    return CourseError("the job has ended without this site")
 
 
 def _with_defaults(tables: dict[str, Any], **defaults: dict[str, Any]) -> dict[str, Any]:

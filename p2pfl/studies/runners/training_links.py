@@ -11,6 +11,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,11 +21,11 @@ from p2pfl.errors import LinkError, PeerUnreachable, RemoteError
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.tcp.sockets import start_unix_server
 from p2pfl.link.web.punching import PunchedSocket
-from p2pfl.link.web.websocket import WebSocketTransport
+from p2pfl.link.web.websocket import Accept, WebSocketTransport
 from p2pfl.node.forwarding import wrapped
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.studies.jobs.runner import LocalJob
+from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.sites.control import socket_address
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -61,13 +62,27 @@ async def _listen(folder: Path, take: Callable[[int, _Stream], Awaitable[None]])
         return await start_unix_server(accept, address, limit=_CHUNK)
 
 
+@dataclass(slots=True)
+class _SeatListener:
+    """The `Listener` of a child."""
+
+    addresses: tuple[str, ...]
+    server: asyncio.Server
+
+    async def close(self) -> None:
+        self.server.close()
+
+
 class ChildTransport(WebSocketTransport):
     """Links a child to those with these `keys`, by seat, and to nothing else. `folder`: that of the job."""
 
-    def __init__(self, folder: Path, keys: Sequence[str], identity: Identity, **settings: Any) -> None:
+    def __init__(
+        self, folder: Path, keys: Sequence[str], identity: Identity, addresses: Sequence[str] = (), **settings: Any
+    ) -> None:
+        """`addresses`: those that stand for the seats, in place of each `seat_address`."""
         super().__init__(identity, **settings)
         self._folder, self._keys = folder, keys
-        self._seats = {seat_address(seat): seat for seat in range(len(keys))}
+        self._seats = {address: seat for seat, address in enumerate(addresses or map(seat_address, range(len(keys))))}
 
     async def dial(self, address: str, expect: str | None = None) -> SealedLink:
         """See Transport."""
@@ -83,11 +98,15 @@ class ChildTransport(WebSocketTransport):
 
     async def answer(self, node: Node) -> asyncio.Server:
         """Give the node the links that others dial, until the result is closed."""
+        return (await self.listen("", node.accept)).server
+
+    async def listen(self, address: str, accept: Accept) -> _SeatListener:  # type: ignore[override]  # it has no port
+        """Take the links that the service passes on."""
 
         async def take(seat: int, stream: _Stream) -> None:
-            node.accept(await self.answer_over(PunchedSocket(*stream), "", self._keys[seat]))
+            accept(await self.answer_over(PunchedSocket(*stream), "", self._keys[seat]))
 
-        return await _listen(self._folder / CHILD, take)
+        return _SeatListener((address,), await _listen(self._folder / CHILD, take))
 
 
 class LinkState(Message, tag="studies/link-state", reveals=Reveals.NOTHING):
@@ -109,11 +128,11 @@ class LinkCarrier:
     """The service's role. It reads more from a child only when the last bytes have arrived, which limits its memory."""
 
     def __init__(self) -> None:
-        self._jobs: dict[str, LocalJob] = {}
+        self._jobs: dict[str, SiteJob] = {}
         self._writers: dict[tuple[str, str, int], asyncio.StreamWriter] = {}  # by job, site and link
 
     @asynccontextmanager
-    async def carrying(self, local: LocalJob) -> AsyncIterator[None]:
+    async def carrying(self, local: SiteJob) -> AsyncIterator[None]:
         """Open new links for a job during the block. Each ends with either child, after its last bytes."""
         with closing(await _listen(local.folder, partial(self._dial, local))):
             self._jobs[local.id] = local
@@ -122,7 +141,7 @@ class LinkCarrier:
             finally:
                 del self._jobs[local.id]
 
-    async def _dial(self, local: LocalJob, seat: int, stream: _Stream) -> None:
+    async def _dial(self, local: SiteJob, seat: int, stream: _Stream) -> None:
         self._carry(local, local.job.sites[seat], secrets.randbits(50), stream, opens=True)
 
     @LinkBytes.handler
@@ -140,7 +159,7 @@ class LinkCarrier:
                 writer.close()
         return LinkState(is_open=False)
 
-    def _carry(self, local: LocalJob, site: str, link: int, stream: _Stream, *, opens: bool) -> None:
+    def _carry(self, local: SiteJob, site: str, link: int, stream: _Stream, *, opens: bool) -> None:
         reader, writer = stream
 
         async def forward(opens: bool) -> None:

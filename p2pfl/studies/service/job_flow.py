@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, P2pflError, PolicyError, require
 from p2pfl.node.node import Node
 from p2pfl.studies.consent.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent, allows_lone_categories
@@ -38,10 +39,14 @@ from p2pfl.studies.jobs.standing_aside import (
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.rows.served_data import ServedData
+from p2pfl.studies.runners.script_jobs import ScriptFailed, ScriptJobs
 from p2pfl.studies.runners.table_jobs import NeedsRareCells, NoResult
+from p2pfl.studies.scripts.request import is_script
+from p2pfl.studies.scripts.served_script import ScriptReview, ServedScript
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.sites.federation import Federation
+from p2pfl.studies.training.plan import KEY
 
 __all__ = ["JobFlow", "SiteParts"]
 
@@ -66,6 +71,8 @@ class SiteParts:
     studies: SiteStudies
     consent: SiteConsent
     views: JobViews
+    scripts: Mapping[str, ServedScript]
+    script_jobs: ScriptJobs
 
 
 class JobFlow:
@@ -83,6 +90,8 @@ class JobFlow:
         self._studies = parts.studies
         self._consent = parts.consent
         self._views = parts.views
+        self._scripts = parts.scripts
+        self._script_jobs = parts.script_jobs
         self._runner = runner
         self._report = report
         self.deciding = asyncio.Lock()
@@ -92,33 +101,63 @@ class JobFlow:
     async def take_part(self, record: JobRecord) -> None:
         """Decide on a job, and run it once all have agreed."""
         try:
-            standing = self._studies.standing(record)
-            review = await self._decide(record)
-            while not record.is_accepted:
-                if self._node.id in record.keys or standing == self._studies.standing(record):
-                    await self._node.change()
-                else:
-                    standing = self._studies.standing(record)
-                    review = await self._decide(record)
-            if record.ending is None:
-                local = replace(
-                    review.local, keys=record.keys, policy=self._studies.policy(record, review.local.policy)
-                )
-                local = replace(local, consent=partial(self._await_consent, record))
-                if review.sets is not None:
-                    local = replace(local, admit=partial(self._holds.admit, record, review))
-                result = await self._runner(record.job.tables).run(local)
-                if record.job.leader == self._node.id:
-                    self.say(record, "done", result=result)
+            if is_script(record.job.tables):
+                await self._run_script(record)
+            else:
+                await self._run_course(record)
             await record.ended.wait()
         except Exception as error:  # noqa: BLE001 - no job may stop the service
             self._fail(record, error)
+
+    async def _run_script(self, record: JobRecord) -> None:
+        review = await self._decide_on_script(record)
+        if review.difference:
+            log.warning("job %s: %s", record.id[:8], review.difference)
+        while not record.is_accepted:  # each decision that the exchange enters ends this wait
+            await self._node.change()
+        if record.ending is None:
+            self._conclude(record, await self._script_jobs.run(record, review))
+
+    async def _decide_on_script(self, record: JobRecord) -> ScriptReview:
+        """As `_decide`. No study covers a script."""
+        if (script := self._scripts.get(record.job.data)) is None:
+            raise OpenRefusal(f"it does not offer the script {record.job.data!r}")
+        review = script.review(record, self._federation, self._store.records.values())
+        if self._node.id in record.keys or record.ending is not None:
+            return review
+        ruling = StudyRuling(review.objections)
+        if ruling.is_held(record):
+            self._ask(record, ruling, terms=review.terms, objections=ruling.texts)
+        else:
+            key = Identity.load_or_create(record.folder / KEY).peer_id
+            self.say(record, "yes", key=key, terms=review.terms)
+        return review
+
+    async def _run_course(self, record: JobRecord) -> None:
+        standing = self._studies.standing(record)
+        review = await self._decide(record)
+        while not record.is_accepted:
+            if self._node.id in record.keys or standing == self._studies.standing(record):
+                await self._node.change()
+            else:
+                standing = self._studies.standing(record)
+                review = await self._decide(record)
+        if record.ending is None:
+            local = replace(review.local, keys=record.keys, policy=self._studies.policy(record, review.local.policy))
+            local = replace(local, consent=partial(self._await_consent, record))
+            if review.sets is not None:
+                local = replace(local, admit=partial(self._holds.admit, record, review))
+            self._conclude(record, await self._runner(record.job.tables).run(local))
+
+    def _conclude(self, record: JobRecord, result: bytes) -> None:
+        if record.job.leader == self._node.id:
+            self.say(record, "done", result=result)
 
     async def _decide(self, record: JobRecord) -> JobReview:
         """Say yes, or ask a person. After a restart, the rules that bind are checked again. Raises what refuses."""
         async with self.deciding:
             data = check_offer(record.job, self._node.id, self._data)
-            objections = tuple(member_objections(record, data, self._federation, self._store.records.values()))
+            objections = tuple(member_objections(record, data.rules, self._federation, self._store.records.values()))
             runner = self._runner(record.job.tables)
             review = await asyncio.to_thread(review_course, self._node, record, data, runner)
             if self._node.id in record.keys or record.ending is not None:
@@ -185,12 +224,18 @@ class JobFlow:
         if isinstance(error, StandsAside):
             self._stand_aside(record, error)
             return
+        if isinstance(error, ScriptFailed):
+            answer = "refused" if error.is_refusal else "failed"
+            self.say(record, answer, f"{error.cause}; {_DETAILS}", objections=(str(error),))
+            return
         if isinstance(error, (OpenRefusal, NoResult)):
             reason = str(error)
         elif isinstance(error, PolicyError):
             reason = f"the job breaks these rules of its policy: {', '.join(error.rules)}; {_DETAILS}"
         elif not isinstance(error, P2pflError | OSError | MemoryError):
             reason = f"the code of p2pfl has failed ({type(error).__name__}); please report this with that site's log"
+        elif is_script(record.job.tables):
+            reason = f"it cannot run its script ({type(error).__name__}); {_DETAILS}"
         else:
             reason = f"it cannot run the course on its data ({type(error).__name__}); {_DETAILS}"
             reason += _USUAL_CAUSES * isinstance(error, ConfigError)
@@ -239,7 +284,7 @@ class JobFlow:
             self._store.audit("approved", job=record.id, objections=record.stored.objections)
             record.change(approved=record.stored.objections)
             try:
-                await self._decide(record)
+                await (self._decide_on_script if is_script(record.job.tables) else self._decide)(record)
             except P2pflError as error:
                 self._fail(record, error)
             new = "; ".join(each for each in record.stored.objections if each not in record.stored.approved)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.errors import ConfigError
 from p2pfl.studies.consent.consent import OWN_TOTALS
 from p2pfl.studies.consent.site_studies import SiteStudies
 from p2pfl.studies.jobs.jobs import (
@@ -15,6 +17,7 @@ from p2pfl.studies.jobs.standing_aside import (
     successor_of,
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
+from p2pfl.studies.scripts.request import ScriptRequest, is_script
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import one_line
@@ -53,6 +56,10 @@ class JobViews:
         if self.is_held(record) and (lapse := self._studies.lapse_of(record)):
             yield lapse
         federation = self._federation
+        if record.ending is None and is_script(record.job.tables):
+            with suppress(ConfigError):  # the sites refuse such a job
+                names = [federation.name_of(site) for site in record.job.sites]
+                yield from filter(None, [ScriptRequest.read(record.job).difference(names)])
         awaited = _awaited(record) & federation.members if record.ending is None else ()
         if offline := {member for member in awaited if not federation.is_online(member)}:
             yield from self._cures_of_absence(offline, {*record.job.sites})

@@ -62,13 +62,15 @@ class ServingSite:
             await self._listen()
             link = await held.enter_async_context(approval_page(service))
             await held.enter_async_context(controlled(service))
-            service.federation.refresh(tuple(data.offer() for data in service.data.values()))
+            service.federation.refresh(service.offers)
             for name, data in service.data.items():
                 display.line(f"serving version {data.version} of {name} under the rules in site.toml")
                 for note in data.notes:
                     display.line(note)
                 if data.source.is_file() and not filecmp.cmp(data.source, data.file):
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
+            for name, script in service.scripts.items():
+                display.line(f"offering the script {name} ({script.offered_digest[:12]}) under the rules in site.toml")
             if service.federation.kept.founder == self.node.id:
                 display.line("admit each site and analyst with `p2pfl invite --name NAME` in this folder")
             display.line(self._without_founder())
@@ -80,7 +82,7 @@ class ServingSite:
     async def _listen(self) -> None:
         """Open a port for the other members, so that they need no founder to reach this site. A relay does that too."""
         service, node = self.service, self.node
-        is_wanted = service.site.outlive_founder and service.data and self._options.peers
+        is_wanted = service.site.outlive_founder and service.offers and self._options.peers
         if is_wanted and not (node.relay.doors or self._options.dial_only):
             folder = service.store.folder / _LISTENING
             folder.mkdir(exist_ok=True)
@@ -99,7 +101,7 @@ class ServingSite:
         if node.given_addresses:
             reached = f"other members reach this one at {', '.join(node.given_addresses)}, also if the founder is gone"
             return f"{reached}; --listen chooses the port, and --dial-only opens none"
-        has_not_chosen = bool(self.service.data) and not site.outlive_founder
+        has_not_chosen = bool(self.service.offers) and not site.outlive_founder
         cure = "; set outlive_founder = true in site.toml to open one" * has_not_chosen
         return f"this member opens no port, so it needs the founder or another member that listens{cure}"
 

@@ -22,6 +22,7 @@ from p2pfl.studies.consent.review import (
 from p2pfl.studies.consent.site_studies import SiteStudies
 from p2pfl.studies.jobs.jobs import (
     EXPIRES_SECONDS,
+    DataOffer,
     JobView,
     LeftOut,
     PublishedData,
@@ -39,8 +40,12 @@ from p2pfl.studies.jobs.standing_aside import (
 from p2pfl.studies.jobs.store import JobRecord, JobStore, StudyRecord
 from p2pfl.studies.rows.erasure import erase_traces
 from p2pfl.studies.rows.served_data import ServedData
+from p2pfl.studies.runners.children import JobChildren
+from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.table_jobs import TableJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
+from p2pfl.studies.scripts.request import ScriptRequest, offered_name, script_sites
+from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.service.job_flow import JobFlow, SiteParts
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
@@ -54,7 +59,7 @@ _LOOK_SECONDS = 1.0  # expiries and invitations cause no event
 _CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired or stranded
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _CONSENT = " consent"  # after the id of a job, in the name of a task
-_CALLS = ("sites", "submit", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
+_CALLS = ("sites", "submit", "submit_script", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
 
 
 class SiteService:
@@ -72,14 +77,19 @@ class SiteService:
         self.node, self.site, self._now = node, read_site_file(folder), now
         self.store = JobStore(folder / SITE_STATE, node.id)
         self.data = {name: ServedData(name, rules, folder, ledgers) for name, rules in self.site.data.items()}
+        scripts = (ServedScript(name, rules, folder, ledgers) for name, rules in self.site.scripts.items())
+        self.scripts = {script.name: script for script in scripts}
         self.federation = Federation(node, self.site, folder / SITE_STATE / "members.json", appoint)
         self.exchange = JobExchange(node, self.store, self.federation, self._changed, now)
         self.tables = TableJobs(self.data, self.store, self.federation)
         self.consent = SiteConsent(self.store, self.federation, now)
         self.studies = SiteStudies(self.store, self.exchange, self.federation, self.data, now)
-        self.trainings = TrainingJobs(node, self.site.training, self.data, self.store)
+        children = JobChildren(node, self.site.training, self.store)
+        self.trainings = TrainingJobs(node, children, self.data, self.store)
+        self.script_jobs = ScriptJobs(node, children, self.store)
         self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
         self.calls["fetch"] = self.trainings.fetch
+        self.calls["curves"] = self.script_jobs.curves
         self.calls["propose"] = self.studies.propose
         self.report: Callable[[JobView], None] = lambda view: None
         """Gets each job that has ended, and each job or study that has begun to wait for a person."""
@@ -87,9 +97,11 @@ class SiteService:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._views = JobViews(node.id, self.store, self.federation, self.studies)
         parts = SiteParts(
-            node, self.store, self.data, self.federation, self.exchange, self.studies, self.consent, self._views
-        )
+            node, self.store, self.data, self.federation, self.exchange, self.studies, self.consent, self._views,
+            self.scripts, self.script_jobs,
+        )  # fmt: skip
         self._flow = JobFlow(parts, self._runner, lambda record: self.report(self._views.of(record)))
+        self._next_look_at_scripts = 0.0
         self._renew_offers()
         node.add(self.exchange, self.tables)
 
@@ -102,6 +114,7 @@ class SiteService:
         try:
             while True:
                 seen = node.changes
+                self._offer_edited_scripts()
                 facts = (int(self._now()), node.relations, self._offers, *node.members, *federation.profiles.values())
                 self.exchange.greet(everybody=facts != refreshed and federation.refresh(self._offers))
                 refreshed = facts
@@ -174,7 +187,20 @@ class SiteService:
             self.exchange.spread(following)
 
     def _renew_offers(self) -> None:
-        self._offers = tuple(data.offer() for data in self.data.values())
+        served: tuple[ServedData | ServedScript, ...] = (*self.data.values(), *self.scripts.values())
+        self._offers = tuple(each.offer() for each in served)
+
+    def _offer_edited_scripts(self) -> None:
+        """A job names the digest that a site offers, so an edit must reach the submitters without a restart."""
+        if self._now() >= self._next_look_at_scripts:
+            self._next_look_at_scripts = self._now() + _LOOK_SECONDS
+            if any(script.is_edited for script in self.scripts.values()):
+                self._renew_offers()
+
+    @property
+    def offers(self) -> tuple[DataOffer, ...]:
+        """The data sets and the scripts of this site, as other members see them."""
+        return self._offers
 
     def _runner(self, tables: dict[str, Any]) -> JobRunner:
         return self.tables if CourseShape(tables).flow == "tables" else self.trainings
@@ -192,8 +218,8 @@ class SiteService:
         at: Sequence[str] = (),
         study: str = "",
     ) -> str:
-        is_span = isinstance(expires_seconds, int | float) and 0 < expires_seconds <= _MAX_EXPIRY_SECONDS
-        require(is_span, f"the expiry is {expires_seconds!r} seconds; give a span above 0, and of at most a year")
+        _check_expiry(expires_seconds)
+        require(not data.endswith(".py"), f"{data} is a script, and takes no course; use --script in place of --data")
         rules, shape, now = self.site.data.get(data), CourseShape(tables), self._now()
         serving, name_of = offers_of(self.federation, data, rules.partners if rules else None), self.federation.name_of
         offers = {site: serving[site] for site in chosen_of(at, {site: name_of(site) for site in serving})}
@@ -207,7 +233,7 @@ class SiteService:
         course_of(job, code)
         for old in self.store.records.values():
             # Only own courses are read here: that of a peer may have any shape.
-            if old.job.submitter != job.submitter or _question_of(old.job) != _question_of(job):
+            if (old.job.submitter, old.job.data) != (job.submitter, data) or _question_of(old.job) != _question_of(job):
                 continue
             last = latest(old, self.store.records.values())
             if last.wants_rare_cells:
@@ -215,9 +241,30 @@ class SiteService:
             is_open = last.ending is None and now < last.job.expires and not self._views.removed_from(last)
             if last.state == "done" or (is_open and last.job.study == job.study):
                 return last.id
+        return self._add(job)
+
+    async def submit_script(
+        self, script: str, words: Sequence[str], expires_seconds: float = EXPIRES_SECONDS, at: Sequence[str] = ()
+    ) -> str:
+        """A script's files have no version, so an equal job is not the same question, and runs again."""
+        _check_expiry(expires_seconds)
+        name, now = offered_name(script), self._now()
+        views = self.federation.views()
+        own = self.scripts.get(name)
+        if own is not None and own.rules.partners is not None and not at:  # as for data, it asks only its partners
+            partners = self.federation.ids_of(own.rules.partners)
+            views = [view for view in views if view.is_own or view.id in partners]
+        offers = script_sites(views, name, at)
+        request = ScriptRequest.of(words, offers, [self.federation.name_of(site) for site in offers])
+        versions = (0,) * len(offers)
+        return self._add(
+            StudyJob(request.course, name, tuple(offers), versions, self.node.id, 0, now, now + expires_seconds)
+        )
+
+    def _add(self, job: StudyJob) -> str:
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still
             job = msgspec.structs.replace(job, created=job.created + 0.001)
-        self._changed(record := self.store.add(signed, now))
+        self._changed(record := self.store.add(signed, self._now()))
         self.exchange.spread(record)
         return record.id
 
@@ -283,6 +330,11 @@ class SiteService:
                 self.tables.forget()
                 self.store.audit("erased", data=data, version=served.version)
         return PublishedData(**msgspec.structs.asdict(served.offer()), notes=tuple(notes))
+
+
+def _check_expiry(seconds: object) -> None:
+    is_span = isinstance(seconds, int | float) and 0 < seconds <= _MAX_EXPIRY_SECONDS
+    require(is_span, f"the expiry is {seconds!r} seconds; give a span above 0, and of at most a year")
 
 
 def _question_of(job: StudyJob) -> tuple[object, ...]:

@@ -15,7 +15,8 @@ import msgspec
 
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError, CourseError, require_posix
-from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PublishedData, SiteView
+from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, CurvePoint, JobView, PublishedData, SiteView
+from p2pfl.studies.scripts.request import SCRIPT
 from p2pfl.studies.sites.proposing import StudyScope
 from p2pfl.text import one_line
 
@@ -76,6 +77,21 @@ class SiteClient:
         """Give a course to the sites named in `at`, or to all with these data. Returns the id of a new or equal job."""
         return self._call(str, "submit", tables, data, expires_seconds, at, study)
 
+    def submit_script(
+        self,
+        script: str,
+        arguments: Sequence[object] = (),
+        expires_seconds: float = EXPIRES_SECONDS,
+        *,
+        at: Sequence[str] = (),
+    ) -> str:
+        """Ask the sites named in `at`, or all that list this script, to run it. Returns the id of a new job."""
+        return self._call(str, "submit_script", script, [str(each) for each in arguments], expires_seconds, at)
+
+    def curves(self, job_id: str) -> list[CurvePoint]:
+        """The numbers that the scripts of a job have pooled in their latest rounds."""
+        return self._call(list[CurvePoint], "curves", job_id)
+
     def jobs(self) -> list[JobView]:
         """All jobs and studies, the oldest first."""
         return self._call(list[JobView], "jobs")
@@ -92,13 +108,27 @@ class SiteClient:
         return self._call(JobView, "wait", job_id, seconds)
 
     def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:
-        """Wait for the end of a job. If that takes a while, tell each change of its state."""
+        """Wait for the end of a job. If that takes a while, tell each change of its state, and a script's rounds."""
         told = ""
+        shown: set[str] = set()
         while not (job := self.wait(job_id, 3.0)).is_final:
             if job.standing != told:
                 told, way = job.standing, f"; see `p2pfl jobs show {job.id[:8]}`" * job.needs_approval
                 tell(one_line(f"job {job.id[:8]}: {told}{way}" + (job.advice and f". {job.advice}")))
+            self._tell_rounds(job, shown, tell)
+        self._tell_rounds(job, shown, tell)
         return job
+
+    def _tell_rounds(self, job: JobView, shown: set[str], tell: Callable[[str], object]) -> None:
+        if job.method != SCRIPT or job.state not in ("running", "done"):
+            return
+        points = self.curves(job.id)
+        if not job.is_final:  # the script may still add numbers to its latest round
+            points = points[:-1]
+        for line in (one_line(point.line) for point in points):
+            if line not in shown:
+                shown.add(line)
+                tell(line)
 
     def result(self, job_id: str) -> bytes:
         """The published result, as JSON. Raises CourseError, with the reason, if the job has none."""

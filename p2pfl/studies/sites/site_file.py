@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_type_hints
 
 import msgspec
 
@@ -15,13 +15,15 @@ from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.atomic import whole_file
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
+from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy
+from p2pfl.studies.scripts.arguments import argument_rules
 from p2pfl.studies.training.process_group import TrainingLimits
 from p2pfl.text import decode_text, toml_value
 
-__all__ = ["SITE_FILE", "DataRules", "SiteFile", "add_data", "read_site_file"]
+__all__ = ["SITE_FILE", "DataRules", "MemberRules", "ScriptRules", "SiteFile", "add_data", "read_site_file"]
 
 SITE_FILE = "site.toml"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -54,21 +56,48 @@ TableT = TypeVar("TableT")
 
 
 @dataclass(frozen=True)
-class DataRules:
-    """A table [data.NAME] of site.toml. `export` has its keys that say how the file differs from the study's."""
+class MemberRules:
+    """The keys that the tables for data and for scripts share."""
 
     path: str
-    methods: list[str] = field(default_factory=lambda: [name for name in CATALOGUE if CATALOGUE[name].result in _USUAL])
     jobs_per_day: int = 200
     submitters: tuple[str, ...] | None = None
     partners: tuple[str, ...] | None = None
     submitter_may_lead: bool = False
     ledger: str = USUAL_DATA
     policy: Policy = field(default_factory=Policy)
-    export: OwnExport = field(default_factory=OwnExport)
 
     def __post_init__(self) -> None:
         require(self.jobs_per_day >= 0, f"jobs_per_day is {self.jobs_per_day}; it must not be negative")
+
+
+@dataclass(frozen=True)
+class ScriptRules(MemberRules):
+    """A table [scripts.NAME] of site.toml."""
+
+    fixed: tuple[str, ...] = ()
+    """The site's own arguments, such as the paths of its data."""
+    arguments: dict[str, Any] = field(default_factory=dict)
+    """An `ArgumentRule` for each one that a submitter may set."""
+    approved_for: tuple[str, ...] = ()
+    """The submitters whose jobs need no approval."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        checked_policy(self.policy, is_masked=True, has_folder=True)
+        for name in self.arguments.keys() & {word.partition("=")[0] for word in self.fixed}:
+            raise ConfigError(f"{name} is in fixed and among the arguments; remove one of the two")
+
+
+@dataclass(frozen=True)
+class DataRules(MemberRules):
+    """A table [data.NAME] of site.toml. `export` has its keys that say how the file differs from the study's."""
+
+    methods: list[str] = field(default_factory=lambda: [name for name in CATALOGUE if CATALOGUE[name].result in _USUAL])
+    export: OwnExport = field(default_factory=OwnExport)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
         for name in self.methods:
             if name not in CATALOGUE and ":" not in name:
                 raise unknown("methods:", name, CATALOGUE)
@@ -84,6 +113,7 @@ class SiteFile:
     """The content of site.toml."""
 
     data: dict[str, DataRules] = field(default_factory=dict)
+    scripts: dict[str, ScriptRules] = field(default_factory=dict)
     managers: tuple[str, ...] | None = None
     founder: str = ""
     """A vote for another founder."""
@@ -98,17 +128,21 @@ def read_site_file(folder: Path) -> SiteFile:
     try:
         given = tomllib.loads(decode_text((folder / SITE_FILE).read_bytes()))
         tables = msgspec.convert(given.pop("data", {}), dict[str, dict[str, Any]])
+        scripts = msgspec.convert(given.pop("scripts", {}), dict[str, dict[str, Any]])
         limits = _table(TrainingLimits, msgspec.convert(given.pop("training", {}), dict[str, Any]))
         site = replace(_table(SiteFile, given), training=limits)
         for name, table in tables.items():
             place = f", [data.{name}]"
             _check_name(name)
             export = {each.name: table.pop(each.name) for each in _EXPORT if each.name in table}
-            require(isinstance(rules := table.pop("policy", {}), dict), f"policy must be a table, [data.{name}.policy]")
-            for rule in table.keys() & Policy.__dataclass_fields__:
-                raise ConfigError(f"{rule} is a rule of the policy; move it below [data.{name}.policy]")
-            read = _table(DataRules, table)
-            site.data[name] = replace(read, policy=policy_of(rules), export=_table(OwnExport, export))
+            policy = _popped_policy(table, f"data.{name}")
+            site.data[name] = replace(_table(DataRules, table), policy=policy, export=_table(OwnExport, export))
+        for name, table in scripts.items():
+            place = f", [scripts.{name}]"
+            _check_name(name, "script")
+            policy = _popped_policy(table, f"scripts.{name}")
+            arguments = argument_rules(table.pop("arguments", {}))
+            site.scripts[name] = replace(_table(ScriptRules, table), policy=policy, arguments=arguments)
     except ConfigError as error:
         raise ConfigError(f"{SITE_FILE}{place}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
@@ -116,15 +150,23 @@ def read_site_file(folder: Path) -> SiteFile:
     return site
 
 
+def _popped_policy(table: dict[str, Any], title: str) -> Policy:
+    rules = table.pop("policy", {})
+    require(isinstance(rules, dict), f"policy must be a table, [{title}.policy]")
+    for rule in table.keys() & Policy.__dataclass_fields__:
+        raise ConfigError(f"{rule} is a rule of the policy; move it below [{title}.policy]")
+    return policy_of(rules)
+
+
 def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
-    known = kind.__annotations__.keys() - {"export"}
+    known = get_type_hints(kind).keys() - {"export"}
     for key in given.keys() - known:
         raise unknown("the key", key, known)
     return msgspec.convert(given, kind)
 
 
-def _check_name(name: str) -> None:
-    require(bool(_NAME.fullmatch(name)), f"the name of the data is {name!r}; use up to 64 letters, digits, - and _")
+def _check_name(name: str, kind: str = "data") -> None:
+    require(bool(_NAME.fullmatch(name)), f"the name of the {kind} is {name!r}; use up to 64 letters, digits, - and _")
 
 
 def add_data(folder: Path, pairs: Sequence[str]) -> None:

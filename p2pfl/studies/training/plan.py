@@ -8,11 +8,17 @@ from msgspec import Struct
 
 from p2pfl.data.specs import OwnExport
 
-__all__ = ["AGREED", "KEY", "OUTCOME", "PLAN", "PUBLISHED", "RUN", "TrainingOutcome", "TrainingPlan"]
+__all__ = [
+    "AGREED", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "RUN", "ScriptPlan",
+    "TrainingOutcome", "TrainingPlan",
+]  # fmt: skip
 
 KEY, PLAN, OUTCOME = "child/identity.key", "child/plan.json", "child/outcome.json"
 RUN, PUBLISHED = "run", "published"
 AGREED = "child/agreed"  # exists once gossip has ended with the mean of all sites
+LOG = "training.log"
+FINISHED = "child/finished"  # the number of groups that a script can end without the other sites
+RELEASED = "child/released"  # the number of those that all sites can
 
 
 class TrainingPlan(Struct, frozen=True):
@@ -29,6 +35,27 @@ class TrainingPlan(Struct, frozen=True):
     ledger_name: str
 
 
+class ScriptPlan(Struct, frozen=True, kw_only=True):
+    """The site's own script, with its place in the job."""
+
+    name: str
+    file: str
+    digest: str
+    """That of the file which the site has agreed to run."""
+    arguments: tuple[str, ...]
+    given: str
+    """The submitter's part of the arguments. The site's own part may name its files."""
+    home: str
+    """The working folder."""
+    keys: tuple[str, ...]
+    names: tuple[str, ...]
+    """For these two: those of all children, by seat."""
+    seat: int
+    policy: dict[str, Any]
+    ledgers: str
+    ledger_name: str
+
+
 class TrainingOutcome(Struct, frozen=True, omit_defaults=True):
     """The end of a training. That of seat 0 is the result of the job, unless it has an error."""
 
@@ -39,3 +66,5 @@ class TrainingOutcome(Struct, frozen=True, omit_defaults=True):
     """The size and the SHA-256 of each file that the submitter may fetch."""
     withheld: str = ""
     """Why there are none."""
+    cause: str = ""
+    """With the error of a script: words that the other parties may read."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,9 +31,14 @@ from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
-__all__ = ["FetchPart", "FilePart", "common_report", "download", "publish", "read_part"]
+__all__ = ["ROUNDS", "FetchPart", "FilePart", "common_report", "download", "fingerprint", "publish", "read_part"]
 
-_FILES = (_COURSE := "course.json", _ROUNDS := "metrics.jsonl", INPUTS, MODEL, REPORT)
+ROUNDS = "metrics.jsonl"
+_COURSE = "course.json"
+_FILES = (_COURSE, ROUNDS, INPUTS, MODEL, REPORT)
+# A peer gives these names. A script with several runs has a folder for each.
+_FILE_NAME = re.compile(rf"([A-Za-z0-9_-]{{1,120}}/)?({'|'.join(map(re.escape, _FILES))})")
+_MOST_FILES = 3000  # a thousand runs
 _PART = 4 << 20  # bytes
 
 
@@ -71,23 +77,24 @@ def publish(run: Path) -> TrainingOutcome:
     (folder / INPUTS).write_bytes(msgspec.json.encode({WHOLE: inputs}))
     result = Result.read(run, may_be_empty=True)
     rounds = [{"round": row["round"], "participants": row["participants"], "metrics": {}} for row in result.rows]
-    (folder / _ROUNDS).write_bytes(msgspec.json.Encoder().encode_lines(rounds))
+    (folder / ROUNDS).write_bytes(msgspec.json.Encoder().encode_lines(rounds))
     (folder / REPORT).write_bytes(msgspec.json.encode(common_report(result, kind.classes)))
     shutil.copyfile(run / MODEL, folder / MODEL)
     for path in (*folder.iterdir(), folder):
         sync(path)
-    files = {name: _fingerprint(folder / name) for name in _FILES}
+    files = {name: fingerprint(folder / name) for name in _FILES}
     return TrainingOutcome(model_hash=result.report["model_hash"], files=files)
 
 
-def _fingerprint(path: Path) -> tuple[int, str]:
+def fingerprint(path: Path) -> tuple[int, str]:
+    """The size and the SHA-256 of a file."""
     with path.open("rb") as file:
         return path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def read_part(folder: Path, request: FetchPart) -> FilePart:
     """Answer a request from a published folder. Raises CourseError and OSError."""
-    if request.name not in _FILES:
+    if not _FILE_NAME.fullmatch(request.name):
         raise CourseError("a training publishes no such file")
     with (folder / request.name).open("rb") as file:
         file.seek(request.offset)
@@ -96,16 +103,19 @@ def read_part(folder: Path, request: FetchPart) -> FilePart:
 
 async def download(leader: Peer, job: str, result: TrainingOutcome, folder: Path) -> None:
     """Get the files that a folder lacks, and check them against the signed result. Raises P2pflError and OSError."""
+    if len(result.files) > _MOST_FILES or not all(map(_FILE_NAME.fullmatch, result.files)):
+        raise CourseError(f"{leader.label} has signed files that no training publishes; ask a site for a copy")
     await asyncio.to_thread(folder.mkdir, exist_ok=True)
-    for name in (name for name in _FILES if not (folder / name).exists()):
-        size, digest = result.files.get(name, (0, ""))
+    for name in (name for name in result.files if not (folder / name).exists()):
+        size, digest = result.files[name]
+        await asyncio.to_thread((folder / name).parent.mkdir, exist_ok=True)
         if size > shutil.disk_usage(folder).free / 2:
             raise CourseError(f"{name} has {size:,} bytes, over half of the free space in {folder}; make room")
         with whole_file(folder / name, shared=True) as part:
             with part.open("wb") as file:
                 while file.tell() < size and (got := await leader.ask(FetchPart(job, name, file.tell()))).data.nbytes:
                     file.writelines(got.data.buffers)
-            if await asyncio.to_thread(_fingerprint, part) != (size, digest):
+            if await asyncio.to_thread(fingerprint, part) != (size, digest):
                 raise CourseError(f"{name} of {leader.label} is not the file that it has signed; ask a site for a copy")
 
 

@@ -82,6 +82,7 @@ from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
 from p2pfl.studies.runners.training_links import LinkCarrier
 from p2pfl.studies.sites.exchange import JobExchange
@@ -126,7 +127,7 @@ OF_EVERY_HOST = (
 OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see app/topologies/test_cheating.py
 OF_A_SCRIPTS_SERVER = (MeanBook, ModelDesk)  # a site refuses their requests; see the same file
 OF_A_RELAY = (RelayNode,)
-OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, LinkCarrier)  # they read no rows; see studies
+OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, LinkCarrier)  # they read no rows; see studies
 OF_A_VOTER = (Readmission, RunArchive)
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py

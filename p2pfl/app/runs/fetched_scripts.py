@@ -1,0 +1,38 @@
+"""The run folder that the submitter of a script's job fetches: its rounds, its model and this report."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.app.course.run_files import REPORT
+
+__all__ = ["FetchedScript", "fetched_runs", "fetched_script"]
+
+
+class FetchedScript(msgspec.Struct, frozen=True, tag_field="kind", tag="fetched script"):
+    """The content of report.json."""
+
+    script: str
+    arguments: str
+    """Those of the submitter."""
+    model: str = ""
+    """Words for the model; empty if the script has only pooled numbers."""
+    warnings: tuple[str, ...] = ()
+    """For whoever loads the model."""
+
+
+def fetched_script(folder: Path) -> FetchedScript | None:
+    """The report of such a run; None for any other folder."""
+    try:
+        return msgspec.json.decode((folder / REPORT).read_bytes(), type=FetchedScript)
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def fetched_runs(folder: Path) -> list[Path]:
+    """The runs in the folder of a job: the folder itself, or one below it for each `run=` of the script."""
+    if fetched_script(folder) is not None:
+        return [folder]
+    return sorted(file.parent for file in folder.glob(f"*/{REPORT}") if fetched_script(file.parent) is not None)

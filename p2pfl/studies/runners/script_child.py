@@ -1,0 +1,139 @@
+"""The child process of a script's job: it runs the site's own file, and gives each `Group` the place of the job."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import re
+import runpy
+import sys
+import traceback
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+
+import msgspec
+
+from p2pfl.errors import PolicyError, PrivacySpent, require
+from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.places.job import JOB
+from p2pfl.group.places.placing import stand_in, unplaced
+from p2pfl.group.places.variables import USUAL_FOLDER
+from p2pfl.node.credentials.security import TransportType
+from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.privacy.policy import Policy
+from p2pfl.studies.jobs.store import load, save
+from p2pfl.studies.runners.training_links import CHILD, ChildTransport
+from p2pfl.studies.scripts.published_runs import publish_runs
+from p2pfl.studies.scripts.served_script import EDITED, digest_of_file
+from p2pfl.studies.training.plan import FINISHED, LOG, OUTCOME, PLAN, PUBLISHED, RELEASED, ScriptPlan, TrainingOutcome
+
+__all__ = ["host_of", "main"]
+
+_POLL_SECONDS = 0.1
+_MAX_ERROR = 500  # characters; the log has the rest
+
+
+class _ServiceHost:
+    """The `JobHost` of the job in a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self.plan = msgspec.json.decode((folder / PLAN).read_bytes(), type=ScriptPlan)
+        self.ledgers = HostLedgers(Path(self.plan.ledgers), self.plan.ledger_name)
+        self._folder = folder
+        self._addresses = tuple(_address_of(seat, name) for seat, name in enumerate(self.plan.names))
+        self._ended_groups = 0  # in this process; a restarted script goes through the finished ones again
+
+    @property
+    def transport_type(self) -> TransportType:
+        return partial(ChildTransport, self._folder, self.plan.keys, addresses=self._addresses)
+
+    def placed(self, options: GroupOptions) -> GroupOptions:
+        plan = self.plan
+        require(options.node is None, "a job cannot use a node of your own; let the Group make its node")
+        require(options.policy is None, "the script passes policy=, but a job has that of site.toml; leave it out")
+        # All runs share the folder with the job's key, so a script's own folders become a part of their names.
+        own_folder = stand_in(options.folder)
+        return replace(
+            unplaced(options),
+            name=plan.names[plan.seat],
+            folder=self._folder / CHILD,
+            run=options.run if own_folder == USUAL_FOLDER else f"{own_folder}-{options.run}".rstrip("-"),
+            peers=self._addresses,
+            listen=(self._addresses[plan.seat],),
+            securing={"allow": plan.keys},
+            policy=msgspec.convert(plan.policy, Policy),
+            patience=math.inf,  # the services stop all scripts if a site stays away, and resume them when it is back
+            job=self,
+        )
+
+    async def await_others(self) -> None:
+        self._ended_groups += 1
+        if self._ended_groups > (load(self._folder / FINISHED, int) or 0):
+            await asyncio.to_thread(save, self._folder / FINISHED, self._ended_groups)
+        # `ScriptJobs._release_groups` writes that file.
+        while (load(self._folder / RELEASED, int) or 0) < self._ended_groups:  # noqa: ASYNC110 - in another process
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+@cache
+def host_of(folder: Path) -> _ServiceHost:
+    """See `job_host`. All groups of a script get the same one, which counts them."""
+    return _ServiceHost(folder)
+
+
+def _address_of(seat: int, name: str) -> str:
+    """The address by which a group's log names a site. Its transport never resolves it."""
+    label = re.sub("[^a-z0-9]+", "-", name.lower())[:40].strip("-")
+    return f"{label or 'site'}.job:{seat + 1}"
+
+
+def _run_script(plan: ScriptPlan) -> BaseException | None:
+    """Run the file as Python would. Returns the error that has ended it, if any."""
+    os.chdir(plan.home)
+    sys.argv[:] = [plan.file, *plan.arguments]
+    sys.path.insert(0, str(Path(plan.file).parent))
+    try:
+        runpy.run_path(plan.file, run_name="__main__")
+    except SystemExit as end:
+        return end if end.code else None
+    except Exception as error:  # noqa: BLE001 - the script is the user's
+        traceback.print_exc()
+        return error
+    return None
+
+
+def _failure(error: BaseException, log: Path) -> TrainingOutcome:
+    """An error may quote the data, so the others get only fixed words, and the names of the policy's rules."""
+    details = f"the script has ended with {type(error).__name__}: {str(error)[:_MAX_ERROR]}; see {log}"
+    if isinstance(error, PrivacySpent):
+        return TrainingOutcome(details, ("example_epsilon_max",), cause="its privacy budget is spent")
+    if isinstance(error, PolicyError):
+        rules = error.rules or ("policy",)
+        return TrainingOutcome(details, rules, cause=f"its script breaks its site's rules ({', '.join(rules)})")
+    return TrainingOutcome(details, cause="its script has failed")
+
+
+def _outcome(folder: Path) -> TrainingOutcome:
+    plan = host_of(folder).plan
+    if digest_of_file(Path(plan.file)) != plan.digest:  # before each start, since the approval was for that file
+        return TrainingOutcome(f"{plan.file} has been edited since the approval", ("digest",), cause=EDITED)
+    if (error := _run_script(plan)) is not None:
+        return _failure(error, folder / LOG)
+    if not (folder / FINISHED).exists():  # the other sites would wait for it
+        return TrainingOutcome(f"{plan.file} has not used p2pfl.Group", cause="its script has not used p2pfl.Group")
+    return TrainingOutcome() if plan.seat else publish_runs(folder / CHILD, folder / PUBLISHED, plan)
+
+
+def main(folder: Path) -> int:
+    """Run or resume the script of a job. Returns the exit code."""
+    os.environ[JOB] = str(folder)
+    outcome = _outcome(folder)
+    save(folder / OUTCOME, outcome)
+    return int(bool(outcome.error))
+
+
+if __name__ == "__main__":
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a file, which its user follows
+    sys.exit(main(Path(sys.argv[1])))

@@ -1,0 +1,81 @@
+"""The runs of a script as its job's submitter gets them: the global model and the pooled numbers, and nothing else."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from p2pfl.app.course.run_files import MODEL, REPORT
+from p2pfl.app.inference.group_model import stored_model
+from p2pfl.app.runs.fetched_scripts import FetchedScript
+from p2pfl.app.runs.group_runs import rows_of_history
+from p2pfl.errors import ConfigError
+from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
+from p2pfl.group.status.history_file import HistoryReader
+from p2pfl.journal.state import tensors_file
+from p2pfl.studies.jobs.jobs import CurvePoint
+from p2pfl.studies.jobs.store import save
+from p2pfl.studies.training.plan import ScriptPlan, TrainingOutcome
+from p2pfl.studies.training.published import ROUNDS, fingerprint
+
+__all__ = ["latest_points", "publish_runs"]
+
+_LATEST = 50  # rounds in one answer; a follower that asks every few seconds misses none that it could read
+_MOST_BYTES = 100_000  # of such an answer, which must fit into the head of a message
+_UNFINISHED = "the loop has ended before its last round, since too few sites could give an update"
+
+
+def latest_points(member: Path) -> list[CurvePoint]:
+    """The latest rounds of the run that a member's script is in."""
+    runs = stored_runs(member)
+    if not runs:
+        return []
+    rows = _rows(runs[0])[-_LATEST:]
+    points = [CurvePoint(runs[0].name, row["round"], row["participants"], row["metrics"]) for row in rows]
+    while len(msgspec.json.encode(points)) > _MOST_BYTES:
+        del points[0]
+    return points
+
+
+def publish_runs(member: Path, folder: Path, plan: ScriptPlan) -> TrainingOutcome:
+    """Write a run folder, or one below it for each of several runs. `member`: the folder of the script's groups."""
+    runs = stored_runs(member)
+    if not all(map(_has_ended, runs)):  # an older model must not pass for the result
+        return TrainingOutcome(_UNFINISHED, cause=_UNFINISHED)
+    names = Counter(run.name for run in runs)
+    files = {}
+    for run in runs:
+        name = run.name if run.name and names[run.name] == 1 else run.home.name
+        below = "" if len(runs) == 1 else f"{re.sub('[^A-Za-z0-9_-]', '_', name)}/"
+        for file, content in _files_of(run, plan).items():
+            save(folder / below / file, content)
+            files[below + file] = fingerprint(folder / below / file)
+    return TrainingOutcome(files=files)
+
+
+def _has_ended(run: StoredGroupRun) -> bool:
+    state = run.state()
+    return all(run.has_ended(state, loop) for loop in state.loops)
+
+
+def _rows(run: StoredGroupRun) -> list[dict[str, Any]]:
+    reader = HistoryReader(run.home)
+    reader.update()
+    return rows_of_history(reader.history.numbers())
+
+
+def _files_of(run: StoredGroupRun, plan: ScriptPlan) -> dict[str, bytes]:
+    files = {ROUNDS: msgspec.json.Encoder().encode_lines(_rows(run))}
+    about = FetchedScript(plan.name, plan.given)
+    try:
+        model = stored_model(run.path)
+    except ConfigError:  # the script has only pooled numbers
+        return files | {REPORT: msgspec.json.encode(about)}
+    warnings = tuple(each for each in model.warnings if str(run.folder) not in each)  # a path stays at its site
+    about = msgspec.structs.replace(about, model=model.description, warnings=warnings)
+    content = b"".join(tensors_file(model.tensors, {"format": "pt", "model": model.description}))
+    return files | {REPORT: msgspec.json.encode(about), MODEL: content}

@@ -1,0 +1,139 @@
+"""A table [scripts.NAME] of site.toml: the offer that others see, and the site's review of a job for it."""
+
+from __future__ import annotations
+
+import hashlib
+import shlex
+from collections.abc import Collection
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+from p2pfl.errors import ConfigError
+from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.privacy.policy import Policy
+from p2pfl.studies.consent.review import OpenRefusal, member_objections
+from p2pfl.studies.jobs.jobs import DataOffer, StudyJob
+from p2pfl.studies.jobs.objections import Objection
+from p2pfl.studies.jobs.store import JobRecord
+from p2pfl.studies.scripts.arguments import checked_arguments
+from p2pfl.studies.scripts.request import ScriptRequest, offered_name
+from p2pfl.studies.sites.federation import Federation
+from p2pfl.studies.sites.site_file import ScriptRules
+from p2pfl.text import toml_value
+
+__all__ = ["EDITED", "ScriptReview", "ServedScript", "digest_of_file"]
+
+EDITED = "its script has been edited since the job was submitted; submit again"
+
+
+def digest_of_file(file: Path) -> str:
+    """The SHA-256 of a script; empty if it cannot be read, as while an editor saves it."""
+    try:
+        return hashlib.sha256(file.read_bytes()).hexdigest()
+    except OSError:
+        return ""
+
+
+@dataclass(frozen=True)
+class ScriptReview:
+    """A job that breaks no rule. `objections` are the reasons to ask a person all the same."""
+
+    script: ServedScript
+    request: ScriptRequest
+    arguments: tuple[str, ...]
+    """The site's own, and then the submitter's."""
+    terms: tuple[str, ...]
+    objections: tuple[Objection, ...]
+    difference: str
+    """See `ScriptRequest.difference`."""
+
+
+class ServedScript:
+    """A script that this site runs for others. It is offered like a data set."""
+
+    def __init__(self, name: str, rules: ScriptRules, folder: Path, ledgers: Path) -> None:
+        """`folder`: that of the site, in which the script runs. Raises ConfigError."""
+        self.name = offered_name(name)
+        self.rules = rules
+        self.folder = folder.absolute()
+        self.file = self.folder / Path(rules.path).expanduser()
+        self.ledgers = HostLedgers(ledgers.expanduser().absolute(), rules.ledger)
+        self.offered_digest = digest_of_file(self.file)
+        if not self.offered_digest:
+            raise ConfigError(f"site.toml, [scripts.{name}]: {self.file} cannot be read; correct its path")
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether the file differs from the last offer."""
+        return digest_of_file(self.file) not in ("", self.offered_digest)
+
+    def offer(self) -> DataOffer:
+        """The offer of the present file. Its `columns` are the arguments that a submitter may set."""
+        self.offered_digest = digest_of_file(self.file) or self.offered_digest
+        arguments = tuple(f"{name} ({rule})" for name, rule in self.rules.arguments.items())
+        return DataOffer(
+            self.name,
+            version=0,
+            columns=arguments,
+            rules=self._policy_rules(),
+            epsilon_left=self._epsilon_left(),
+            is_noise_only=bool(self.rules.policy.noise_rule),
+            digest=self.offered_digest,
+        )
+
+    def _policy_rules(self) -> tuple[str, ...]:
+        policy = self.rules.policy
+        given = (each.name for each in fields(Policy) if getattr(policy, each.name) != each.default)
+        return tuple(f"{name} = {toml_value(getattr(policy, name))}" for name in given)
+
+    def _epsilon_left(self) -> float | None:
+        policy = self.rules.policy
+        if not policy.example_epsilon_max:
+            return None
+        with self.ledgers.of_data(0, create=False, unit="example") as ledger:
+            return max(0.0, policy.example_epsilon_max - ledger.spent.epsilon(policy.epsilon_delta))
+
+    def review(self, record: JobRecord, federation: Federation, records: Collection[JobRecord]) -> ScriptReview:
+        """Hold a job against the rules. Raises OpenRefusal."""
+        job = record.job
+        # First, so that a member who may not submit learns nothing else.
+        objections = list(member_objections(record, self.rules, federation, records))
+        try:
+            request = ScriptRequest.read(job)
+            given = checked_arguments(request.words, self.rules.arguments)
+        except ConfigError as error:
+            raise OpenRefusal(str(error)) from error
+        digest = request.digests[job.sites.index(federation.signer.peer_id)]
+        if digest != digest_of_file(self.file):
+            raise OpenRefusal(EDITED)
+        if job.submitter not in federation.ids_of(self.rules.approved_for):
+            sentence = f"site.toml does not approve {self.name} for {federation.name_of(job.submitter)}"
+            objections.append(Objection("approved_for", sentence))
+        arguments = (*self.rules.fixed, *given)
+        difference = request.difference([federation.name_of(site) for site in job.sites])
+        terms = self._terms(job, federation, digest, arguments, difference)
+        return ScriptReview(self, request, arguments, terms, tuple(objections), difference)
+
+    def _terms(
+        self, job: StudyJob, federation: Federation, digest: str, arguments: tuple[str, ...], difference: str
+    ) -> tuple[str, ...]:
+        partners = ", ".join(federation.name_of(site) for site in job.sites if site != federation.signer.peer_id)
+        of_job = [
+            f"This site runs its own file: {shlex.join([self.rules.path, *arguments])}",
+            f"Its SHA-256 is {digest}. That does not cover the modules and files that it reads.",
+            f"Its partners are {partners}. There is no server.",
+        ]
+        if difference:
+            of_job.append(difference)
+        policy = self.rules.policy
+        masks = "only under masks" if policy.sum_rules else "under masks, unless the script turns them off"
+        leaving = [
+            f"Updates and pooled numbers leave {masks}. The partners learn each sum.",
+            "The first weights of one site go to the partners without a mask.",
+            f"The submitter, {federation.name_of(job.submitter)}, gets the global model and all pooled numbers.",
+            "The script's output and its errors stay at this site.",
+            f"The policy is: {'; '.join(self._policy_rules())}",
+        ]
+        if (left := self._epsilon_left()) is not None:
+            leaving.append(f"The ledger {self.rules.ledger} has an epsilon of {left:.3g} left.")
+        return "The job", *(f"  - {each}" for each in of_job), "", "What leaves", *(f"  - {each}" for each in leaving)

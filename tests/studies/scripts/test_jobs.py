@@ -1,0 +1,121 @@
+"""Scripts as jobs of real services."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+
+import p2pfl
+from p2pfl.errors import CourseError
+from p2pfl.studies.training.plan import LOG
+from tests.studies.kit import SITES, Processes
+from tests.studies.scripts.kit import fedavg, list_script
+
+pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
+
+
+class ScriptSites(Processes):
+    """Only the founder accepts connections."""
+
+    def __init__(self, home):
+        super().__init__(home, dict.fromkeys((*SITES, "anna")), "--dial-only")
+
+    def start(self, name):
+        if name in SITES and not (self.home / name / "fit.py").exists():
+            list_script(self.home / name)
+        super().start(name)
+
+    def held(self, name, place, *arguments):
+        """Submit a job, and wait until a site's script stands at a place."""
+        (self.home / name / f"hold-{place}").touch()
+        job = self["anna"].submit_script("fit", arguments)
+        self.until((self.home / name / f"held-{place}").exists)
+        return job
+
+    def kill_script(self, name):
+        for child in psutil.Process(self.running[name].pid).children():
+            if any("script_child" in word for word in child.cmdline()):
+                child.kill()
+
+    def fetched(self, job):
+        assert self["anna"].wait(job, 200).state == "done", [self[name].job(job).objections for name in SITES]
+        return self["anna"].fetch(job, self.home / "anna" / "runs" / job[:8])
+
+    def log(self, name, job):
+        return Path(self[name].job(job).folder, LOG).read_text()
+
+
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory):
+    with ScriptSites(tmp_path_factory.mktemp("sites")) as sites:
+        yield sites
+
+
+def check_run(folder, lr):
+    model, losses = fedavg(lr)
+    np.testing.assert_allclose(p2pfl.load_run(folder)["w"], model, atol=1e-5)
+    rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert [row["participants"] for row in rows] == [3] * 3
+    np.testing.assert_allclose([row["metrics"]["loss"] for row in rows], losses, rtol=1e-4)
+
+
+@pytest.mark.xdist_group("script sites")
+def test_an_analyst_sweeps_follows_and_compares(sites, tmp_path):
+    printed = sites.command("anna", "submit", "--script", "fit", "--", "--lr", "0.3")
+    assert "fold0 round 3, with 3 sites  loss " in printed
+    first = sites.home / "anna" / printed.rpartition("run folder ")[2]
+    check_run(first, 0.3)
+    second = p2pfl.study("fit.py", folder=sites.home / "anna").run("--lr", 0.05, runs=tmp_path)
+    check_run(second, 0.05)
+    assert {each.name for each in second.iterdir()} == {"metrics.jsonl", "model.safetensors", "report.json"}
+    report = sites.command("anna", "report", str(first), str(second), "--json")
+    compared = [json.loads(line) for line in report.splitlines()]
+    assert [each["course"] for each in compared] == ["fit.py --lr 0.3", "fit.py --lr 0.05"]
+    assert [each["best"] for each in compared] == pytest.approx([fedavg(lr)[1][-1] for lr in (0.3, 0.05)], rel=1e-4)
+    assert not any("WARNING" in sites.log(name, second.name) for name in SITES)
+
+
+@pytest.mark.costly
+@pytest.mark.xdist_group("script sites")
+def test_a_site_reboots_within_a_run_while_the_analyst_sees_the_curve_and_its_name(sites):
+    job = sites.held("north", "fold0-2")
+    sites.until(lambda: len(sites["anna"].curves(job)) == 2)
+    sites.kill("north")
+    sites.until(lambda: sites["anna"].job(job).waits_for == {"north": "is offline"})
+    sites.start("north")
+    check_run(sites.fetched(job), 0.1)
+
+
+@pytest.mark.costly
+@pytest.mark.xdist_group("script sites")
+@pytest.mark.parametrize("place", ["fold0-end", "fold1-1", "fold1-end", "saving"])
+def test_a_script_with_two_runs_that_is_killed_ends_like_the_others(sites, place):
+    final = sites.home / "south" / "final.txt"
+    final.unlink(missing_ok=True)
+    job = sites.held("south", place, "--folds", 2)
+    assert sites["anna"].wait(job, 5).state == "running"  # the others would have left by now
+    sites.kill_script("south")
+    folder = sites.fetched(job)
+    check_run(folder / "fold0", 0.1)
+    check_run(folder / "fold1", 0.05)
+    np.testing.assert_allclose(np.loadtxt(final), fedavg(0.05)[0], atol=1e-5)
+    assert not any(word in sites.log(name, job) for name in SITES for word in ("gone=", "seat-"))
+
+
+@pytest.mark.costly
+@pytest.mark.xdist_group("script sites")
+def test_a_traceback_stays_at_its_site(sites):
+    job = sites["anna"].submit_script("fit", ["--fail"])
+    sites["anna"].wait(job, 100)
+    with pytest.raises(CourseError, match="north: its script has failed"):
+        sites["anna"].result(job)
+    has_secret = {
+        name: any(
+            b"patient 17" in file.read_bytes() for file in (sites.home / name / ".p2pfl").rglob("*") if file.is_file()
+        )
+        for name in sites
+    }
+    assert has_secret == {"east": False, "north": True, "south": False, "anna": False}
+    assert "patient 17" in sites["north"].job(job).objections[0]

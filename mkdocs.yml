@@ -77,6 +77,7 @@ nav:
   - Studies and tables:
       - A first study: tutorials/studies.md
       - Standing sites: how-to/sites.md
+      - Run a script at standing sites: how-to/script-jobs.md
       - Choose a method for tables: how-to/tables.md
       - Statistics: how-to/statistics.md
       - Regression: how-to/regression.md

@@ -180,7 +180,7 @@ async def test_a_forged_total_weight_makes_nobody_withdraw(monkeypatch):
 
 async def test_a_member_with_a_policy_insists_on_the_cover(monkeypatch):
     covers = iter([None, 3.0])
-    monkeypatch.setattr(leader, "cover_of", lambda parts: next(covers))
+    monkeypatch.setattr("p2pfl.sums.cover.cover_of", lambda parts: next(covers))
     hosts = Hosts(4, policy=STRICT)
     await hosts.run(mean)
     assert len(hosts.told(AggregationLeft)) == 4

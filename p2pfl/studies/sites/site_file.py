@@ -35,6 +35,7 @@ outlive_founder = true  # sites with data listen for each other, and a majority 
 # founder = "north"  # this site's vote for a new founder
 # managers = ["north", "south"]  # at the founder: these may invite and remove too, and only they vote
 # training = { slots = 1, hours = 24, memory_gb = 8 }  # limits for jobs that train a network
+# scripts.tagger = { path = "train.py", arguments = { "--lr" = { least = 0.001, most = 0.1 } } }  # run it for others
 """
 _TABLE = """
 [data.{name}]

@@ -30,6 +30,7 @@ class Launched:
     network_key: str = ""  # the file
     settings: dict[str, Any] = field(default_factory=dict)  # of the course, from options
     unmasked: bool = False
+    run: str = ""  # the name of the run folder of p2pfl.join; `folder` has that of a group
 
     @classmethod
     def here(cls) -> Launched | None:
@@ -63,6 +64,7 @@ class Launched:
             "identity": Path(".p2pfl") / f"launch-{name}.key",
             "runs": Path("runs") / name,
             **({"course": self.course} if self.course else {}),
+            **({"run": self.run} if self.run else {}),
             **({"fresh": True} if self.fresh else {}),
         }
 

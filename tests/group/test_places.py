@@ -82,7 +82,6 @@ def test_each_variable_reaches_the_group_and_a_folder_is_the_default(monkeypatch
     [
         ("P2PFL_PEERS", "a:1, b:1", "peers", ["a:1", "b:1"], ["b:1", "a:1"]),
         ("P2PFL_FOLDER", str(Path("state").absolute()), "folder", "./state", "other"),
-        ("P2PFL_RUN", "first", "run", "first", "second"),
         ("P2PFL_POLICY", "policy.toml", "policy", Path("policy.toml"), p2pfl.Policy()),
         ("P2PFL_NETWORK_KEY", "a.key", "network_key", "a.key", "p2pfl1" + "secret" * 20),
         ("P2PFL_METRICS_LISTEN", ":1", "metrics_listen", ":1", ":2"),
@@ -95,6 +94,13 @@ def test_a_setting_that_script_and_command_give_differently_is_an_error(
     with pytest.raises(ConfigError, match=f"{argument}=.*{variable}") as raised:
         options_with(monkeypatch, {}, **{argument: other})
     assert "secret" not in str(raised.value)
+
+
+def test_a_hosts_name_for_the_run_precedes_that_of_the_script(monkeypatch):
+    names = [options_with(monkeypatch, {"P2PFL_RUN": "second"}, run=own).run for own in ("", "second", "fold-1")]
+    assert names == ["second", "second", "second.fold-1"]
+    with pytest.raises(ConfigError, match="--run"):
+        options_with(monkeypatch, {}, run="x" * 100)
 
 
 @pytest.mark.parametrize(

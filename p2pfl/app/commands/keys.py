@@ -32,7 +32,8 @@ class IdOptions:
     """Print a node's peer id, for allow lists. Peer ids are public. The key is created if it does not exist."""
 
     file: Positional[Path] = _OF_COURSES
-    """A key file, or a script such as train.py. The default is the key of a server, or of a node with a course."""
+    """A key file, or a script such as train.py or -m package.train. The default is the key of a server, or of a node
+    with a course."""
     folder: Path | None = None
     """The folder of a script, if its command or its Group names one; by default state."""
     renew: bool = False
@@ -62,8 +63,8 @@ def key_command(arguments: list[str]) -> int:
 
 def id_command(arguments: list[str]) -> int:
     """Run `p2pfl id`. Returns the exit code; raises UserError."""
-    options = parse(IdOptions, arguments, "p2pfl id")
-    file = _key_file(options)
+    options = parse(IdOptions, [word for word in arguments if word != "-m"], "p2pfl id")
+    file = _key_file(options, is_module="-m" in arguments)
     if options.renew:
         from p2pfl.host.link_options import own_identity  # noqa: PLC0415 - loads the node
 
@@ -74,8 +75,8 @@ def id_command(arguments: list[str]) -> int:
     return 0
 
 
-def _key_file(options: IdOptions) -> Path:
-    is_script = options.file.suffix == ".py"
+def _key_file(options: IdOptions, *, is_module: bool) -> Path:
+    is_script = is_module or options.file.suffix == ".py"
     if not (is_script or options.folder):
         return options.file
     require(is_script or options.file == _OF_COURSES, "a key file and --folder are both given; leave one of them out")

@@ -10,24 +10,27 @@ import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT, Process
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.labelled_output import LabelledOutput
-from p2pfl.app.terminal.options import Positional, Remainder, with_values
+from p2pfl.app.terminal.options import Hidden, Positional, Remainder, with_values
+from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.capacity import gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.forks import handle_signals
-from p2pfl.group.places.variables import TopologyChoice
+from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.host.launched import Launched
 
 __all__ = ["launch_command"]
 
 _GRACE_SECONDS = 10.0  # for a script to say goodbye
+_OWN_OPTIONS = ("--course", "--unmasked", "--fresh", "--run")  # beside those of COURSE_TABLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +40,15 @@ class LaunchOptions(TopologyChoice):
     nodes: Positional[int]
     """The number of processes; each finds its rank in P2PFL_RANK."""
     script: Positional[Path]
-    """The Python file. Its addresses, keys and folder are replaced."""
+    """The Python file, or -m and a module such as package.train. Its addresses, keys and folder are replaced."""
     arguments: Remainder = ()
     """For the script; {rank} becomes 0, 1 and so on."""
     fresh: bool = False
     """Begin a new run, even if one is unfinished. Otherwise the same command continues the run."""
+    run: str = ""
+    """Name of the run folder; by default script, number of processes and topology."""
+    is_module: Hidden[bool] = False
+    """Whether -m precedes the script."""
 
 
 def launch_command(arguments: list[str]) -> int:
@@ -49,7 +56,7 @@ def launch_command(arguments: list[str]) -> int:
     given, settings = with_course_settings(LaunchOptions, arguments, "p2pfl launch")
     options: LaunchOptions = with_values(LaunchOptions, given | {("course_settings",): settings})
     require(options.nodes >= 2, f"the number of processes is {options.nodes}; give at least 2")
-    require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
+    script = python_words(options.script, is_module=options.is_module)
     if options.course:
         from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - --help needs none of it
 
@@ -57,6 +64,7 @@ def launch_command(arguments: list[str]) -> int:
             check_file(options.course, settings)
         except ConfigError as error:  # keeps the released exit code, that of a failed script
             raise CourseError(str(error)) from error
+    _tell_of_late_options(options)
     folder = _group_folder(options)
     hosts = _free_addresses(options.nodes)
     own_arguments = options.arguments[1:] if options.arguments[:1] == ("--",) else options.arguments
@@ -66,10 +74,11 @@ def launch_command(arguments: list[str]) -> int:
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
         first = Launched(0, len(hosts), hosts[0], course, options.fresh, hosts, str(folder.absolute()), str(key))
         places = [
-            replace(first, rank=rank, settings=settings, unmasked=options.unmasked) for rank in range(options.nodes)
+            replace(first, rank=rank, settings=settings, unmasked=options.unmasked, run=options.run)
+            for rank in range(options.nodes)
         ]
         try:
-            asyncio.run(_launch(places, [str(options.script), *own_arguments]))
+            asyncio.run(_launch(places, [*script, *own_arguments]))
         except asyncio.CancelledError:
             sys.stderr.write("interrupted; the same command continues the run\n")
             return Exit.INTERRUPTED
@@ -78,11 +87,26 @@ def launch_command(arguments: list[str]) -> int:
     return Exit.DONE
 
 
+def _tell_of_late_options(options: LaunchOptions) -> None:
+    """A script that ignores its arguments would run in another topology than the user thinks."""
+    tables = tuple(f"--{table}." for table in COURSE_TABLES)
+    for word in takewhile(lambda word: word != "--", options.arguments):
+        name = word.partition("=")[0]
+        if name in _OWN_OPTIONS or name.startswith(tables):
+            sys.stderr.write(
+                f"note: {name} follows the script, so the script gets it; if it is for p2pfl launch, put it before "
+                "the script, and otherwise after --\n"
+            )
+
+
 def _group_folder(options: LaunchOptions) -> Path:
     """The folder in which the members of a group make theirs. A script with `p2pfl.join` does not use it."""
     chosen = (options.course, *map(options.course_settings.get, ("topology.family", "topology.file", "course.name")))
     words = "".join(f"-{Path(each).stem}" for each in chosen if each) or "-course" * bool(options.course_settings)
-    folder = Path("runs", f"{options.script.stem}-launch-{options.nodes}{words}")
+    stem = options.script.name if options.is_module else options.script.stem
+    folder = Path("runs", options.run or f"{stem}-launch-{options.nodes}{words}")
+    is_foreign = any((folder / file).exists() for file in ("rehearsal.json", "course.json"))
+    require(not is_foreign, f"--run: {folder} has a run of another command; give another name")
     if folder.exists() and options.fresh:
         from p2pfl.app.runs.run_folder import name_aside  # noqa: PLC0415 - --help needs no numpy
 

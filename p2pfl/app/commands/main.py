@@ -187,7 +187,9 @@ def _needing_packages(name: str) -> Iterator[None]:
 
 
 def _names_script(arguments: list[str]) -> bool:
-    """Whether a Python file is the first argument, or follows an option that only a script has."""
+    """Whether a Python file is the first argument, or the command has an option that only a script has."""
+    if "-m" in arguments:
+        return True
     files = [place for place, each in enumerate(arguments) if each.lower().endswith(".py") and each[0] != "-"]
     return 0 in files or (bool(files) and "--nodes" in arguments)
 

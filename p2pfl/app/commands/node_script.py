@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from p2pfl.app.terminal.options import Positional, ScriptArguments, with_values
+from p2pfl.app.terminal.options import Hidden, Positional, ScriptArguments, with_values
+from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.topologies.options import with_course_settings
-from p2pfl.errors import require
 from p2pfl.group.places.variables import HostSettings
 
 __all__ = ["node_script_command"]
@@ -21,19 +21,21 @@ class ScriptHostOptions(HostSettings):
     """Run a script as one member of a group, on this host. The same command resumes after an interruption."""
 
     script: Positional[Path]
-    """The Python file, which enters a p2pfl.Group."""
+    """The Python file, which enters a p2pfl.Group, or -m and a module such as package.train."""
     arguments: ScriptArguments = ()
     """For the script. If one begins with a hyphen, they come last, after --."""
+    is_module: Hidden[bool] = False
+    """Whether -m precedes the script."""
 
 
 def node_script_command(arguments: list[str]) -> NoReturn:
     """Become the script's process, so that it gets the signals and gives the exit code. Raises UserError."""
     given, settings = with_course_settings(ScriptHostOptions, arguments, "python -m p2pfl.node")
     options: ScriptHostOptions = with_values(ScriptHostOptions, given | {("course_settings",): settings})
-    require(options.script.is_file(), f"there is no script {options.script}; give the path of a Python file")
+    script = python_words(options.script, is_module=options.is_module)
     if options.course:
         from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - --help needs none of it
 
         check_file(options.course.expanduser(), settings)
-    command = [sys.executable, str(options.script), *options.arguments]
+    command = [sys.executable, *script, *options.arguments]
     os.execve(sys.executable, command, {**os.environ, **options.environment})

@@ -88,11 +88,11 @@ def _read(paths: Sequence[Path]) -> list[Result]:
     """Says what the history of a group's run lacks."""
     from p2pfl.app.runs.fetched_scripts import fetched_runs  # noqa: PLC0415 - --help needs none of these
     from p2pfl.app.runs.group_runs import group_runs  # noqa: PLC0415
-    from p2pfl.app.runs.script_folders import is_of_script  # noqa: PLC0415
+    from p2pfl.app.runs.script_folders import is_of_script, several_courses  # noqa: PLC0415
     from p2pfl.app.status.stored import read_result, to_compare  # noqa: PLC0415
     from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 
-    found = [run for path in paths for run in group_runs(path) or fetched_runs(path) or [path]]
+    found = [run for path in paths for run in group_runs(path) or fetched_runs(path) or several_courses(path) or [path]]
     may_be_empty = {path: is_in_group(path) or is_of_script(path) for path in found}
     results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=may_be_empty[path]))
     for result in results:

@@ -17,8 +17,8 @@ from rich.filesize import decimal
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import group_runs
-from p2pfl.app.runs.reservation import reserved
-from p2pfl.app.runs.script_folders import MEMBER_KEY, scripts_in
+from p2pfl.app.runs.reservation import LOG, reserved
+from p2pfl.app.runs.script_folders import MEMBER_KEY, course_runs, scripts_in
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
@@ -60,7 +60,7 @@ class RunsOptions:
     names: Positional[tuple[str, ...]] = ()
     """Only the runs with these names."""
     runs: Path = Path("runs")
-    """The folder with the runs, or that of a group's member."""
+    """The folder with the runs, or that of a group's member or of a script's server."""
     older_than: float | None = None
     """Only runs that have not changed for so many days."""
     keep: int | None = None
@@ -95,7 +95,8 @@ def _chosen(options: RunsOptions) -> list[RunEntry]:
     folders = (file.parent for file in base.glob("*/course.json"))
     runs = [_read(each) for each in folders if not each.is_symlink() and (each / "log.txt").is_file()]
     runs += (_read_group(path, base) for path in group_runs(base))
-    runs += (_read_script(each) for each in scripts_in(base) if not each.is_symlink())
+    scripts = (*scripts_in(base), *(run.parent for run in course_runs(base) if base in run.parent.parents))
+    runs += (_read_script(each, base) for each in scripts if not each.is_symlink())
     runs.sort(key=lambda run: (-run.changed, run.name))
     names = {
         Path(name).name if Path(name).parent.resolve() in (base.resolve(), Path.cwd()) else name
@@ -132,7 +133,7 @@ def _read_group(path: Path, base: Path) -> RunEntry:
     return RunEntry("." if path == base else path.name, state, _GROUP, status.round, changed, size)
 
 
-def _read_script(folder: Path) -> RunEntry:
+def _read_script(folder: Path, base: Path) -> RunEntry:
     from p2pfl.app.status.stored_script import script_result  # noqa: PLC0415 - loads a whole node
 
     with _members_reserved(folder) as free:
@@ -141,17 +142,19 @@ def _read_script(folder: Path) -> RunEntry:
     try:
         result = script_result(folder, folder.name)
         round = result.group.round if result.group else None
-        state = "finished" if free and result.report else state
+        are_all_over = all((run / REPORT).exists() for run in course_runs(folder))  # `result` is only the latest
+        state = "finished" if free and result.report and are_all_over else state
     except (ConfigError, JournalError) as error:  # the other runs are still listed, and this one can be removed
         sys.stderr.write(f"note: {one_line(str(error))}\n")
-    return RunEntry(folder.name, state, _SCRIPT, round, *_changed_and_size(folder.rglob("*")))
+    return RunEntry(str(folder.relative_to(base)), state, _SCRIPT, round, *_changed_and_size(folder.rglob("*")))
 
 
 @contextmanager
 def _members_reserved(folder: Path) -> Iterator[bool]:
     """`reserved` for all members of a script, also those of its baselines."""
     with ExitStack() as held:
-        yield all(held.enter_context(reserved(lock.parent, lock.name)) for lock in folder.rglob("group.lock"))
+        locks = (*folder.rglob("group.lock"), *(run / LOG for run in course_runs(folder)))
+        yield all(held.enter_context(reserved(lock.parent, lock.name)) for lock in locks)
 
 
 def _changed_and_size(paths: Iterable[Path]) -> tuple[float, int]:
@@ -210,6 +213,7 @@ def _precious(folder: Path, *, is_script: bool) -> Path | None:
     """A file that must not be lost. The keys that were made for the members of a script serve no other run."""
     files = (file for each in _PRECIOUS for file in folder.rglob(each))
     made = {*folder.glob(f"site-*/*/{MEMBER_KEY}")} if is_script else set()
+    made.update(run / "course.json" for run in course_runs(folder))  # those are the run itself
     return next((file for file in files if file not in made), None)
 
 

@@ -23,7 +23,7 @@ from p2pfl.app.simulation.scripts.world import ScriptFailed
 from p2pfl.app.terminal.console import plain_console
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
-from p2pfl.app.terminal.options import Positional, ScriptArguments
+from p2pfl.app.terminal.options import Hidden, Positional, ScriptArguments
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.topologies.options import with_course_settings
@@ -44,7 +44,8 @@ class SimulateScriptOptions(ScriptSettings):
     """Run a script as all members of a group, each in its own process, on a simulated network and clock."""
 
     script: Positional[Path]
-    """The Python file, which enters a p2pfl.Group. Its addresses, keys and folder are replaced."""
+    """The Python file, which enters a p2pfl.Group, or -m and a module such as package.train. Its
+    addresses, keys and folder are replaced."""
     arguments: ScriptArguments = ()
     """For the script; {rank} becomes each member's index. If one begins with a hyphen, they come last, after --."""
     world: WorldOptions = field(default_factory=WorldOptions)
@@ -54,6 +55,8 @@ class SimulateScriptOptions(ScriptSettings):
     """Name of the run folder; by default script and date."""
     json: bool = False
     """Print the summary as one JSON object, and the script's output on stderr."""
+    is_module: Hidden[bool] = False
+    """Whether -m precedes the script."""
 
 
 def simulate_script_command(arguments: list[str]) -> int:
@@ -61,13 +64,13 @@ def simulate_script_command(arguments: list[str]) -> int:
     parsed, of_course = with_course_settings(SimulateScriptOptions, arguments, "p2pfl simulate", page=_HELP)
     given = {".".join(path): value for path, value in parsed.items()}
     path = given.pop("script")
-    script = UserScript(path, given.pop("arguments", ()))
+    script = UserScript(path, given.pop("arguments", ()), given.pop("is_module", False))
     runs = given.pop("runs", Path("runs"))
     name = given.pop("run", "")
     as_json = given.pop("json", False)
     progress = _Progress()
     simulation = ScriptSimulation(script, ScriptSettings.of(given | of_course), progress.show)
-    folder = _new_folder(runs, name, path)
+    folder = _new_folder(runs, name, path.name if script.is_module else path.stem)
     try:
         with redirect_stdout(sys.stderr) if as_json else nullcontext(), progress.on_terminal():
             rehearsal = simulation.run(folder.absolute())
@@ -84,13 +87,13 @@ def simulate_script_command(arguments: list[str]) -> int:
     return Exit.DONE
 
 
-def _new_folder(runs: Path, name: str, script: Path) -> Path:
+def _new_folder(runs: Path, name: str, script: str) -> Path:
     """An earlier simulation with this name is set aside, since its members would resume it."""
     try:
         if name and (earlier := runs / name).exists():
             require((earlier / REHEARSAL).exists(), f"--run: {earlier} exists already; give another name")
             sys.stderr.write(f"{earlier} has an earlier run, now in {earlier.rename(name_aside(earlier, 'earlier'))}\n")
-        return fresh_folder(runs, name or f"{script.stem}-{time.strftime('%Y%m%d-%H%M%S')}")
+        return fresh_folder(runs, name or f"{script}-{time.strftime('%Y%m%d-%H%M%S')}")
     except OSError as error:
         raise ConfigError(f"--runs: {runs} cannot be written ({error.strerror}); name another folder") from error
 

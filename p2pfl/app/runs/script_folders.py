@@ -27,6 +27,7 @@ __all__ = [
     "read_rehearsal",
     "run_title",
     "scripts_in",
+    "several_courses",
 ]
 
 MEMBER_KEY = "identity.key"
@@ -57,6 +58,12 @@ def course_runs(path: Path) -> list[Path]:
     homes = filter(is_course_run, found)
     begun = {each: file.stat().st_mtime for each in homes if (file := each / "metrics.jsonl").is_file()}
     return sorted(begun, key=begun.__getitem__, reverse=True)
+
+
+def several_courses(path: Path) -> list[Path]:
+    """The runs of a server or a site that has more than one, the latest first. A single one goes by the node's path."""
+    runs = course_runs(path)
+    return [run.parent for run in runs] if len(runs) > 1 else []
 
 
 def members_in(folder: Path) -> list[Path]:

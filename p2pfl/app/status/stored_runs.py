@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from p2pfl.app.runs.group_runs import group_runs
-from p2pfl.app.runs.script_folders import scripts_in
+from p2pfl.app.runs.script_folders import scripts_in, several_courses
 from p2pfl.app.runs.summaries import Result, common_metric
 from p2pfl.app.status.comparison import RunComparison, comparison_of
 from p2pfl.app.status.stored import read_result, status_of, to_compare
@@ -47,7 +47,8 @@ class RunsAnswer(Struct, frozen=True):
 def runs_in(root: Path) -> dict[str, Path]:
     """The run folders in a folder, by name."""
     courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
-    return {"." if path == root else path.name: path for path in (*group_runs(root), *scripts_in(root))} | courses
+    found = (*group_runs(root), *scripts_in(root), *several_courses(root))
+    return {"." if path == root else path.name: path for path in found} | courses
 
 
 def folder_named(folders: Mapping[str, Path], name: str) -> Path:

@@ -61,6 +61,10 @@ def given_options(
         ended = ended or (bool(places) and "remainder" in places[0].marks)
         if words[0] == "--" and not ended:
             ended = bool(words.popleft())
+        elif words[0] == "-m" and not ended and places and places[0].field == "script":
+            words.popleft()
+            require(bool(words) and not words[0].startswith("-"), "-m needs a module; write -m package.train")
+            given["is_module",] = True
         elif ended or not _OPTION.match(words[0]):
             _place(words.popleft(), places, given, unknown)
         else:
@@ -80,12 +84,16 @@ def given_options(
         given[second.path] = tuple(unknown)
     elif unknown:
         advice = _script_advice(unknown[0], page) or _advice(unknown[0], named, program)
-        if has_script:
-            advice = f"the script's own options come last, after --, as in `-- {unknown[0]}`; or else {advice}"
-        raise ConfigError(f"unrecognized options: {', '.join(unknown)}; {advice}")
+        raise _unrecognized(unknown, advice, has_script=has_script)
     for each in options:
         require(each.path in given or each.default is not MISSING, f"{each.name} is missing; see {program} --help")
     return given
+
+
+def _unrecognized(words: Sequence[str], advice: str, *, has_script: bool) -> ConfigError:
+    if has_script:
+        advice = f"the script's own options come last, after --, as in `-- {words[0]}`; or else {advice}"
+    return ConfigError(f"unrecognized options: {', '.join(words)}; {advice}")
 
 
 def _script_advice(word: str, page: HelpPage | None) -> str:

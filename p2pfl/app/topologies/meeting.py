@@ -31,13 +31,13 @@ from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["ScriptMeeting", "ScriptWarning", "keep_told"]
+__all__ = ["ANEW", "ScriptMeeting", "ScriptWarning", "keep_told", "objection_to"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
 _RUN_BYTES = 12
 _UPGRADE = "has an older release of p2pfl; upgrade it there, and start it again, and the run resumes"
-_ANEW = "begin anew: the sites with another run= or --folder, and a server or `launch` with --fresh"
+ANEW = "begin a new run, with another --run at all sites"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,15 @@ async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Messa
         await node.change(looked)
 
 
+def objection_to(request: SeatScript, settings: dict[str, str]) -> str:
+    """The reason why a node can have no seat in any run with these settings; empty if it can."""
+    if request.protocol < PROTOCOL:
+        return f"the host that asks for a seat {_UPGRADE}"
+    if said := disagreement(request.settings, settings):
+        return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
+    return ""
+
+
 class ScriptMeeting:
     """The role that knows the facts of a run. The node in seat 0, the hub, decides them."""
 
@@ -77,12 +86,17 @@ class ScriptMeeting:
         """Whether the server stops before the end, since all scripts have left."""
         self.patience = 0.0
         """The largest of any script."""
+        self.ask_for_other_run: Callable[[SeatScript, Peer], ScriptSeated] | None = None
+        """Answers a site of another run, at a server that keeps several."""
+        self.is_hub_elsewhere = False
+        """Whether such a server has last told of another run than this one."""
         self._options = options
+        self._links: dict[Peer, Connection | None] = {}  # over which each peer has last shown that it is in this run
         self._seats: SeatAllocator | None = None  # at the hub
         self._heard: dict[Peer, RunNews] = {}  # until `spread` takes it, which needs a seat
         facts = home.facts
         if facts.run and (said := disagreement(course.settings, facts.settings)):
-            raise ConfigError(f"{home.path} has this run with other settings ({said}); restore them, or {_ANEW}")
+            raise ConfigError(f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
         is_same = not facts.run or options.seat in (None, facts.seat)
         require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
 
@@ -107,12 +121,29 @@ class ScriptMeeting:
             raise RemoteProtocolError("only the server answers this, and only to its sites")
         return seat
 
+    @property
+    def hub(self) -> Peer:
+        return self.node.peer(self.home.facts.hub)
+
+    def is_here(self, peer: Peer) -> bool:
+        """Whether a peer is linked and in this run. A node keeps its id over runs, but not its links."""
+        return peer.connected and self._links.get(peer) is peer.active
+
+    @property
+    def has_sites(self) -> bool:
+        return any(self.is_here(peer) and self.seat_of(peer) in self.course.sites for peer in self._links)
+
+    def _welcome(self, peer: Peer) -> None:
+        self._links[peer] = peer.active
+        self.node.notify_change()
+
     async def ask_hub(self, request: Request[ReplyT]) -> ReplyT:
         """The hub's answer, however often it restarts or the link breaks."""
         while True:
             looked = self.node.changes
             with suppress(LinkError, RemoteUnready):
-                return await self.node.peer(self.home.facts.hub).ask(request)
+                if self.is_here(self.hub):  # in another run, it would answer with the records and models of that one
+                    return await self.hub.ask(request)
             await change_by(self.node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
 
     async def take_seat(self, name: str | None) -> None:
@@ -157,12 +188,14 @@ class ScriptMeeting:
             )
         signer = self.node.transport.signer
         assert signer is not None, "a host has a key"
-        self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings, name=name)
+        if name is not None:
+            self.home.update(name=name)
+        self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings)
 
     async def _ask_for_seat(self, request: SeatScript) -> None:
         node = self.node
         hub = 'a server whose course has model.name = "script"' if self.course.coordinators else "the first host"
-        with node.waiting(f"a seat from {hub}"):
+        with node.waiting(f"a seat from {hub}") as reword:
             while True:
                 looked = node.changes
                 for peer in node.peers:
@@ -171,8 +204,33 @@ class ScriptMeeting:
                         require(not answer.refusal, plain(answer.refusal))
                         if answer.run and answer.seat in self._seats_for(request):
                             self.home.update(run=answer.run, hub=peer.id, seat=answer.seat, settings=request.settings)
+                            self._welcome(peer)
                             return
+                        if answer.busy_with is not None:
+                            reword(_busy(answer.busy_with))
                 await change_by(node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
+
+    async def call_server(self, name: str | None) -> None:
+        """Ask a server that is in no run, or in another one, for this one. Raises ConfigError if it refuses."""
+        facts = self.home.facts
+        request = SeatScript(facts.settings, name, self._options.name, facts.seat, None, PROTOCOL, facts.run)
+
+        def is_due() -> bool:
+            return self.hub.connected and not (self.is_here(self.hub) or self.is_over or self.home.facts.has_left)
+
+        while True:
+            await wait_while(self.node, lambda: not is_due(), None)  # a new link ends this wait
+            with self.node.waiting("the server to come to this run") as reword:
+                await asyncio.sleep(_ASK_SECONDS)  # a server in this run says so by itself
+                while is_due():
+                    with suppress(LinkError, RemoteError):
+                        answer = await self.hub.ask(request)
+                        require(not answer.refusal, plain(answer.refusal))
+                        if answer.run == facts.run:
+                            self._welcome(self.hub)
+                        elif answer.busy_with is not None:
+                            reword(_busy(answer.busy_with))
+                    await asyncio.sleep(_ASK_SECONDS)
 
     def _seats_for(self, request: SeatScript) -> list[int]:
         seats = self.course.coordinators if request.run is None else self.course.sites
@@ -189,17 +247,20 @@ class ScriptMeeting:
     async def _seated(self, request: SeatScript, peer: Peer) -> ScriptSeated:
         facts = self.home.facts
         is_other_run = None not in (request.run, facts.name) and request.run != facts.name
-        if self._seats is None or (is_other_run and self.is_over):  # the hub of the script's next run follows
+        if self._seats is None:
             return ScriptSeated()
-        if request.protocol < PROTOCOL:
-            return ScriptSeated(refusal=f"the host that asks for a seat {_UPGRADE}")
-        if said := disagreement(request.settings, facts.settings):
-            return ScriptSeated(
-                refusal=f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
-            )
+        if request.resumes == facts.run:
+            self._welcome(peer)
+            return ScriptSeated(facts.run, request.seat or 0)
+        if self.ask_for_other_run is not None and (is_other_run or request.resumes):
+            return self.ask_for_other_run(request, peer)
+        if request.resumes or (is_other_run and self.is_over):  # the hub of the script's next run follows
+            return ScriptSeated()
+        if objection := objection_to(request, facts.settings):
+            return ScriptSeated(refusal=objection)
         if is_other_run:
             return ScriptSeated(
-                refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {_ANEW}"
+                refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {ANEW}"
             )
         sites = self.course.sites
         refusal = (
@@ -209,9 +270,24 @@ class ScriptMeeting:
             answer = await self._seats.join(Join("", request.name, seat), peer)
             if answer.seat is not None:
                 self.home.update(name=self.home.facts.name if request.run is None else request.run)
+                self._welcome(peer)
                 return ScriptSeated(facts.run, answer.seat)
-            refusal = answer.refusal if request.seat is not None else "all seats are taken; raise topology.n"
+            refusal = self._why_seatless(request, answer.refusal)
         return ScriptSeated(refusal=refusal)
+
+    def _why_seatless(self, request: SeatScript, refusal: str) -> str:
+        """A site that has lost its folder has a new id, and so looks like one site too many."""
+        assert self._seats is not None, "only the hub refuses"
+        if self.ask_for_other_run is None:  # only a server's command takes --gone
+            lost = f"if this site has lost its folder, {ANEW}"
+        elif away := self._seats.away():
+            choices = ", or ".join(f"--gone {holder[:10]} for seat {seat}" for seat, holder in away.items())
+            lost = f"if this site has lost its folder, start the server again with {choices}, and then this site"
+        else:
+            lost = "each has a linked node"
+        if request.seat is None:
+            return f"all seats are taken; {lost}; for a further site, raise topology.n in a run with another --run"
+        return refusal if self.ask_for_other_run is not None else f"seat {request.seat} is taken; {lost}"
 
     # -- news --------------------------------------------------------------------------------------------------------
 
@@ -238,7 +314,8 @@ class ScriptMeeting:
     def own_news(self) -> RunNews:
         facts = self.home.facts
         patience = None if math.isinf(self.patience) else self.patience
-        return RunNews(facts.run, facts.rounds, facts.end, PROTOCOL, patience, self.is_over, self.is_closed)
+        name = None if self.ask_for_other_run is None or self.seat else facts.name or ""
+        return RunNews(facts.run, facts.rounds, facts.end, PROTOCOL, patience, self.is_over, self.is_closed, name)
 
     async def spread(self) -> None:
         """Take news, and keep all peers informed. Raises ConfigError if the hub has left this run."""
@@ -256,9 +333,12 @@ class ScriptMeeting:
 
     def _take(self, peer: Peer, news: RunNews) -> None:
         facts = self.home.facts
+        if peer.id == facts.hub and news.name is not None:  # `call_server` brings it back
+            self.is_hub_elsewhere = news.run != facts.run
+            self.node.notify_change()
         if news.run != facts.run:
-            is_needed = peer.id == facts.hub and not (self.is_over or facts.has_left)
-            require(not is_needed, f"the hub has begun another run than that in {self.home.path}; {_ANEW}")
+            is_needed = peer.id == facts.hub and news.name is None and not (self.is_over or facts.has_left)
+            require(not is_needed, f"the hub has begun another run than that in {self.home.path}; {ANEW}")
             return
         if news.protocol < PROTOCOL:
             if (ending := peer.line_ending()) is not None:
@@ -278,4 +358,10 @@ class ScriptMeeting:
     @RunNews.handler
     def news(self, news: RunNews, peer: Peer) -> None:
         self._heard[peer] = news
+        if news.run == self.home.facts.run:
+            self._links[peer] = peer.active
         self.node.notify_change()
+
+
+def _busy(name: str) -> str:
+    return plain(f"the server to end the run {name!r:.110}, which other sites are in")

@@ -162,6 +162,8 @@ class ScriptSeated(Message, reveals=Reveals.COURSE):
     run: str = ""
     seat: int = 0
     refusal: str = ""
+    busy_with: str | None = None
+    """The name of the run that the server must end first."""
 
 
 class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="give this node a seat"):
@@ -174,6 +176,8 @@ class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="give this 
     former: int | None = None
     """My seat in my last run, which I prefer."""
     protocol: int = 0
+    resumes: str = ""
+    """The id of the run in which I have `seat` already. I then only ask the server to be in that run."""
 
 
 class RunNews(Message, reveals=Reveals.NOTHING):
@@ -189,6 +193,8 @@ class RunNews(Message, reveals=Reveals.NOTHING):
     """Whether the sender's course has ended."""
     is_closed: bool = False
     """Whether the sender stops before the end, since all scripts have left."""
+    name: str | None = None
+    """That of the run, if the sender is a server that keeps several and can return to another one."""
 
 
 @dataclass(frozen=True, slots=True)

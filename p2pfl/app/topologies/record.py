@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -10,10 +11,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from p2pfl.app.runs.script_folders import course_home
 from p2pfl.errors import JournalError
 from p2pfl.journal.disk import Folder
 
-__all__ = ["RunHome", "ScriptFacts", "digest_of"]
+__all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in"]
 
 KeptT = TypeVar("KeptT")
 _FACTS = "script.json"
@@ -31,7 +33,7 @@ class ScriptFacts:
     settings: dict[str, str] = field(default_factory=dict)
     """See `ScriptCourse.settings`."""
     name: str | None = None
-    """At the hub: the name that the first script has given to the run."""
+    """At the hub and at an edge server: the name that the scripts have given to the run."""
     rounds: int | None = None
     """Those of the course, once the scripts have reached their loops."""
     end: int | None = None
@@ -63,21 +65,31 @@ class RunHome:
 
     def former_seat(self) -> int | None:
         """This node's seat in the run that it has had last. A damaged one must not block a new run."""
-        latest = max(self.path.parent.glob(f"*/{_FACTS}"), key=lambda file: file.stat().st_mtime, default=None)
+        homes = homes_in(self.path.parent.parent)
         with suppress(JournalError):
-            return None if latest is None else RunHome(latest.parent).facts.seat
+            return RunHome(homes[0]).facts.seat if homes else None
         return None
+
+    def make_latest(self) -> None:
+        """Put this run first in `homes_in`, also if it is older than others."""
+        os.utime(self.path / _FACTS)
 
     def read(self, name: str, kind: type[KeptT]) -> KeptT | None:
         content = self.disk.read(name)
         try:
             return None if content is None else msgspec.json.decode(content, type=kind)
         except ValueError as error:
-            cure = "restore it from a backup, or give all sites another name in run="
+            cure = "restore it from a backup, or give all sites another --run"
             raise JournalError(f"{self.path / name} is damaged ({error}); {cure}") from error
 
     async def write(self, name: str, value: object) -> None:
         await self.disk.write(name, msgspec.json.encode(value))
+
+
+def homes_in(folder: Path) -> list[Path]:
+    """The folders of a node's runs, the latest first."""
+    files = course_home(folder, "").parent.glob(f"*/{_FACTS}")
+    return [file.parent for file in sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)]
 
 
 def digest_of(*values: object) -> str:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from contextvars import copy_context
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -45,7 +45,7 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["ScriptSeat", "at_home"]
+__all__ = ["ScriptSeat", "at_home", "make_home"]
 
 
 ResultT = TypeVar("ResultT")
@@ -69,12 +69,17 @@ def _own_kinds(course: ScriptCourse) -> frozenset[Reveals]:
 
 def at_home(options: NodeOptions, home: Path) -> NodeOptions:
     """The options with the folder of a run, which is made. Raises ConfigError."""
+    make_home(home)
+    return replace(options, runs=home, run=COURSE_RUN, fresh=False, shows_command=False)
+
+
+def make_home(home: Path) -> None:
+    """Make the folder of a run. Raises ConfigError."""
     try:
         for folder in (home.parent.parent, home.parent, home):
             make_owned_folder(folder)
     except OSError as error:
         raise ConfigError(f"folder: {home} cannot be written ({error.strerror}); name another one") from error
-    return replace(options, runs=home, run=COURSE_RUN, fresh=False, shows_command=False)
 
 
 class ScriptSeat:
@@ -218,6 +223,8 @@ class ScriptSeat:
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee)
         for work in (self.meeting.spread, adder.serve, self._steer):
             self.start(work)
+        if self.course.has_server and self.meeting.seat:
+            self.start(partial(self.meeting.call_server, name))
 
     async def _steer(self) -> None:
         while True:
@@ -256,6 +263,7 @@ class ScriptSeat:
         anywhere = replace(options, peers=())  # the hub may have moved, as it does with each `p2pfl launch`
         try:
             if print_saved_report(anywhere, self.node.id, self.process.display) is None:
+                await self._meet_server()
                 host = TrainerNode(options, config, LocalData(), code, self.policy, self.process)
                 async with interrupted_by(self._missed_end):
                     await host.run(self._whole_run())
@@ -266,6 +274,12 @@ class ScriptSeat:
             self._keep_own_records()
         self.meeting.is_over = True
         self.node.notify_change()
+
+    async def _meet_server(self) -> None:
+        """Wait until the server is in this run. The course would fail if it found the server in another one."""
+        meeting = self.meeting
+        if self.course.has_server and meeting.seat:
+            await wait_while(self.node, lambda: not meeting.is_here(meeting.hub), None)
 
     async def _missed_end(self) -> _EndMissed:
         """Return once the server has finished, if its last message has not reached this node's course."""

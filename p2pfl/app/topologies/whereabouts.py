@@ -100,6 +100,13 @@ class Whereabouts:
         self._heard[peer.id] = HeardPlace(told, peer, peer.active, self._clock())
         self._node.notify_change()
 
+    def note_next_run(self, peer: Peer) -> None:
+        """Keep the goodbye of a script that has gone on to another run. Its new link would pass for a restart."""
+        heard = self._heard.get(peer.id)
+        if heard is not None and heard.has_left:
+            self._heard[peer.id] = heard._replace(link=peer.active)
+            self._node.notify_change()
+
     def look(self) -> None:
         """Notice who has come and gone. Call it after each change at the node."""
         was_alone = all(each.peer is self.own for each in self.present.values())

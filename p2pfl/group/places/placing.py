@@ -121,6 +121,8 @@ def _with_setting(options: GroupOptions, name: str, value: Any) -> GroupOptions:
     argument = _ARGUMENTS.get(name, name)
     monitor = asdict(options.monitor)
     own = {**options.securing, **monitor}.get(argument, getattr(options, argument, None))
+    if name == "run" and own and own != value:  # the script's own names keep its folds apart within an experiment
+        return replace(options, run=checked_name("--run with the script's run=", f"{value}.{own}"))
     if own and not is_same_setting(own, value):
         raise ConfigError(
             f"the script passes another {argument}= to its Group than {option_of(name)} or {variable_of(name)} gives, "

@@ -72,7 +72,7 @@ class HostSettings(TopologyChoice):
     folder: Path | None = None
     """Keeps this member's identity, votes and results. With --peers, the default is the script's, or else state."""
     run: str = ""
-    """The name of the run."""
+    """The name of the experiment, the same at all sites. Beside run="fold-1" in the script, the run is NAME.fold-1."""
     policy: Path | None = None
     """A file with the rules of this site; by default policy.toml, if it exists."""
     track: tuple[TrackerName, ...] = ()

@@ -450,7 +450,7 @@ class _Request:
             raise HandshakeFailed(f"its request is no WebSocket upgrade, so a proxy drops headers; {PASS_UPGRADE}")
         try:
             await ws.prepare(self._request)
-        except (OSError, aiohttp.ClientError) as error:
+        except (OSError, RuntimeError, aiohttp.ClientError) as error:  # uvloop raises RuntimeError once it is closed
             raise HandshakeFailed(f"the dialling end disconnected during the upgrade: {error}") from error
         self.response = ws
         return BinarySocket(ws, self._established, self._buffers)

@@ -49,6 +49,23 @@ def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixtur
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
 
+@pytest.mark.slow
+def test_a_note_names_an_own_option_that_the_script_gets(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    assert main(["launch", "2", "train.py", "--lr", "1", "--topology.family=star", "--", "--fresh"]) == 0
+    [note] = capsys.readouterr().err.splitlines()
+    assert note.startswith("note: --topology.family ")
+
+
+def test_run_takes_no_folder_of_a_simulation(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("runs/peers").mkdir(parents=True)
+    Path("runs/peers/rehearsal.json").touch()
+    assert main(["launch", "--run", "peers", "--fresh", "2", __file__]) == 2
+    assert "--run" in capsys.readouterr().err and Path("runs/peers").exists()
+
+
 def test_mistakes(tmp_path: Path) -> None:
     assert main(["launch", "1", __file__]) == main(["launch", "2", str(tmp_path / "none.py")]) == 2
 

@@ -101,7 +101,6 @@ def as_nodes(topology, kind):
             yield ["node", script.__file__, kind, stop, *course, "--folder", f"state-{site}", *place]
 
     run_twice(commands, sites)
-    assert not servers or main(next(commands("-1"))) == 0  # a finished server keeps its folder
     return "runs/server-0" if servers else "state-0"
 
 

@@ -25,6 +25,7 @@ from p2pfl.app.runs.run_folder import (
     set_aside,
     unfinished,
 )
+from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.journal.disk import Folder
@@ -208,7 +209,8 @@ def resume_run(display: Display, before: StoredRun) -> OpenRun:
     if last is not None:
         _restore_metrics(folder, last)
     behind = f" after round {rounds}" if rounds else ""  # clients commit no rounds
-    display.line(f"resuming {path}{behind}; to begin a new run, use --fresh")
+    anew = "give the sites another --run" if is_course_run(path) else "use --fresh"
+    display.line(f"resuming {path}{behind}; to begin a new run, {anew}")
     display.row("resumed", run=mark.run, round=rounds, folder=str(path))
     for sentence in journal.damage:
         display.line(f"WARNING: {sentence}")

@@ -207,11 +207,16 @@ class SeatAllocator:
         holder = self._holders.get(seat)
         return None if holder is None or (seat != self.own_seat and self.removed(holder)) else holder
 
+    def away(self) -> dict[int, str]:
+        """The ids of the nodes that have a seat and no link, by seat."""
+        others = {seat: holder for seat, holder in self._holders.items() if seat != self.own_seat}
+        return {seat: holder for seat, holder in others.items() if not self.linked(holder)}
+
     def _hint(self, name: str, wanted: int | None = None) -> str:
         """Advice for a node that may have lost its key, with the seats whose nodes are away; its namesake first."""
         away = []
-        for seat, holder in self._holders.items():
-            if seat != self.own_seat and wanted in (None, seat) and not self.linked(holder):
+        for seat, holder in self.away().items():
+            if wanted in (None, seat):
                 called = member.name if (member := self.members.get(holder)) else ""
                 away.append((called != name, f"--gone {holder[:10]} for seat {seat}{called and f' ({called})'}"))
         if not away and wanted is not None:

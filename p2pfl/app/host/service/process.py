@@ -24,6 +24,7 @@ from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import REVISIONS, SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
+from p2pfl.app.runs.script_folders import course_home, is_course_run
 from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import Display, LoggedDisplay
 from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
@@ -42,7 +43,7 @@ from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.waiting import Patience
 
-__all__ = ["HostProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
+__all__ = ["HostProgram", "NextProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 
 OptionsT = TypeVar("OptionsT", bound=ProcessOptions)
 
@@ -173,7 +174,14 @@ def _key_owner(options: ProcessOptions, data: str) -> KeyOwner:
     seat = "" if options.seat is None else str(options.seat)
     listen = " ".join(address for address in options.listen if not address.endswith(":0"))
     peers = " ".join(options.peers)
-    return KeyOwner(not peers, options.name, seat, data, listen, str(options.runs), options.run, peers)
+    runs = options.runs
+    if is_course_run(runs / options.run):  # a script's server must get the same key in all its runs
+        runs = course_home(runs.parent.parent, "")
+    return KeyOwner(not peers, options.name, seat, data, listen, str(runs), options.run, peers)
+
+
+class NextProgram(Exception):
+    """Ends a HostProgram so that `run_program` makes another one."""
 
 
 class HostProgram(Protocol):
@@ -218,6 +226,8 @@ def run_program(
                     if folder is None or not _goes_on(folder, more):
                         break
                     options = replace(options, fresh=False)
+                except NextProgram:
+                    continue
                 except RunReplaced as replaced:
                     _log.warning("%s; this node joins that run", replaced)
                     options = replace(options, fresh=False)  # the new run must protect no less than this one

@@ -76,7 +76,10 @@ def _prepare_torch(plan: StartPlan, files: FileWatch, torch: Any) -> None:
 
 
 def _run_file() -> None:
-    runpy.run_path(sys.argv[0], run_name="__main__")
+    if sys.argv[0] == "-m":
+        runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+    else:
+        runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def _run_script(turns: _MainThread, script: Callable[[], None]) -> BaseException | None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.simulation.scripts.process_state import is_users_spec
+from p2pfl.app.terminal.script_file import module_files
 
 __all__ = ["preload", "quiet_fork"]
 
@@ -36,7 +37,7 @@ def preload(most: int | None, further: Sequence[str] = ()) -> int | None:
     number of the imports before it, and otherwise None.
     """
     asked = _watch_identity()
-    imports = chain(_imports(Path(sys.argv[0])), ((each, []) for each in further))  # lazy, to see if torch gets loaded
+    imports = chain(_imports(), ((each, []) for each in further))  # lazy, to see if torch gets loaded
     for number, (module, names) in enumerate(imports):
         if number == most:
             break
@@ -58,10 +59,12 @@ def quiet_fork() -> int:
         return os.fork()
 
 
-def _imports(script: Path) -> Iterator[_Import]:
+def _imports() -> Iterator[_Import]:
     yield from ((module, []) for module in _OF_ANY_GROUP)
     with suppress(_OwnCode, ImportError, OSError, SyntaxError, ValueError):  # the members raise such errors
-        yield from _leading_imports(script, "", set())
+        files = module_files(sys.argv[1]) if sys.argv[0] == "-m" else [(Path(sys.argv[0]), "")]
+        for file, package in files:
+            yield from _leading_imports(file, package, set())
     if "torch" in sys.modules:
         yield from ((module, []) for module in (*_OF_TORCH, "torch._dynamo"))  # any optimizer loads the last one
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.simulation.scripts.turns import ScriptThread
+from p2pfl.app.terminal.script_file import python_words
 from p2pfl.errors import ConfigError, require
 
 __all__ = ["UserScript"]
@@ -21,11 +22,13 @@ class UserScript:
 
     program: Path | Callable[..., Any]
     arguments: Sequence[Any]
+    is_module: bool = False
+    """Whether `program` is the name of a module, as after `python -m`."""
 
     def __post_init__(self) -> None:
         require(not isinstance(self.arguments, str), "arguments is a single text; give a list, such as ['--lr', 0.1]")
         if isinstance(self.program, Path):
-            require(self.program.is_file(), f"there is no script {self.program}; give the path of a Python file")
+            python_words(self.program, is_module=self.is_module)
             return
         try:
             inspect.signature(self.program).bind(*self.arguments)
@@ -42,11 +45,13 @@ class UserScript:
     @property
     def path(self) -> list[str]:
         """The `sys.path` of a file."""
-        return [str(Path(str(self)).resolve().parent), *sys.path]
+        first = Path.cwd() if self.is_module else Path(str(self)).resolve().parent
+        return [str(first), *sys.path]
 
     def argv(self, index: int | str) -> list[str]:
-        """The `sys.argv` of a file."""
-        return [str(Path(str(self)).absolute()), *(str(word).replace("{rank}", str(index)) for word in self.arguments)]
+        """The `sys.argv` of a file. That of a module begins with -m and its name, until the module runs."""
+        script = ["-m", str(self)] if self.is_module else [str(Path(str(self)).absolute())]
+        return [*script, *(str(word).replace("{rank}", str(index)) for word in self.arguments)]
 
     def call(self, turns: ScriptThread) -> object:
         """Call a function on its member's thread."""

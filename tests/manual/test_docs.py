@@ -28,6 +28,7 @@ from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.terminal.parser import parse
+from p2pfl.app.topologies.coordinator import CoordinatorOptions
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.privacy.policy_reader import read_policy
 from tests.reference.commands import NAMES, declared
@@ -75,12 +76,15 @@ def test_a_command_line_is_taken(
     line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(ROOT)
+    is_of_script = "--course job.toml" in line  # the pages give that name to the course of a script
     line = re.sub(r"(?<= )(course\.toml|job\.toml|c\.toml|runs/\S+(?= --resume))", EXAMPLE, line)
     name, *arguments = shlex.split(line.replace("python -m p2pfl.node", "p2pfl node"))[1:]
     if name in ("topology", "data", "check"):
         assert main([name, *(str(tmp_path / each) if each.endswith(".svg") else each for each in arguments)]) == 0
     elif name in ("simulate", "node") and arguments[0].endswith(".py") and "--help" not in arguments:
         with_course_settings(declared(f"{name} SCRIPT.py")[1], arguments, f"p2pfl {name}")
+    elif name == "node" and is_of_script:
+        with_course_settings(CoordinatorOptions, arguments, "python -m p2pfl.node")
     elif name in PARSERS and "--help" not in arguments:
         PARSERS[name](arguments)
     else:

@@ -34,7 +34,7 @@ def module_files(name: str) -> list[tuple[Path, str]]:
         folders = list(spec.submodule_search_locations or ()) if spec else []
     finally:
         del sys.path[0]
-    files = []
+    files: list[tuple[Path, str]] = []
     package = ""
     for below in (*parts, "__main__", ""):
         if spec is None:

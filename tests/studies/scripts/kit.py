@@ -4,7 +4,10 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import psutil
 
+from p2pfl.studies.training.plan import LOG
+from tests.studies.kit import SITES, Processes
 from tests.studies.scripts import script
 
 SIZES = {"east": 40, "north": 25, "south": 60}
@@ -23,8 +26,9 @@ APPROVED = 'approved_for = ["anna"]'
 
 
 def rows_of(name):
-    x = np.random.default_rng(SIZES[name]).normal(size=(SIZES[name], 2))
-    return np.c_[x, x @ [1.5, -2.0] + SIZES[name] / 100]
+    size = SIZES.get(name, 30)
+    x = np.random.default_rng(size).normal(size=(size, 2))
+    return np.c_[x, x @ [1.5, -2.0] + size / 100]
 
 
 def list_script(folder: Path, rules=APPROVED):
@@ -42,3 +46,37 @@ def fedavg(lr):
         w = np.average([script.trained(w, rows, lr) for rows in sites], axis=0, weights=weights)
         losses.append(script.loss_of(w, np.vstack(sites)))
     return w, losses
+
+
+class ScriptSites(Processes):
+    """Only the founder accepts connections."""
+
+    def __init__(self, home):
+        super().__init__(home, dict.fromkeys((*SITES, "anna")), "--dial-only")
+
+    def start(self, name):
+        if name in SITES and not (self.home / name / "fit.py").exists():
+            self.prepare(self.home / name)
+        super().start(name)
+
+    def prepare(self, folder):
+        list_script(folder)
+
+    def held(self, name, place, *arguments):
+        """Submit a job, and wait until a site's script stands at a place."""
+        (self.home / name / f"hold-{place}").touch()
+        job = self["anna"].submit_script("fit", arguments)
+        self.until((self.home / name / f"held-{place}").exists)
+        return job
+
+    def kill_script(self, name):
+        for child in psutil.Process(self.running[name].pid).children():
+            if any("script_child" in word for word in child.cmdline()):
+                child.kill()
+
+    def fetched(self, job):
+        assert self["anna"].wait(job, 200).state == "done", [self[name].job(job).objections for name in SITES]
+        return self["anna"].fetch(job, self.home / "anna" / "runs" / job[:8])
+
+    def log(self, name, job):
+        return Path(self[name].job(job).folder, LOG).read_text()

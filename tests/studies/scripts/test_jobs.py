@@ -1,50 +1,16 @@
 """Scripts as jobs of real services."""
 
 import json
-from pathlib import Path
 
 import numpy as np
-import psutil
 import pytest
 
 import p2pfl
 from p2pfl.errors import CourseError
-from p2pfl.studies.training.plan import LOG
-from tests.studies.kit import SITES, Processes
-from tests.studies.scripts.kit import fedavg, list_script
+from tests.studies.kit import SITES
+from tests.studies.scripts.kit import ScriptSites, fedavg
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
-
-
-class ScriptSites(Processes):
-    """Only the founder accepts connections."""
-
-    def __init__(self, home):
-        super().__init__(home, dict.fromkeys((*SITES, "anna")), "--dial-only")
-
-    def start(self, name):
-        if name in SITES and not (self.home / name / "fit.py").exists():
-            list_script(self.home / name)
-        super().start(name)
-
-    def held(self, name, place, *arguments):
-        """Submit a job, and wait until a site's script stands at a place."""
-        (self.home / name / f"hold-{place}").touch()
-        job = self["anna"].submit_script("fit", arguments)
-        self.until((self.home / name / f"held-{place}").exists)
-        return job
-
-    def kill_script(self, name):
-        for child in psutil.Process(self.running[name].pid).children():
-            if any("script_child" in word for word in child.cmdline()):
-                child.kill()
-
-    def fetched(self, job):
-        assert self["anna"].wait(job, 200).state == "done", [self[name].job(job).objections for name in SITES]
-        return self["anna"].fetch(job, self.home / "anna" / "runs" / job[:8])
-
-    def log(self, name, job):
-        return Path(self[name].job(job).folder, LOG).read_text()
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse, values_of
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, StudyView, local_time
-from p2pfl.studies.scripts.request import SCRIPT
+from p2pfl.studies.jobs.script_request import SCRIPT
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.text import one_line
 
@@ -105,12 +105,9 @@ def _offer_lines(offer: DataOffer) -> list[str]:
 
 def submit_command(arguments: list[str]) -> int:
     """Run `p2pfl submit`."""
-    end = arguments.index("--") if "--" in arguments else len(arguments)
-    if not values_of("--script", arguments[:end]):  # then a course may follow --
-        end = len(arguments)
-    options = parse(SubmitOptions, arguments[:end], "p2pfl submit")
+    options, words = _parsed_submission(arguments)
     service, display = options.opened()
-    job = service.job(_submitted(service, options, arguments[end + 1 :]))
+    job = service.job(_submitted(service, options, words))
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
     if options.script and job.advice:  # of different scripts, which a quick job would not wait long enough to tell
         _print(display, [job.advice])
@@ -119,6 +116,17 @@ def submit_command(arguments: list[str]) -> int:
     if options.wait:
         _fetch(service, display, job, Path("runs"))
     return 0
+
+
+def _parsed_submission(arguments: list[str]) -> tuple[SubmitOptions, list[str]]:
+    """The command's options, and the words for a script."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    if not values_of("--script", arguments[:end]):  # then a course may follow --
+        return parse(SubmitOptions, arguments, "p2pfl submit"), []
+    try:
+        return parse(SubmitOptions, arguments[:end], "p2pfl submit"), arguments[end + 1 :]
+    except ConfigError as error:
+        raise ConfigError(f"{error}, and put the script's own arguments last, after --") from error
 
 
 def _submitted(service: SiteClient, options: SubmitOptions, words: list[str]) -> str:

@@ -20,7 +20,7 @@ from p2pfl.data.expressions.formula import read_formula
 from p2pfl.data.specs import DataSpec
 from p2pfl.errors import require
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, SiteView
-from p2pfl.studies.scripts.request import script_sites
+from p2pfl.studies.jobs.script_request import script_sites
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.studies.sites.proposing import StudyScope, scope_of
 from p2pfl.studies.sites.submission import chosen_of

@@ -93,7 +93,8 @@ def test_a_command_line_is_taken(
             main([name, *file, "--help", "all"])
         assert not end.value.code
         told = capsys.readouterr().out
-        assert all(each in told for each in arguments if each.startswith("--"))
+        own = itertools.takewhile(lambda each: each != "--", arguments)  # the rest is for a script
+        assert all(each in told for each in own if each.startswith("--"))
 
 
 def anchors(page: Path) -> set[str]:

@@ -17,6 +17,7 @@ from rich.live import Live
 from rich.text import Text
 
 from p2pfl.app.course.run_files import REPORT, STATUS
+from p2pfl.app.runs.fetched_scripts import fetched_runs
 from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.script_folders import (
     course_home,
@@ -133,6 +134,8 @@ def _folder(target: str, runs: Path) -> Path | None:
     neither = f"{target} is neither a run folder nor an address; write runs/NAME, a group's folder, or HOST:PORT"
     if course_home(Path(target), "").parent.is_dir():
         neither = f"{target} has no round yet, since not all sites have come; for their number, see the server's output"
+    if fetched_runs(Path(target)):
+        neither = f"{target} is the result of a job, and has no status; see `p2pfl report {target}`"
     require(found is not None or ":" in target or target.isdecimal(), neither)
     return found
 

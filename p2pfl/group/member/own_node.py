@@ -33,7 +33,7 @@ class GroupNetwork:
     is_listed: bool = True
     """Whether its user has listed the hosts. An invitation or a relay leads only to some."""
     transport_type: TransportType = None
-    """See `JobHost`."""
+    """See `JobService`."""
 
     @classmethod
     def of(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -25,7 +25,7 @@ from p2pfl.journal.owned import create_owned, make_owned_folder
 from p2pfl.journal.sent import SentLog
 from p2pfl.journal.sent_files import SENT, SENT_EARLIER
 from p2pfl.modules.launch import is_later_rank
-from p2pfl.node.credentials.security import FolderIdentity
+from p2pfl.node.credentials.security import FolderIdentity, TransportType
 from p2pfl.node.guests import guest_of
 from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
@@ -39,14 +39,23 @@ from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.reveals import Reveals
 
 if TYPE_CHECKING:
-    from p2pfl.group.places.job import JobHost
     from p2pfl.host.host import Host
 
-__all__ = ["GroupOptions", "GroupSite", "open_site"]
+__all__ = ["GroupOptions", "GroupSite", "JobService", "open_site"]
 
 log = logging.getLogger("p2pfl.events")
 _LOCK = "group.lock"  # it also marks the folder as that of a group
 _SUMS = "group.sums"
+
+
+@dataclass(frozen=True, slots=True)
+class JobService:
+    """What the service of a standing site does for the `Group` of a script that it runs."""
+
+    transport_type: TransportType
+    """Makes links over those of the services, so that the script opens no port."""
+    await_others: Callable[[], Awaitable[None]]
+    """Reports that this site can end its present `Group` alone, and waits until all sites have reported that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +88,7 @@ class GroupOptions:
     course_settings: Mapping[str, Any] = field(default_factory=dict)
     seat: int | None = None
     """For these three, see HostSettings."""
-    job: JobHost | None = None
+    job: JobService | None = None
     """Set if a standing site runs the script."""
 
     @property

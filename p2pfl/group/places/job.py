@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from p2pfl.group.member.site import GroupOptions
-    from p2pfl.node.credentials.security import TransportType
     from p2pfl.privacy.host_ledgers import HostLedgers
 
 __all__ = ["JOB", "JobHost", "job_host"]
@@ -19,21 +18,14 @@ JOB = "P2PFL_JOB"
 
 
 class JobHost(Protocol):
-    """The service's part in a script's `Group`."""
+    """What a job decides for its script."""
 
     @property
     def ledgers(self) -> HostLedgers:
         """The ledger that site.toml names for the script."""
 
-    @property
-    def transport_type(self) -> TransportType:
-        """Makes links over those of the services, so that the script opens no port."""
-
     def placed(self, options: GroupOptions) -> GroupOptions:
         """The options with the job's sites, folder and policy. Raises ConfigError."""
-
-    async def await_others(self) -> None:
-        """Report that this site can end its present `Group` alone, and wait until all sites have reported that."""
 
 
 def job_host() -> JobHost | None:

@@ -18,8 +18,8 @@ from p2pfl.errors import CourseError
 from p2pfl.host.status.words import counted, number
 
 __all__ = [
-    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "CurvePoint", "DataOffer", "JobState", "JobView", "LeftOut",
-    "LoggedQuestion", "PublishedData", "SignedText", "SiteDecision", "SiteView", "StudyDecision", "StudyJob",
+    "EXPIRES_SECONDS", "FINAL", "MAX_PURPOSE", "DataOffer", "JobState", "JobView", "LeftOut", "LoggedQuestion",
+    "PooledRound", "PublishedData", "SignedText", "SiteDecision", "SiteView", "StudyDecision", "StudyJob",
     "StudyProposal", "StudyView", "local_time", "question_of",
 ]  # fmt: skip
 
@@ -228,7 +228,7 @@ class LoggedQuestion(Struct, frozen=True):
         return f"{local_time(self.time)}, {persons}: job {self.job[:8]}{earlier} ({question})"
 
 
-class CurvePoint(Struct, frozen=True):
+class PooledRound(Struct, frozen=True):
     """The numbers that the scripts of a job have pooled in one round, which counts from 1."""
 
     run: str

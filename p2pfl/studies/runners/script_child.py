@@ -16,11 +16,10 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.errors import PolicyError, PrivacySpent, require
-from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.site import GroupOptions, JobService
 from p2pfl.group.places.job import JOB
 from p2pfl.group.places.placing import stand_in, unplaced
 from p2pfl.group.places.variables import USUAL_FOLDER
-from p2pfl.node.credentials.security import TransportType
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.store import load, save
@@ -45,16 +44,13 @@ class _ServiceHost:
         self._addresses = tuple(_address_of(seat, name) for seat, name in enumerate(self.plan.names))
         self._ended_groups = 0  # in this process; a restarted script goes through the finished ones again
 
-    @property
-    def transport_type(self) -> TransportType:
-        return partial(ChildTransport, self._folder, self.plan.keys, addresses=self._addresses)
-
     def placed(self, options: GroupOptions) -> GroupOptions:
         plan = self.plan
         require(options.node is None, "a job cannot use a node of your own; let the Group make its node")
         require(options.policy is None, "the script passes policy=, but a job has that of site.toml; leave it out")
         # All runs share the folder with the job's key, so a script's own folders become a part of their names.
         own_folder = stand_in(options.folder)
+        transport_type = partial(ChildTransport, self._folder, plan.keys, addresses=self._addresses)
         return replace(
             unplaced(options),
             name=plan.names[plan.seat],
@@ -65,10 +61,10 @@ class _ServiceHost:
             securing={"allow": plan.keys},
             policy=msgspec.convert(plan.policy, Policy),
             patience=math.inf,  # the services stop all scripts if a site stays away, and resume them when it is back
-            job=self,
+            job=JobService(transport_type, self._await_others),
         )
 
-    async def await_others(self) -> None:
+    async def _await_others(self) -> None:
         self._ended_groups += 1
         if self._ended_groups > (load(self._folder / FINISHED, int) or 0):
             await asyncio.to_thread(save, self._folder / FINISHED, self._ended_groups)

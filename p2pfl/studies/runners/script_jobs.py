@@ -18,7 +18,7 @@ import msgspec
 from p2pfl.errors import CourseError, LinkError, RemoteError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.studies.jobs.jobs import CurvePoint
+from p2pfl.studies.jobs.jobs import PooledRound
 from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.jobs.store import JobRecord, JobStore, load, save
 from p2pfl.studies.runners.children import JobChildren
@@ -29,12 +29,12 @@ from p2pfl.studies.training.plan import FINISHED, OUTCOME, RELEASED, ScriptPlan,
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["ScriptFailed", "ScriptJobs"]
+__all__ = ["JobScriptFailed", "ScriptJobs"]
 
 _POLL_SECONDS = 0.25  # each `Group` of a script ends about so much later
 
 
-class ScriptFailed(CourseError):
+class JobScriptFailed(CourseError):
     """A site's script has not come to its end. Its text stays at the site."""
 
     def __init__(self, outcome: TrainingOutcome) -> None:
@@ -44,14 +44,14 @@ class ScriptFailed(CourseError):
         self.is_refusal = bool(outcome.broken_rules)
 
 
-class ScriptProgress(Message, tag="studies/script-progress", reveals=Reveals.NOTHING):
+class FinishedGroups(Message, tag="studies/finished-groups", reveals=Reveals.NOTHING):
     """The number of groups that the site's script can end alone, and whether the whole script has ended well."""
 
     groups: int
     has_ended: bool
 
 
-class CheckScript(Request[ScriptProgress], tag="studies/check-script", reveals=Reveals.NOTHING):
+class CheckScript(Request[FinishedGroups], tag="studies/check-script", reveals=Reveals.NOTHING):
     """Tell me how far your script is in this job."""
 
     job: str
@@ -79,7 +79,7 @@ class ScriptJobs:
         node.add(self)
 
     async def run(self, record: JobRecord, review: ScriptReview) -> bytes:
-        """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises ScriptFailed."""
+        """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises JobScriptFailed."""
         script = review.script
         local = SiteJob(
             node=self._node,
@@ -107,7 +107,7 @@ class ScriptJobs:
         )
         outcome = await self._children.outcome(local, "script_child", plan, partial(self._release_groups, record))
         if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
-            raise ScriptFailed(end)
+            raise JobScriptFailed(end)
         if not local.seat:  # the result ends the job, and no service starts the script of such a job again
             await self._await_others(record, lambda progress: progress.has_ended)
         return outcome
@@ -121,7 +121,7 @@ class ScriptJobs:
                 save(record.folder / RELEASED, finished)
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def _await_others(self, record: JobRecord, is_enough: Callable[[ScriptProgress], bool]) -> None:
+    async def _await_others(self, record: JobRecord, is_enough: Callable[[FinishedGroups], bool]) -> None:
         waiting = [site for site in record.job.sites if site != self._node.id]
         while waiting:
             try:
@@ -134,19 +134,19 @@ class ScriptJobs:
                 await asyncio.sleep(_POLL_SECONDS)
 
     @CheckScript.handler
-    async def tell_progress(self, request: CheckScript, peer: Peer) -> ScriptProgress:
+    async def tell_progress(self, request: CheckScript, peer: Peer) -> FinishedGroups:
         folder = self._record_for(request.job, peer).folder
         outcome = load(folder / OUTCOME, TrainingOutcome)
-        return ScriptProgress(_count(folder / FINISHED), outcome is not None and not outcome.error)
+        return FinishedGroups(_count(folder / FINISHED), outcome is not None and not outcome.error)
 
-    async def curves(self, job_id: str) -> list[CurvePoint]:
+    async def curves(self, job_id: str) -> list[PooledRound]:
         """The latest rounds of a job. There are none while its first site is away."""
         record = self._store.find(job_id)
         if self._node.id in record.job.sites:
             return await asyncio.to_thread(latest_points, record.folder / CHILD)
         try:
             curves = await self._node.peer(record.job.leader).ask(FetchCurves(record.id))
-            return msgspec.json.decode(curves.points, type=list[CurvePoint])
+            return msgspec.json.decode(curves.points, type=list[PooledRound])
         except (LinkError, RemoteError, msgspec.DecodeError):
             return []
 
@@ -167,6 +167,6 @@ def _count(path: Path) -> int:
     return load(path, int) or 0
 
 
-def _has_finished(groups: int, progress: ScriptProgress) -> bool:
+def _has_finished(groups: int, progress: FinishedGroups) -> bool:
     """A script with fewer groups, as one that differs may have, must not hold up the others for ever."""
     return progress.groups >= groups or progress.has_ended

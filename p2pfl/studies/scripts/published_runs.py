@@ -17,7 +17,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.journal.state import tensors_file
-from p2pfl.studies.jobs.jobs import CurvePoint
+from p2pfl.studies.jobs.jobs import PooledRound
 from p2pfl.studies.jobs.store import save
 from p2pfl.studies.training.plan import ScriptPlan, TrainingOutcome
 from p2pfl.studies.training.published import ROUNDS, fingerprint
@@ -29,13 +29,13 @@ _MOST_BYTES = 100_000  # of such an answer, which must fit into the head of a me
 _UNFINISHED = "the loop has ended before its last round, since too few sites could give an update"
 
 
-def latest_points(member: Path) -> list[CurvePoint]:
+def latest_points(member: Path) -> list[PooledRound]:
     """The latest rounds of the run that a member's script is in."""
     runs = stored_runs(member)
     if not runs:
         return []
     rows = _rows(runs[0])[-_LATEST:]
-    points = [CurvePoint(runs[0].name, row["round"], row["participants"], row["metrics"]) for row in rows]
+    points = [PooledRound(runs[0].name, row["round"], row["participants"], row["metrics"]) for row in rows]
     while len(msgspec.json.encode(points)) > _MOST_BYTES:
         del points[0]
     return points

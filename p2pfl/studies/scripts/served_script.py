@@ -14,10 +14,10 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
 from p2pfl.studies.jobs.jobs import DataOffer, StudyJob
 from p2pfl.studies.jobs.objections import Objection
+from p2pfl.studies.jobs.script_request import ScriptRequest, offered_name
 from p2pfl.studies.jobs.store import JobRecord
-from p2pfl.studies.scripts.arguments import checked_arguments
-from p2pfl.studies.scripts.request import ScriptRequest, offered_name
 from p2pfl.studies.sites.federation import Federation
+from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
 from p2pfl.text import toml_value
 
@@ -103,6 +103,8 @@ class ServedScript:
             given = checked_arguments(request.words, self.rules.arguments)
         except ConfigError as error:
             raise OpenRefusal(str(error)) from error
+        if len(job.sites) < (fewest := self.rules.policy.floors.fewest(has_reader=True)):  # its script would wait
+            raise OpenRefusal(f"its policy needs {fewest} sites in a sum, and the job has {len(job.sites)}; add sites")
         digest = request.digests[job.sites.index(federation.signer.peer_id)]
         if digest != digest_of_file(self.file):
             raise OpenRefusal(EDITED)

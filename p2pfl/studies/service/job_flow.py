@@ -31,6 +31,7 @@ from p2pfl.studies.jobs.jobs import (
     SiteDecision,
 )
 from p2pfl.studies.jobs.runner import JobRunner
+from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.standing_aside import (
     StandsAside,
     reason_of,
@@ -39,9 +40,8 @@ from p2pfl.studies.jobs.standing_aside import (
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.rows.served_data import ServedData
-from p2pfl.studies.runners.script_jobs import ScriptFailed, ScriptJobs
+from p2pfl.studies.runners.script_jobs import JobScriptFailed, ScriptJobs
 from p2pfl.studies.runners.table_jobs import NeedsRareCells, NoResult
-from p2pfl.studies.scripts.request import is_script
 from p2pfl.studies.scripts.served_script import ScriptReview, ServedScript
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
@@ -224,7 +224,7 @@ class JobFlow:
         if isinstance(error, StandsAside):
             self._stand_aside(record, error)
             return
-        if isinstance(error, ScriptFailed):
+        if isinstance(error, JobScriptFailed):
             answer = "refused" if error.is_refusal else "failed"
             self.say(record, answer, f"{error.cause}; {_DETAILS}", objections=(str(error),))
             return

@@ -12,12 +12,12 @@ from p2pfl.studies.consent.site_studies import SiteStudies
 from p2pfl.studies.jobs.jobs import (
     JobView,
 )
+from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
 from p2pfl.studies.jobs.standing_aside import (
     reasons_of,
     successor_of,
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
-from p2pfl.studies.scripts.request import ScriptRequest, is_script
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import one_line

@@ -101,7 +101,7 @@ class ServingSite:
         if node.given_addresses:
             reached = f"other members reach this one at {', '.join(node.given_addresses)}, also if the founder is gone"
             return f"{reached}; --listen chooses the port, and --dial-only opens none"
-        has_not_chosen = bool(self.service.offers) and not site.outlive_founder
+        has_not_chosen = bool(self.service.offers) and not (site.outlive_founder or self._options.dial_only)
         cure = "; set outlive_founder = true in site.toml to open one" * has_not_chosen
         return f"this member opens no port, so it needs the founder or another member that listens{cure}"
 

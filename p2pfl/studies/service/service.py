@@ -32,6 +32,7 @@ from p2pfl.studies.jobs.jobs import (
 )
 from p2pfl.studies.jobs.runner import JobRunner
 from p2pfl.studies.jobs.same_question import question_key
+from p2pfl.studies.jobs.script_request import ScriptRequest, offered_name, script_sites
 from p2pfl.studies.jobs.standing_aside import (
     latest,
     successor_of,
@@ -44,7 +45,6 @@ from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.table_jobs import TableJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
-from p2pfl.studies.scripts.request import ScriptRequest, offered_name, script_sites
 from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.service.job_flow import JobFlow, SiteParts
 from p2pfl.studies.service.job_views import JobViews

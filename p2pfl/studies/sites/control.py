@@ -15,8 +15,8 @@ import msgspec
 
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.errors import ConfigError, CourseError, require_posix
-from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, CurvePoint, JobView, PublishedData, SiteView
-from p2pfl.studies.scripts.request import SCRIPT
+from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PooledRound, PublishedData, SiteView
+from p2pfl.studies.jobs.script_request import SCRIPT
 from p2pfl.studies.sites.proposing import StudyScope
 from p2pfl.text import one_line
 
@@ -88,9 +88,9 @@ class SiteClient:
         """Ask the sites named in `at`, or all that list this script, to run it. Returns the id of a new job."""
         return self._call(str, "submit_script", script, [str(each) for each in arguments], expires_seconds, at)
 
-    def curves(self, job_id: str) -> list[CurvePoint]:
+    def curves(self, job_id: str) -> list[PooledRound]:
         """The numbers that the scripts of a job have pooled in their latest rounds."""
-        return self._call(list[CurvePoint], "curves", job_id)
+        return self._call(list[PooledRound], "curves", job_id)
 
     def jobs(self) -> list[JobView]:
         """All jobs and studies, the oldest first."""
@@ -122,11 +122,8 @@ class SiteClient:
     def _tell_rounds(self, job: JobView, shown: set[str], tell: Callable[[str], object]) -> None:
         if job.method != SCRIPT or job.state not in ("running", "done"):
             return
-        points = self.curves(job.id)
-        if not job.is_final:  # the script may still add numbers to its latest round
-            points = points[:-1]
-        for line in (one_line(point.line) for point in points):
-            if line not in shown:
+        for line in (one_line(point.line) for point in self.curves(job.id)):
+            if line not in shown:  # a round is told again if the script has added numbers to it
                 shown.add(line)
                 tell(line)
 

@@ -19,7 +19,7 @@ from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy
-from p2pfl.studies.scripts.arguments import argument_rules
+from p2pfl.studies.sites.script_arguments import argument_rules
 from p2pfl.studies.training.process_group import TrainingLimits
 from p2pfl.text import decode_text, toml_value
 

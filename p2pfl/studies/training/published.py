@@ -36,8 +36,7 @@ __all__ = ["ROUNDS", "FetchPart", "FilePart", "common_report", "download", "fing
 ROUNDS = "metrics.jsonl"
 _COURSE = "course.json"
 _FILES = (_COURSE, ROUNDS, INPUTS, MODEL, REPORT)
-# A peer gives these names. A script with several runs has a folder for each.
-_FILE_NAME = re.compile(rf"([A-Za-z0-9_-]{{1,120}}/)?({'|'.join(map(re.escape, _FILES))})")
+_RUN_NAME = re.compile(r"[A-Za-z0-9_-]{1,120}")
 _MOST_FILES = 3000  # a thousand runs
 _PART = 4 << 20  # bytes
 
@@ -92,9 +91,15 @@ def fingerprint(path: Path) -> tuple[int, str]:
         return path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest()
 
 
+def _is_published(name: str) -> bool:
+    """A peer gives this name. A script with several runs has a folder for each."""
+    run, is_below, file = name.rpartition("/")
+    return file in _FILES and (not is_below or bool(_RUN_NAME.fullmatch(run)))
+
+
 def read_part(folder: Path, request: FetchPart) -> FilePart:
     """Answer a request from a published folder. Raises CourseError and OSError."""
-    if not _FILE_NAME.fullmatch(request.name):
+    if not _is_published(request.name):
         raise CourseError("a training publishes no such file")
     with (folder / request.name).open("rb") as file:
         file.seek(request.offset)
@@ -103,7 +108,7 @@ def read_part(folder: Path, request: FetchPart) -> FilePart:
 
 async def download(leader: Peer, job: str, result: TrainingOutcome, folder: Path) -> None:
     """Get the files that a folder lacks, and check them against the signed result. Raises P2pflError and OSError."""
-    if len(result.files) > _MOST_FILES or not all(map(_FILE_NAME.fullmatch, result.files)):
+    if len(result.files) > _MOST_FILES or not all(map(_is_published, result.files)):
         raise CourseError(f"{leader.label} has signed files that no training publishes; ask a site for a copy")
     await asyncio.to_thread(folder.mkdir, exist_ok=True)
     for name in (name for name in result.files if not (folder / name).exists()):

@@ -5,8 +5,9 @@ import random
 
 import pytest
 
+from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
-from p2pfl.studies.scripts.arguments import argument_rules, checked_arguments
+from p2pfl.studies.sites.script_arguments import argument_rules, checked_arguments
 from p2pfl.studies.sites.site_file import add_data, read_site_file
 
 RULES = argument_rules(
@@ -98,6 +99,11 @@ def test_a_mistake_in_site_toml_is_named(tmp_path, lines, cause):
     (tmp_path / "site.toml").write_text(f'[scripts.fit]\npath = "fit.py"\n{lines}')
     with pytest.raises(ConfigError, match=rf"site.toml, \[scripts.fit\]: .*{cause}"):
         read_site_file(tmp_path)
+
+
+def test_a_submitter_who_forgets_the_dashes_is_told(capsys):
+    assert main(["submit", "--script", "fit", "--lr", "0.1"]) == 2
+    assert "after --" in capsys.readouterr().err
 
 
 def test_the_hint_in_a_new_site_toml_works(tmp_path):

@@ -75,6 +75,13 @@ async def test_an_argument_that_a_site_does_not_list_is_refused(tmp_path, starte
     assert job.state == "refused" and cause in job.reason and not started
 
 
+@pytest.mark.parametrize("rule", ['require = "secure-sum"', 'require = "all-sites"', "min_cohort = 4"])
+async def test_a_job_with_too_few_sites_for_a_policy_is_refused_and_does_not_wait(tmp_path, started, rule):
+    async with listing(tmp_path, south=f"{APPROVED}\npolicy = {{ {rule} }}") as sites:
+        job = await submitted(sites)
+    assert job.state == "refused" and "south: its policy needs" in job.reason and not started
+
+
 async def test_the_approval_shows_the_digest_the_arguments_the_partners_and_what_leaves(tmp_path, started):
     async with listing(tmp_path, north="") as sites:
         job = await submitted(sites, "--lr", "0.2")
@@ -148,6 +155,8 @@ async def test_a_site_without_the_script_is_left_out_and_keeps_its_own_jobs(tmp_
             await submitted(sites, at=(*SITES, "old"))
         with pytest.raises(ConfigError, match="2 sites would run the script fit"):
             await submitted(sites, at=SITES[:2])
+        with pytest.raises(ConfigError, match="no site offers the script fat"):
+            await sites["anna"].submit_script("fat", [])
 
 
 async def test_a_site_refuses_a_script_that_it_has_not_offered(tmp_path, monkeypatch, started):

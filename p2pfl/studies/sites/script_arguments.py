@@ -39,7 +39,7 @@ class NumberRange:
 
 
 @dataclass(frozen=True, slots=True)
-class Choices:
+class ListedValues:
     """One of some texts that the site has written."""
 
     texts: tuple[str, ...]
@@ -62,7 +62,7 @@ class Switch:
         return "a switch without a value"
 
 
-ArgumentRule = NumberRange | Choices | Switch
+ArgumentRule = NumberRange | ListedValues | Switch
 
 
 def argument_rules(table: object) -> dict[str, ArgumentRule]:
@@ -79,7 +79,7 @@ def _rule(name: str, given: object) -> ArgumentRule:
         case "switch":
             return Switch()
         case [_, *_] if all(type(each) in (str, int, float) for each in given):
-            return Choices(tuple(map(str, given)))
+            return ListedValues(tuple(map(str, given)))
         case {"least": int(least) | float(least), "most": int(most) | float(most), **others} if not others:
             is_range = -math.inf < least <= most < math.inf
             require(is_range, f"the argument {name} goes from {least} to {most}; give finite ends, the lower as least")

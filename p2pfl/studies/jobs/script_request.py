@@ -42,11 +42,11 @@ class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
         )
         return cls(arguments, tuple(each.digest for each in offers.values()), tuple(names))
 
-    @classmethod
-    def read(cls, job: StudyJob) -> ScriptRequest:
+    @staticmethod
+    def read(job: StudyJob) -> ScriptRequest:
         """The request in a peer's job. Raises ConfigError."""
         try:
-            request = msgspec.convert(job.tables["course"], cls)
+            request = msgspec.convert(job.tables, _Tables).course
             shlex.split(request.arguments)
         except ValueError as error:
             raise ConfigError(f"the job cannot be read ({error}); install the same p2pfl on all hosts") from error
@@ -61,7 +61,7 @@ class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
     @property
     def course(self) -> str:
         """See StudyJob."""
-        return msgspec.json.encode({"course": self}).decode()
+        return msgspec.json.encode(_Tables(self)).decode()
 
     def difference(self, names: Sequence[str]) -> str:
         """A sentence if the sites have different scripts; otherwise empty. `names`: this member's own for them."""
@@ -72,6 +72,10 @@ class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
             return ""
         versions = "; ".join(f"{digest[:12]} at {joined(sites, most=5)}" for digest, sites in holders.items())
         return f"The sites have different scripts ({versions}). If they should not, cancel the job."
+
+
+class _Tables(Struct, frozen=True):
+    course: ScriptRequest
 
 
 def is_script(tables: Mapping[str, Any]) -> bool:
@@ -92,6 +96,7 @@ def script_sites(views: Sequence[SiteView], name: str, at: Sequence[str]) -> dic
     script = name.removesuffix(".py")
     views = sorted(views, key=lambda view: view.is_own)
     offers = {view.id: offer for view in views for offer in view.offers if offer.name == name}
+    require(bool(offers), f"no site offers the script {script}; `p2pfl sites` shows those that they list")
     known = {word: view.id for view in views for word in (view.name, view.id)}
     for site in at:
         require(site in known, f"{site!r} is no member; `p2pfl sites` lists them")

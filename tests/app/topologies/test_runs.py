@@ -34,6 +34,8 @@ for fold in folds:
             round.average()
             group.average({"w": w.item()})
         found[fold] = w.item()
+        while pathlib.Path(f"hold-{fold}-end-{site}").exists():
+            time.sleep(0.05)
 pathlib.Path(f"result-{site}.json").write_text(json.dumps(found))
 """
 
@@ -233,6 +235,18 @@ def test_a_site_that_has_missed_the_end_of_a_fold_calls_the_server_back(star):
     assert codes(sites[0], star.site(1, "a", "bb")) == [0, 0], logs()
     first, second = (json.loads(Path(f"result-{site}.json").read_text()) for site in range(2))
     assert first == second == {"a": 5, "bb": 12}
+
+
+@pytest.mark.costly
+def test_a_site_that_waits_in_its_next_fold_has_finished_the_last(star):
+    Path("job.toml").write_text(Path("job.toml").read_text() + "course.rejoin_seconds = 1\n")
+    star.server("--stay")
+    Path("hold-a-end-1").touch()
+    sites = star.sites("a", "bb")
+    until(lambda: "the server to end the run 'a'" in logs("site-0"))
+    release()
+    check(sites, "a", "bb")
+    assert stored()["a"]["has_left"] and not stored()["a"]["owed"]
 
 
 @pytest.mark.costly

@@ -16,9 +16,10 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.status.board import StatusBoard
-from p2pfl.app.topologies.coordinator import _CoordinatorProgram, coordinate_trial
+from p2pfl.app.topologies.coordinator import _Coordinator, coordinate_trial
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.seat import at_home
+from p2pfl.app.topologies.server_runs import ServerRuns
 from p2pfl.errors import P2pflError, TooFewMembers
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import files
@@ -189,7 +190,8 @@ async def test_the_sites_of_join_are_told_too_but_not_their_server(tmp_path, cap
 def test_the_command_that_a_server_prints_hands_out_no_ids(hosts_of, capsys):
     hosts = hosts_of("star")
     options = NodeOptions(allow=tuple(hosts.ids), listen=(hosts.hub,), advertise=("hub:7700",))
-    server = _CoordinatorProgram(hosts.course, options, "--course job.toml")
+    runs = ServerRuns(Path("runs/job"), hosts.course, is_fresh=False)
+    server = _Coordinator(runs, options, "--course job.toml", stays=False).with_new_node(options)
     with closing(server._process):
         server._show_command()
     assert capsys.readouterr().out.endswith("--peers hub:7700 --allow-file ids.txt\n")

@@ -107,7 +107,7 @@ def _fetched_model(folder: Path) -> StoredModel:
     assert about is not None, "`fetched_runs` has found it"
     require(bool(about.model), f"{folder} has no model, since its script has only pooled numbers")
     try:
-        stored = deserialize((folder / MODEL).read_bytes())
+        stored = deserialize((folder / MODEL).read_bytes())  # type: ignore[no-untyped-call]
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); fetch the job again") from error
     specs = [TensorSpec(name, each["dtype"].lower(), tuple(each["shape"])) for name, each in stored]

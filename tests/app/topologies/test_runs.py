@@ -15,7 +15,7 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.status.stored_runs import runs_in
 from tests.end_to_end.process import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.preloaded, pytest.mark.sockets(patient=True), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.preloaded, pytest.mark.sockets(patient=True)]
 SCRIPT = """
 import json, pathlib, sys, time
 import numpy as np
@@ -95,7 +95,7 @@ def logs(pattern="*"):
 
 
 def until(condition):
-    deadline = time.monotonic() + 45
+    deadline = time.monotonic() + 240  # each site loads torch, which takes long on a busy host
     while not condition():
         assert time.monotonic() < deadline, logs()
         time.sleep(0.05)

@@ -127,7 +127,7 @@ class CallWait:
 
     def _linked(self, member: Peer, report: ReportStatus | None, *, is_beyond: bool) -> MemberActivity:
         self._pace.returned(member)
-        if member in self._left_out:
+        if member in self._left_out or self._has_ended_for_good(member):
             activity: Activity = "stays out"
         elif report is None:
             activity = self._activity_behind(member)
@@ -137,6 +137,10 @@ class CallWait:
         if (heard := self._heard.get(member.id)) is None:
             return MemberActivity(activity, since)
         return MemberActivity(activity, since, heard.report.pace, heard.report.worked_seconds)
+
+    def _has_ended_for_good(self, member: Peer) -> bool:
+        report = self._maker.reports.get(member.id)
+        return not self._departures.can_be_mended and report is not None and report.status.phase == "leaving"
 
     def _activity(self, member: Peer, status: CallStatus, *, is_beyond: bool) -> Activity:
         """The activity of a member that has the present state."""

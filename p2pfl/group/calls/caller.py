@@ -80,6 +80,8 @@ class GroupCaller(CallAdder):
         super().__init__(commits, rule, timer, pledges, minimums, run)
         self.departures = departures
         self.steps = StepLeader(self._node, commits, departures, self, rule)
+        self.has_made_last_call = False
+        """Whether the program has ended, although this member still votes and leads. Call `notify_change` then."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self.round_calls = RoundCalls()
@@ -236,7 +238,7 @@ class GroupCaller(CallAdder):
         state = self._commits.state
         if (call := self._open_call) is not None:
             return self.history.phase(call, state)
-        if self.steps.is_leaving:
+        if self.steps.is_leaving or self.has_made_last_call:
             return "leaving"
         if not self._has_called and not self.is_absent:
             if not self._has_entered:

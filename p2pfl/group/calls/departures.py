@@ -43,6 +43,9 @@ class Departures:
         """`fewest`: the members that any step needs. `addresses`: those of the members before a restart, by id."""
         self.addresses = dict(addresses)
         """The last known address of each member, by id."""
+        self.can_be_mended = True
+        """Whether a user may bring back a member whose program has ended, or mend a lack of weights. In a job, nobody
+        can: such a member is not waited for, and it stays linked and keeps its vote until all have ended."""
         self._hosts = hosts
         self._node = hosts.node
         self._consensus = consensus

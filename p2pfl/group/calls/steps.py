@@ -66,8 +66,6 @@ class StepLeader:
         """The ids of the members that are gone, and that this leader's open calls wait for."""
         self.is_leaving = False
         """Whether this member's program has ended. Call `notify_change` after a change."""
-        self.can_be_mended = True
-        """Whether a user may mend a lack of members or weights, as by a restart. Otherwise patience is in vain."""
         self._node = node
         self._commits = commits
         self._consensus = commits.consensus
@@ -94,7 +92,7 @@ class StepLeader:
 
     @property
     def _mending_seconds(self) -> float:
-        return self.patience if self.can_be_mended else 0.0
+        return self.patience if self._departures.can_be_mended else 0.0
 
     @property
     def sent_patience(self) -> float | None:
@@ -141,7 +139,7 @@ class StepLeader:
             if not self._commits.is_current:
                 raise JournalError("no linked node has the state of the last step")
             self.maker.reports = {peer: report for peer, report in self.maker.reports.items() if report.term >= term}
-            leaving = self._leaving()
+            leaving = self._leaving() if self._departures.can_be_mended else self._departures.left
             has_stayers = any(member.id not in leaving for member in self._members())
             self._consensus.release(leaving, self.maker.fewest if has_stayers else None)
             if self._consensus.has_changes:

@@ -151,7 +151,7 @@ class GroupMember:
         self.caller = GroupCaller(self.commits, rule, departures, timer, pledges, site.minimums, str(run))
         self.caller.history.ended_at = 0 if self.program_end is None else self.program_end.version
         self.caller.steps.hear_patience(site.patience)
-        self.caller.steps.can_be_mended = not site.is_in_job
+        departures.can_be_mended = not site.is_in_job
         self._admitter = admitter
         self._seat = seat
         self._forks = ForkWatch(self.node, self.commits, str(run))
@@ -444,6 +444,8 @@ class GroupMember:
         The program's end is saved first. From then on, this member can itself restart without the others.
         """
         await self._keep_program_end(loops, ())
+        self.caller.has_made_last_call = True  # others may have further calls or rounds, as after its `break`
+        self.node.notify_change()
         with self.node.waiting("the other sites to end this run"):
             await others()
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.errors import PolicyError, PrivacySpent, require
+from p2pfl.errors import PolicyError, PrivacySpent, TooFewMembers, require
 from p2pfl.group.member.site import GroupOptions, JobService
 from p2pfl.group.places.job import JOB
 from p2pfl.group.places.placing import stand_in, unplaced
@@ -24,7 +24,7 @@ from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
-from p2pfl.studies.scripts.published_runs import publish_runs
+from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
 from p2pfl.studies.scripts.served_script import EDITED, digest_of_file
 from p2pfl.studies.training.plan import FINISHED, LOG, OUTCOME, PLAN, PUBLISHED, RELEASED, ScriptPlan, TrainingOutcome
 
@@ -32,6 +32,7 @@ __all__ = ["host_of", "main"]
 
 _POLL_SECONDS = 0.1
 _MAX_ERROR = 500  # characters; the log has the rest
+_TOO_FEW = "too few sites were left for a sum, so its script could not come to its end"
 
 
 class _ServiceHost:
@@ -108,6 +109,8 @@ def _failure(error: BaseException, log: Path) -> TrainingOutcome:
     if isinstance(error, PolicyError):
         rules = error.rules or ("policy",)
         return TrainingOutcome(details, rules, cause=f"its script breaks its site's rules ({', '.join(rules)})")
+    if isinstance(error, TooFewMembers):
+        return TrainingOutcome(details, cause=_TOO_FEW)
     return TrainingOutcome(details, cause="its script has failed")
 
 
@@ -119,6 +122,8 @@ def _outcome(folder: Path) -> TrainingOutcome:
         return _failure(error, folder / LOG)
     if not (folder / FINISHED).exists():  # the other sites would wait for it
         return TrainingOutcome(f"{plan.file} has not used p2pfl.Group", cause="its script has not used p2pfl.Group")
+    if not has_ended_its_loops(folder / CHILD):  # an older model must not pass for the result
+        return TrainingOutcome(_TOO_FEW, cause=_TOO_FEW)
     return TrainingOutcome() if plan.seat else publish_runs(folder / CHILD, folder / PUBLISHED, plan)
 
 

@@ -22,11 +22,10 @@ from p2pfl.studies.jobs.store import save
 from p2pfl.studies.training.plan import ScriptPlan, TrainingOutcome
 from p2pfl.studies.training.published import ROUNDS, fingerprint
 
-__all__ = ["latest_points", "publish_runs"]
+__all__ = ["has_ended_its_loops", "latest_points", "publish_runs"]
 
 _LATEST = 50  # rounds in one answer; a follower that asks every few seconds misses none that it could read
 _MOST_BYTES = 100_000  # of such an answer, which must fit into the head of a message
-_UNFINISHED = "the loop has ended before its last round, since too few sites could give an update"
 
 
 def latest_points(member: Path) -> list[PooledRound]:
@@ -44,8 +43,6 @@ def latest_points(member: Path) -> list[PooledRound]:
 def publish_runs(member: Path, folder: Path, plan: ScriptPlan) -> TrainingOutcome:
     """Write a run folder, or one below it for each of several runs. `member`: the folder of the script's groups."""
     runs = stored_runs(member)
-    if not all(map(_has_ended, runs)):  # an older model must not pass for the result
-        return TrainingOutcome(_UNFINISHED, cause=_UNFINISHED)
     names = Counter(run.name for run in runs)
     files = {}
     for run in runs:
@@ -57,9 +54,10 @@ def publish_runs(member: Path, folder: Path, plan: ScriptPlan) -> TrainingOutcom
     return TrainingOutcome(files=files)
 
 
-def _has_ended(run: StoredGroupRun) -> bool:
-    state = run.state()
-    return all(run.has_ended(state, loop) for loop in state.loops)
+def has_ended_its_loops(member: Path) -> bool:
+    """False if a loop of this member has ended only because too few sites were left."""
+    states = ((run, run.state()) for run in stored_runs(member))
+    return all(run.has_ended(state, loop) for run, state in states for loop in state.loops)
 
 
 def _rows(run: StoredGroupRun) -> list[dict[str, Any]]:

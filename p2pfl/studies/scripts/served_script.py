@@ -137,5 +137,5 @@ class ServedScript:
             f"The policy is: {'; '.join(self._policy_rules())}",
         ]
         if (left := self._epsilon_left()) is not None:
-            leaving.append(f"The ledger {self.rules.ledger} has an epsilon of {left:.3g} left.")
+            leaving.append(f"Before this job, the ledger {self.rules.ledger} had an epsilon of {left:.3g} left.")
         return "The job", *(f"  - {each}" for each in of_job), "", "What leaves", *(f"  - {each}" for each in leaving)

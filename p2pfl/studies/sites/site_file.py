@@ -27,7 +27,9 @@ __all__ = ["SITE_FILE", "DataRules", "MemberRules", "ScriptRules", "SiteFile", "
 
 SITE_FILE = "site.toml"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+_OPTION_WITH_VALUE = re.compile(r"--?[\w.-]+\s")
 _USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
+_LISTS = {"approved_for", "fixed", "managers", "methods", "partners", "submitters"}
 _EXPORT = [each for each in fields(OwnExport) if each.name != "dictionary"]  # that has a file of its own
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
@@ -86,6 +88,8 @@ class ScriptRules(MemberRules):
     def __post_init__(self) -> None:
         super().__post_init__()
         checked_policy(self.policy, is_masked=True, has_folder=True)
+        for word in filter(_OPTION_WITH_VALUE.match, self.fixed):
+            raise ConfigError(f"fixed has {word!r} as one word; write {toml_value(word.split(maxsplit=1))}")
         for name in self.arguments.keys() & {word.partition("=")[0] for word in self.fixed}:
             raise ConfigError(f"{name} is in fixed and among the arguments; remove one of the two")
 
@@ -129,7 +133,7 @@ def read_site_file(folder: Path) -> SiteFile:
     try:
         given = tomllib.loads(decode_text((folder / SITE_FILE).read_bytes()))
         tables = msgspec.convert(given.pop("data", {}), dict[str, dict[str, Any]])
-        scripts = msgspec.convert(given.pop("scripts", {}), dict[str, dict[str, Any]])
+        scripts = _script_tables(given.pop("scripts", {}))
         limits = _table(TrainingLimits, msgspec.convert(given.pop("training", {}), dict[str, Any]))
         site = replace(_table(SiteFile, given), training=limits)
         for name, table in tables.items():
@@ -151,6 +155,12 @@ def read_site_file(folder: Path) -> SiteFile:
     return site
 
 
+def _script_tables(given: Any) -> dict[str, dict[str, Any]]:
+    are_tables = isinstance(given, dict) and all(isinstance(each, dict) and "py" not in each for each in given.values())
+    require(are_tables, "each script needs a table with a name that has no dot, as in [scripts.train]")
+    return dict(given)
+
+
 def _popped_policy(table: dict[str, Any], title: str) -> Policy:
     rules = table.pop("policy", {})
     require(isinstance(rules, dict), f"policy must be a table, [{title}.policy]")
@@ -163,6 +173,10 @@ def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
     known = get_type_hints(kind).keys() - {"export"}
     for key in given.keys() - known:
         raise unknown("the key", key, known)
+    for key in given.keys() & _LISTS:
+        require(
+            not isinstance(given[key], str), f"{key} is a text, but must be a list; write [{toml_value(given[key])}]"
+        )
     return msgspec.convert(given, kind)
 
 

@@ -38,11 +38,12 @@ def list_script(folder: Path, rules=APPROVED):
     (folder / "site.toml").write_text(TABLE.format(rules=rules))
 
 
-def fedavg(lr):
-    """The hand-written loop. Gives its model, and its loss after each round."""
+def fedavg(lr, rounds=(SITES,) * script.ROUNDS):
+    """The hand-written loop, with these sites in each round. Gives its model, and its loss after each round."""
     w, losses = np.zeros(2, np.float32), []
-    sites, weights = [rows_of(name) for name in SIZES], list(SIZES.values())
-    for _ in range(script.ROUNDS):
+    for names in rounds:
+        sites = [rows_of(name) for name in names]
+        weights = [len(rows) for rows in sites]
         w = np.average([script.trained(w, rows, lr) for rows in sites], axis=0, weights=weights)
         losses.append(script.loss_of(w, np.vstack(sites)))
     return w, losses
@@ -51,11 +52,11 @@ def fedavg(lr):
 class ScriptSites(Processes):
     """Only the founder accepts connections."""
 
-    def __init__(self, home):
-        super().__init__(home, dict.fromkeys((*SITES, "anna")), "--dial-only")
+    def __init__(self, home, names=SITES):
+        super().__init__(home, dict.fromkeys((*names, "anna")), "--dial-only")
 
     def start(self, name):
-        if name in SITES and not (self.home / name / "fit.py").exists():
+        if name != "anna" and not (self.home / name / "fit.py").exists():
             self.prepare(self.home / name)
         super().start(name)
 

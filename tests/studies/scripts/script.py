@@ -1,4 +1,7 @@
-"""A site's script: a linear regression on its own file. A file named `hold-PLACE` stops it there, once."""
+"""A site's script: a linear regression on its own file. A file named `hold-PLACE` stops it there, once.
+
+With a file named `break`, it leaves its loop before the last round.
+"""
 
 import argparse
 import time
@@ -30,6 +33,8 @@ def train(rows, lr, run, *, fails):
     with p2pfl.Group(run=run) as group:
         for round in group.rounds(model := {"w": np.zeros(2, np.float32)}, ROUNDS):
             hold(f"{run}-{round.number}")
+            if round.number == 2 and Path("break").exists():
+                break
             if fails and group.index == 1:
                 raise ValueError("a secret of patient 17")
             model["w"][:] = trained(model["w"], rows, lr)

@@ -90,6 +90,8 @@ def test_argparse_finds_only_listed_values_in_whatever_passes():
         ('arguments = { "--lr" = { least = 0, most = inf } }', "finite ends"),
         ('arguments = { "--lr 1" = "switch" }', "no name of an option"),
         ('fixed = ["--lr=1"]\narguments = { "--lr" = [1, 2] }', "--lr is in fixed and among the arguments"),
+        ('fixed = ["--data x.csv"]', r'write \["--data", "x.csv"\]'),
+        ('approved_for = "anna"', r'must be a list; write \["anna"\]'),
         ('approve_for = ["anna"]', "approved_for"),
         ('require = "secure-sum"', r"move it below \[scripts.fit.policy\]"),
         ('policy = { person = "id" }', "a group never sees your table"),
@@ -98,6 +100,13 @@ def test_argparse_finds_only_listed_values_in_whatever_passes():
 def test_a_mistake_in_site_toml_is_named(tmp_path, lines, cause):
     (tmp_path / "site.toml").write_text(f'[scripts.fit]\npath = "fit.py"\n{lines}')
     with pytest.raises(ConfigError, match=rf"site.toml, \[scripts.fit\]: .*{cause}"):
+        read_site_file(tmp_path)
+
+
+@pytest.mark.parametrize("title", ["scripts", "scripts.fit.py"])
+def test_a_wrong_title_is_named(tmp_path, title):
+    (tmp_path / "site.toml").write_text(f'[{title}]\npath = "fit.py"')
+    with pytest.raises(ConfigError, match=r"as in \[scripts.train\]"):
         read_site_file(tmp_path)
 
 

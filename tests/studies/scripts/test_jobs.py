@@ -85,3 +85,23 @@ def test_a_traceback_stays_at_its_site(sites):
     }
     assert has_secret == {"east": False, "north": True, "south": False, "anna": False}
     assert "patient 17" in sites["north"].job(job).objections[0]
+
+
+@pytest.mark.costly
+def test_a_break_ends_no_job_that_has_enough_sites_and_hangs_none(tmp_path):
+    names = (*SITES, "west")
+    with ScriptSites(tmp_path, names) as sites:
+
+        def submitted(*leavers):
+            for name in names:
+                (tmp_path / name / "break").unlink(missing_ok=True)
+            for name in leavers:
+                (tmp_path / name / "break").touch()
+            return sites["anna"].submit_script("fit")
+
+        for leavers in (names, *zip(names)):  # one of the four leads the group, and one publishes the model
+            stayers = [name for name in names if name not in leavers]
+            expected, _ = fedavg(0.1, [names, names, stayers] if stayers else [names, names])
+            np.testing.assert_allclose(p2pfl.load_run(sites.fetched(submitted(*leavers)))["w"], expected, atol=1e-5)
+        job = sites["anna"].wait(submitted("east", "north"), 200)
+        assert job.state == "failed" and "too few sites were left" in job.reason

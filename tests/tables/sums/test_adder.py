@@ -227,7 +227,7 @@ async def test_a_history_travels_once_and_again_to_a_site_that_has_forgotten_it(
     [
         (SiteMinimums(needs_masks=True), 50, False, "masked"),
         (SiteMinimums(min_cohort=5), 50, True, "asks for 5"),
-        (SiteMinimums(min_cohort=4, counts_server=False), 50, True, "asks for 4"),
+        (SiteMinimums(min_cohort=4, counts_server=False), 50, True, "asks for 5"),  # four and the adder
         (SiteMinimums(min_rows=10, forbids_single_rows=True), 9, False, "min_rows"),
         (SiteMinimums(sessions_per_hour=1), 50, True, "sessions_per_hour"),
     ],

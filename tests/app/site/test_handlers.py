@@ -45,6 +45,7 @@ from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.model_desk import ModelDesk
 from p2pfl.app.topologies.own_report import OwnReport
 from p2pfl.app.topologies.program import CourseProgram
+from p2pfl.app.topologies.server_runs import Lobby
 from p2pfl.app.topologies.whereabouts import Whereabouts
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
@@ -125,7 +126,7 @@ OF_EVERY_HOST = (
     Whereabouts,
 )
 OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see app/topologies/test_cheating.py
-OF_A_SCRIPTS_SERVER = (MeanBook, ModelDesk)  # a site refuses their requests; see the same file
+OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk)  # a site refuses their requests; see the same file
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, LinkCarrier)  # they read no rows; see studies
 OF_A_VOTER = (Readmission, RunArchive)

@@ -29,7 +29,7 @@ class SitesUnlisted(Trouble):
 
 
 def strangers(policy: Policy, terms: Terms, site: SiteFacts, identity: Path | None) -> SitesUnlisted | Note | None:
-    """What to tell this site; None if it has a list or needs none. `identity`: its key file, if it has named one."""
+    """The notice for this site; None if it has a list or needs none. `identity`: its key file, if it has named one."""
     if not (terms.sums and site.trains) or terms.settings.is_elected:
         return None
     if site.allowed is None or len(site.allowed) > 1:  # a trial, or a list with more than its own id

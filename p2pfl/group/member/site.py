@@ -50,7 +50,7 @@ _SUMS = "group.sums"
 
 @dataclass(frozen=True, slots=True)
 class JobService:
-    """What the service of a standing site does for the `Group` of a script that it runs."""
+    """The part that the service of a standing site plays for the `Group` of its script."""
 
     transport_type: TransportType
     """Makes links over those of the services, so that the script opens no port."""

@@ -18,7 +18,7 @@ JOB = "P2PFL_JOB"
 
 
 class JobHost(Protocol):
-    """What a job decides for its script."""
+    """The sites, the folder, the policy and the ledger that a job gives to its script."""
 
     @property
     def ledgers(self) -> HostLedgers:

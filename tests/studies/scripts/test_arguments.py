@@ -1,4 +1,4 @@
-"""What a site lists in [scripts.NAME], and what a submitter can make of it."""
+"""The table [scripts.NAME] of a site, and the arguments that it lets a submitter give."""
 
 import argparse
 import random

@@ -2,8 +2,8 @@
 
 This takes two passes over n updates x_i of any length: one for the n x n matrix of inner products <x_i, x_j>, and one
 for the sum. All functions take this matrix, `products`, in float64, and return weights (n,). `f` is the number of
-updates that may be malicious. Updates are differences to the model at the start of training, so zero means no change.
-Among equal candidates, the first is taken.
+updates that may be malicious, and a `radius` of 0 stands for the default. Updates are differences to the model at the
+start of training, so zero means no change. Among equal candidates, the first is taken.
 
 Krum sums squared distances to the n - f - 2 nearest others, as in its paper. Some other programs use one neighbour
 more, distances that are not squared, or one choice for each layer. They choose other updates in one case of six.
@@ -11,18 +11,13 @@ more, distances that are not squared, or one choice for each layer. They choose 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-
 import torch
 from torch import Tensor
 
 __all__ = [
-    "COMBINATIONS", "bulyan_choice", "centered_clipping", "cut", "distances", "geometric_median", "krum", "krum_scores",
+    "bulyan_choice", "centered_clipping", "cut", "distances", "geometric_median", "krum", "krum_scores",
     "multi_krum", "norm_bound", "spectral",
 ]  # fmt: skip
-
-Combination = Callable[[Tensor, int, float], Tensor]
-"""Maps products, f and a radius (0 for the default) to weights."""
 
 
 def distances(products: Tensor) -> Tensor:
@@ -150,13 +145,3 @@ def _kept(lengths: Tensor, radius: float) -> Tensor:
 def cut(lengths: Tensor, limit: float) -> Tensor:
     """Factors that shorten lengths above the limit to the limit."""
     return torch.where(lengths > limit, limit / lengths, 1.0)
-
-
-COMBINATIONS: Mapping[str, Combination] = {
-    "krum": krum,
-    "multi-krum": multi_krum,
-    "geometric-median": geometric_median,
-    "centered-clipping": centered_clipping,
-    "norm-bound": norm_bound,
-    "spectral": spectral,
-}

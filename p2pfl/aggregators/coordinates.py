@@ -9,11 +9,9 @@ Rates", ICML 2018, https://arxiv.org/abs/1803.01498; the mean around the median 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-
 from torch import Tensor
 
-__all__ = ["COORDINATES", "mean_around_median", "median", "trimmed_mean"]
+__all__ = ["mean_around_median", "median", "trimmed_mean"]
 
 
 def median(rows: Tensor, f: int = 0) -> Tensor:
@@ -37,10 +35,3 @@ def mean_around_median(rows: Tensor, f: int) -> Tensor:
     away = (rows - median(rows)).abs_()
     nearest = away.sort(dim=0, stable=True).indices[: len(rows) - f]
     return rows.gather(0, nearest).mean(dim=0)
-
-
-COORDINATES: Mapping[str, Callable[[Tensor, int], Tensor]] = {
-    "median": median,
-    "trimmed-mean": trimmed_mean,
-    "mean-around-median": mean_around_median,
-}

@@ -1,7 +1,8 @@
 """Robust rules for a node in gossip, which trusts only one model: its own.
 
 They take the distances (n,) of the neighbours' models to the node's own, in float64, and return weights (n,) for the
-differences to it. `f` is the number of neighbours that may be malicious.
+differences to it. `f` is the number of neighbours that may be malicious. A rule also gets those of `shares`, `radius`,
+`norm` and `progress` that it has parameters for.
 """
 
 from __future__ import annotations
@@ -40,15 +41,15 @@ def nearest(distances: Tensor, f: int) -> Tensor:
     return weights
 
 
-def balance(distances: Tensor, norm: float, progress: float, near: float = 0.0) -> Tensor:
+def balance(distances: Tensor, norm: float, progress: float, radius: float = 0.0) -> Tensor:
     """Half the node's own model, and half the mean of the neighbours' models that are near it.
 
     `norm`: the norm of the node's own model. `progress`: of the course, from 0 to 1; the limit for near models shrinks
-    with it. `near`: the limit at the start, as a share of the norm.
+    with it. `radius`: the limit at the start, as a share of the norm.
 
     M. Fang, Z. Zhang, Hairi, P. Khanduri, J. Liu, S. Lu, Y. Liu, N. Gong: "Byzantine-Robust Decentralized Federated
-    Learning", CCS 2024, https://arxiv.org/abs/2406.10416. Deviation: the default of `near` is 0.5 instead of the
-    paper's 0.3, with which nodes with small models and unlike data accept no neighbour.
+    Learning", CCS 2024, https://arxiv.org/abs/2406.10416. Deviation: the default of `radius` is 0.5 instead of
+    the paper's 0.3, with which nodes with small models and unlike data accept no neighbour.
     """
-    accepted = (distances <= (near or _NEAR) * math.exp(-_NARROWING * progress) * norm).double()
+    accepted = (distances <= (radius or _NEAR) * math.exp(-_NARROWING * progress) * norm).double()
     return accepted * (1 - _OWN_SHARE) / accepted.sum().clamp(min=1)

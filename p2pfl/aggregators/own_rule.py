@@ -26,7 +26,7 @@ __all__ = ["OwnRule", "needs"]
 RuleT = TypeVar("RuleT", bound=Callable[..., "Tensor"])
 
 _NEEDS = "p2pfl_needs"  # the attribute that `needs` sets
-_TRIED = 5  # numbers in each update of a trial
+_TRIED = 5  # numbers in each update of a trial, and the fewest updates in a trial with sparse ones
 
 
 def needs(fewest: Callable[[int], int]) -> Callable[[RuleT], RuleT]:
@@ -67,6 +67,18 @@ class OwnRule:
     def by_rows(self) -> bool:
         """Whether the rule takes the updates themselves, and not their inner products."""
         return "rows" in self.names
+
+    def takes_sparse(self, f: int, radius: float) -> bool:
+        """Whether the rule keeps any entry that only one update has. Raises ConfigError."""
+        import torch  # noqa: PLC0415 - every course file is read with this module
+
+        if not self.by_rows:  # a weighted sum keeps all entries of the updates that it uses
+            return True
+        many = max(self.fewest(f), _TRIED)  # a median of one or two updates keeps everything
+        # The updates also have entries in common, or a rule that compares directions would reject them all.
+        common = 1 + torch.rand(many, _TRIED, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+        rows = torch.cat([common, torch.eye(many, dtype=torch.float64)], dim=1)
+        return bool(self(rows, f, radius, 0)[_TRIED:].any())
 
     def fewest(self, f: int) -> int:
         """The number of updates that the rule needs to withstand `f` malicious ones."""

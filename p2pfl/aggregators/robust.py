@@ -7,11 +7,12 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
-from p2pfl.aggregators.combinations import COMBINATIONS, bulyan_choice
-from p2pfl.aggregators.coordinates import COORDINATES, mean_around_median
+from p2pfl.aggregators.combinations import bulyan_choice
+from p2pfl.aggregators.coordinates import mean_around_median
 from p2pfl.aggregators.preparation import adaptive_clipping, buckets, nearest_neighbor_mixing
 from p2pfl.aggregators.ranked import Ranked
-from p2pfl.aggregators.spec import COORDINATED_RULES, RobustSpec
+from p2pfl.aggregators.rules import RULES, function_of
+from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.errors import AggregationAborted
 from p2pfl.learn.memory import beside
 
@@ -64,8 +65,8 @@ class Updates:
 def robust(updates: Updates, spec: RobustSpec, seed: int = 0) -> Tensor:
     """Combine the updates as the spec says, (d,). The caller checks that there are enough. `seed` seeds all draws."""
     f, sums, own = spec.byzantine, torch.eye(len(updates), dtype=torch.float64), spec.own
-    by_products = spec.before or not (spec.rule in COORDINATES or (own is not None and own.by_rows))
-    products = updates.products() if by_products else sums
+    by_rows = RULES[spec.rule].module == "coordinates" if own is None else own.by_rows
+    products = sums if by_rows and not spec.before else updates.products()
     for name in spec.before:
         step = _prepared(name, products, f, seed)
         products, sums = step @ products @ step.T, step @ sums
@@ -74,14 +75,14 @@ def robust(updates: Updates, spec: RobustSpec, seed: int = 0) -> Tensor:
     if own is not None:
         weights = own(products, f, spec.radius, seed) @ sums
         return updates.made(lambda block: weights @ block)
-    if spec.rule in COMBINATIONS:
-        weights = COMBINATIONS[spec.rule](products, f, spec.radius) @ sums
-        return updates.made(lambda block: weights @ block)
     if spec.rule == "bulyan":
         chosen = sums[bulyan_choice(products, f)]
         return updates.made(lambda block: mean_around_median(chosen @ block, 2 * f))
-    reduce = COORDINATES[spec.rule]
-    return updates.made(lambda block: reduce(sums @ block if spec.before else block, f))
+    function = function_of(spec.rule)
+    if by_rows:
+        return updates.made(lambda block: function(sums @ block if spec.before else block, f))
+    weights = function(products, f, spec.radius) @ sums
+    return updates.made(lambda block: weights @ block)
 
 
 def _prepared(name: str, products: Tensor, f: int, seed: int) -> Tensor:
@@ -122,7 +123,7 @@ class Robust(Ranked):
         """Raises AggregationAborted if there are fewer updates than the rule needs."""
         if self._vectors:
             spec = self._spec.without(self.refused)
-            fewest = spec.fewest(COORDINATED_RULES)
+            fewest = spec.fewest()
             if len(self._vectors) < fewest:
                 reason = f"{len(self._vectors)} updates came, but {spec.rule} against {spec.byzantine} needs {fewest}"
                 raise AggregationAborted(reason)

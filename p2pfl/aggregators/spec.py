@@ -2,37 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl.aggregators.own_rule import OwnRule
+from p2pfl.aggregators.rules import RULES, rules_where
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 
-__all__ = ["BY_DISTANCE", "COORDINATED_RULES", "GOSSIP_RULES", "RobustSpec"]
+__all__ = ["RobustSpec"]
 
-_ANYWHERE = {
-    "mean": (0, 1),
-    "median": (2, 1),
-    "trimmed-mean": (2, 1),
-    "mean-around-median": (2, 1),
-    "krum": (2, 3),
-    "multi-krum": (2, 3),
-    "bulyan": (4, 3),
-    "geometric-median": (2, 1),
-    "spectral": (2, 1),
-}
-COORDINATED_RULES: Mapping[str, tuple[int, int]] = {**_ANYWHERE, "centered-clipping": (2, 1), "norm-bound": (2, 1)}
-"""Rules for a server. With (a, b), a rule needs a * f + b updates to withstand f malicious ones."""
-GOSSIP_RULES: Mapping[str, tuple[int, int]] = {
-    **_ANYWHERE,
-    "self-centered-clipping": (1, 2),
-    "nearest": (2, 1),
-    "balance": (0, 1),
-}
-"""Rules for a node in gossip, in the same form. Its own model counts as an update."""
-BY_DISTANCE = ("self-centered-clipping", "nearest", "balance")
-"""The rules that judge models by their distance to the node's own."""
 _BEFORE = ("nearest-neighbor-mixing", "bucketing", "adaptive-clipping")
 
 
@@ -61,9 +39,8 @@ class RobustSpec:
     separately. The rule combines the groups' means, and one malicious client can spoil only one of them."""
 
     def __post_init__(self) -> None:
-        known = list(dict.fromkeys([*COORDINATED_RULES, *GOSSIP_RULES]))
-        sentence = f"course.robust.rule is {self.rule!r}; it must be one of {', '.join(known)}, or ./FILE.py:FUNCTION"
-        require(self.rule in known or ":" in self.rule, sentence)
+        sentence = f"course.robust.rule is {self.rule!r}; it must be one of {', '.join(RULES)}, or ./FILE.py:FUNCTION"
+        require(self.rule in RULES or ":" in self.rule, sentence)
         check_bounds(self, "course.robust")
         for name in self.before:
             require(name in _BEFORE, f"course.robust.before has {name!r}; it must be one of {', '.join(_BEFORE)}")
@@ -92,28 +69,41 @@ class RobustSpec:
         """The rule that an import path names. Getting it imports the user's module. Raises ConfigError."""
         return OwnRule.at(self.rule) if ":" in self.rule else None
 
+    @property
+    def by_distance(self) -> bool:
+        """Whether the rule judges models by their distance to the node's own."""
+        return self.rule in RULES and RULES[self.rule].by_distance
+
+    @property
+    def takes_sparse(self) -> bool:
+        """Whether the rule keeps an entry that most updates leave out. A user's rule is tried to find that out."""
+        own = self.own
+        return RULES[self.rule].sparse if own is None else own.takes_sparse(self.byzantine, self.radius)
+
     def without(self, found: int) -> RobustSpec:
         """The same table after `found` malicious updates have been rejected."""
         return replace(self, byzantine=max(0, self.byzantine - found)) if found else self
 
-    def fewest(self, rules: Mapping[str, tuple[int, int]]) -> int:
-        """The number of updates that the rule needs. `rules`: COORDINATED_RULES or GOSSIP_RULES."""
+    def fewest(self) -> int:
+        """The number of updates that the rule needs."""
         if (own := self.own) is not None:
             needed = own.fewest(self.byzantine)
         else:
-            factor, more = rules[self.rule] if self.rule != "norm-bound" or not self.radius else (0, 1)
+            row = RULES[self.rule]
+            factor, more = row.needs_with_radius if self.radius and row.needs_with_radius else row.needs
             needed = factor * self.byzantine + more
         return 2 * needed - 1 if "bucketing" in self.before else needed
 
-    def check(self, rules: Mapping[str, tuple[int, int]], members: int, whose: str) -> None:
-        """Raises ConfigError if the rule needs more updates than there are members. `whose` describes them."""
+    def check(self, place: str, members: int, whose: str) -> None:
+        """Raises ConfigError if the rule is not for this place, or needs more updates than `whose` members."""
         own = self.own
+        rules = rules_where(lambda rule: place in rule.places)
         require(
             own is not None or self.rule in rules,
             f"course.robust.rule is {self.rule!r}, which does not work with this algorithm; it must be one of "
             f"{', '.join(rules)}",
         )
-        fewest = self.fewest(rules)
+        fewest = self.fewest()
         require(
             members >= fewest,
             f"course.robust: {self.rule} against {self.byzantine} needs {fewest} updates, and {whose} {members}; lower "

@@ -12,7 +12,7 @@ from p2pfl.rounds.algorithm import Algorithm, SeatContext, Traits
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.compatibility_table import CHECKPOINTS, OWN_DATA, TABLE, VARIED
 from p2pfl.rounds.own_settings import ignored_settings
-from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values
+from p2pfl.rounds.requirement import SET, UNSET, USUAL, Requirement, Values
 
 __all__ = [
     "CHECKPOINTS", "OWN_DATA", "TABLE", "VARIED", "Conflict", "CourseRefused", "check_options", "check_seat",
@@ -195,7 +195,9 @@ def idle_settings(
     options, usual = (_Options(algorithm.name, each, algorithm, algorithm.traits, {}) for each in (tables, defaults))
     named: set[str] = set()
     for row in filter(options.applies, rows):
-        if idle := [each for field in row.needs for each in options.changed(field, usual) if each not in named]:
+        if USUAL not in row.needs.values():  # an ordinary requirement, which only new runs must meet
+            yield from options.unmet(row)
+        elif idle := [each for field in row.needs for each in options.changed(field, usual) if each not in named]:
             named.update(idle)
             verb, pronoun = ("has", "it") if len(idle) == 1 else ("have", "them")
             problem = f"{', '.join(idle)} {verb} no effect, because {row.why}"

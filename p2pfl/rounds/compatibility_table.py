@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 
+from p2pfl.aggregators.rules import rules_where
 from p2pfl.data.specs import PartitionSpec
 from p2pfl.learn.specs import BY_CLIENTS, CLIENT, UNSEEN
 from p2pfl.privacy.spec import COORDINATED
@@ -35,6 +36,7 @@ WITHOUT_GOAL = {"course.keep": only("last"), **_NEVER_STOPS}
 """The needs of a course in which no metric chooses the final model or the last round."""
 _OPEN_SERVER = {"topology.open": SET, **_SERVER}
 _ENDLESS = {"course.endless": SET}
+_RULES_WITH_END = rules_where(lambda rule: not rule.endless)
 _ELECTS = {"course.coordinator": only("elect")}
 _TRAINS = {"course.server_trains": SET}
 _BY_ROWS = {"course.weights": only("examples"), **_GOSSIP}
@@ -115,8 +117,8 @@ TABLE = (
     ),
     Requirement(
         _ENDLESS,
-        {"course.robust.rule": other_than("balance", "another rule")},
-        "its radius shrinks with the share of the rounds that are done",
+        {"course.robust.rule": Values(lambda rule: rule not in _RULES_WITH_END, "another rule")},
+        "this rule changes with the share of the rounds that are done",
     ),
     # An elected leader
     Requirement(_ELECTS, {"algorithm.rounds": SET}, "peers vote on synchronous rounds, and it has none"),
@@ -442,7 +444,7 @@ TABLE = (
         "with compress.up.memory = 'ef21', the server gets only the changes of updates, and cannot compare updates",
     ),
     Requirement(
-        {"course.robust.rule": only("median", "trimmed-mean", "mean-around-median", "bulyan"), **_SERVER},
+        {"course.robust.rule": only(*rules_where(lambda rule: not rule.sparse)), **_SERVER},
         {"compress.up.select": only("all", "low-rank")},
         "most clients would leave out each entry, so this rule would make it zero, unlike multi-krum",
     ),

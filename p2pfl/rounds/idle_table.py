@@ -1,4 +1,4 @@
-"""The rows of the compatibility table for settings that would have no effect.
+"""The rows of the compatibility table for settings that would have no effect, or not the promised one.
 
 Earlier releases accepted these settings, so they never stop a stored run or a peer's course.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pfl.aggregators.rules import rules_where
 from p2pfl.rounds.requirement import SET, UNSET, USUAL, Requirement, Values, including, only
 
 __all__ = ["HARMLESS", "MISLEADING"]
@@ -35,7 +36,6 @@ _COLUMNS = {
     "model.name": only("mlp", "logistic"),
     **dict.fromkeys(("data.tokenizer", "data.smiles", "data.public"), UNSET),
 }
-_WITH_RADIUS = ("norm-bound", "centered-clipping", "self-centered-clipping", "balance")
 _OF_TRAINING = (
     "train model nodes metrics devices data.negatives data.live data.collate data.train_per_class data.min_group "
     "data.test_share partition.holdout partition.consistent partition.edges partition.overlap"
@@ -46,7 +46,25 @@ MISLEADING = (
     _only_with("privacy.correlated", "privacy.mode", "decor"),
     _idle("privacy.colluders", _TRAINS, "privacy.mode is not 'decor'", {"privacy.mode": only("decor")}),
     _idle("privacy.colluders", _TABLES, "privacy.mode is not 'ddp'", {"privacy.mode": only("ddp")}),
-    _only_with("course.robust.radius", "course.robust.rule", *_WITH_RADIUS),
+    _only_with("course.robust.radius", "course.robust.rule", *rules_where(lambda rule: rule.radius)),
+    _idle(
+        "course.robust.before",
+        {"course.robust.rule": only(*rules_where(lambda rule: rule.by_distance))},
+        "course.robust.rule uses only the distances to the node's own model",
+    ),
+    # A user's rule has no row, so its function is examined. That imports it, which reading a course must not do.
+    _idle(
+        "course.robust.radius",
+        {"course.robust.radius": SET, "course.robust.rule": Values(lambda rule: ":" in rule, "your own")},
+        "the function of course.robust.rule has no parameter named radius",
+        {"course.robust.own.names": including("radius")},
+    ),
+    Requirement(
+        {"compress.up.select": only("top-k", "random-k"), "algorithm.server": SET},
+        {"course.robust.rule": Values(lambda rule: ":" not in rule, "one like 'multi-krum'")},
+        "most clients would leave out each entry, and in a trial your rule made such entries zero",
+        {"course.robust.takes_sparse": SET},
+    ),
     _only_with("data.files", "partition.scheme", "own"),
     _idle("train.proximal train.repeat train.follow", {"course.name": only("pfedme")}, "course.name is 'pfedme'"),
 )

@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.aggregators.combinations import (
-    COMBINATIONS,
     bulyan_choice,
     centered_clipping,
     distances,
@@ -18,7 +17,12 @@ from p2pfl.aggregators.combinations import (
     multi_krum,
     norm_bound,
 )
+from p2pfl.aggregators.rules import RULES, function_of
 from tests.aggregators.golden import PRODUCTS, UPDATES
+
+COMBINATIONS = {
+    name: function_of(name) for name, row in RULES.items() if row.module == "combinations" and name != "bulyan"
+}
 
 
 def close(weights, wanted):

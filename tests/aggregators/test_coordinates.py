@@ -7,10 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import p2pfl.aggregators.coordinates
-from p2pfl.aggregators.coordinates import COORDINATES, mean_around_median, median, trimmed_mean
+from p2pfl.aggregators.coordinates import mean_around_median, median, trimmed_mean
+from p2pfl.aggregators.rules import RULES, function_of
 from tests.aggregators.golden import UPDATES
 
 numbers = st.floats(-1e6, 1e6, width=32)
+COORDINATES = {name: function_of(name) for name, row in RULES.items() if row.module == "coordinates"}
 cohorts = st.lists(st.lists(numbers, min_size=2, max_size=2), min_size=5, max_size=9)
 
 

@@ -24,5 +24,5 @@ def test_balance_accepts_fewer_as_time_goes_on():
     """The limit is half the norm at first, and that divided by e at the end."""
     assert balance(AWAY, 8.4, 0.0).tolist() == [1 / 6, 0, 1 / 6, 1 / 6]  # the limit is 4.2
     assert balance(AWAY, 8.4, 1.0).tolist() == [1 / 2, 0, 0, 0]  # the limit is 1.5
-    assert balance(AWAY, 8.4, 1.0, near=math.e).tolist() == [1 / 6, 0, 1 / 6, 1 / 6]  # the limit is 8.4
+    assert balance(AWAY, 8.4, 1.0, radius=math.e).tolist() == [1 / 6, 0, 1 / 6, 1 / 6]  # the limit is 8.4
     assert balance(AWAY, 1.0, 0.0).tolist() == [0, 0, 0, 0]

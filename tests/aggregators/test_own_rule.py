@@ -10,7 +10,8 @@ import torch
 
 import p2pfl.aggregators.own_rule
 from p2pfl.aggregators.robust import Robust, Updates, robust
-from p2pfl.aggregators.spec import COORDINATED_RULES, GOSSIP_RULES, RobustSpec
+from p2pfl.aggregators.rules import SERVER
+from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.errors import ConfigError
 
 SHIPPED = {
@@ -44,13 +45,13 @@ def written(folder: Path, text: str) -> str:
 
 def test_a_rule_says_how_many_updates_it_needs(tmp_path: Path) -> None:
     usual = RobustSpec(rule=written(tmp_path, "def rule(rows): return rows[0]"), byzantine=2)
-    assert usual.fewest(COORDINATED_RULES) == 5
+    assert usual.fewest() == 5
     said = RobustSpec(
         rule=written(tmp_path, "@needs(lambda f: 4 * f + 3)\ndef rule(rows): return rows[0]"), byzantine=2
     )
-    assert said.fewest(GOSSIP_RULES) == 11
+    assert said.fewest() == 11
     with pytest.raises(ConfigError, match="against 2 needs 11 updates, and a round has 10"):
-        said.check(COORDINATED_RULES, 10, "a round has")
+        said.check(SERVER, 10, "a round has")
 
 
 @pytest.mark.parametrize(
@@ -70,7 +71,7 @@ def test_a_rule_says_how_many_updates_it_needs(tmp_path: Path) -> None:
 )
 def test_a_mistake_is_found_before_the_course(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=rf"course\.robust\.rule '{tmp_path}/mine.py:rule' {words}"):
-        RobustSpec(rule=written(tmp_path, text)).check(COORDINATED_RULES, 9, "a round has")
+        RobustSpec(rule=written(tmp_path, text)).check(SERVER, 9, "a round has")
 
 
 def test_it_works_as_a_reducer(tmp_path: Path) -> None:

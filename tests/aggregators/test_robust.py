@@ -6,13 +6,14 @@ import torch
 
 import p2pfl.aggregators.robust
 from p2pfl.aggregators.robust import Robust, Updates, robust
-from p2pfl.aggregators.spec import COORDINATED_RULES, RobustSpec
+from p2pfl.aggregators.rules import SERVER, rules_where
+from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.errors import AggregationAborted
 from tests.aggregators.golden import UPDATES
 from tests.aggregators.kit import check_aggregator
 
 FLOATS = UPDATES.float()
-RULES = [rule for rule in COORDINATED_RULES if rule != "mean"]
+RULES = [rule for rule in rules_where(lambda row: SERVER in row.places) if rule != "mean"]
 
 
 def found(rule, *, byzantine=1, origin=None, seed=0, **more):

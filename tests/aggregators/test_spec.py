@@ -1,6 +1,7 @@
 import pytest
 
-from p2pfl.aggregators.spec import COORDINATED_RULES, GOSSIP_RULES, RobustSpec
+from p2pfl.aggregators.rules import GOSSIP, SERVER
+from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.errors import ConfigError
 
 
@@ -21,10 +22,10 @@ def test_mistakes_are_named(given, message):
 
 def test_how_many_updates_it_takes():
     for rule, fewest in {"median": 5, "krum": 7, "bulyan": 11}.items():
-        assert RobustSpec(rule=rule, byzantine=2).fewest(COORDINATED_RULES) == fewest
-    assert RobustSpec(rule="krum", byzantine=2, before=("bucketing",)).fewest(COORDINATED_RULES) == 13  # seven buckets
+        assert RobustSpec(rule=rule, byzantine=2).fewest() == fewest
+    assert RobustSpec(rule="krum", byzantine=2, before=("bucketing",)).fewest() == 13  # seven buckets
     with pytest.raises(ConfigError, match=r"krum against 2 needs 7 updates, and a round has 6; lower"):
-        RobustSpec(rule="krum", byzantine=2).check(COORDINATED_RULES, 6, "a round has")
+        RobustSpec(rule="krum", byzantine=2).check(SERVER, 6, "a round has")
     with pytest.raises(ConfigError, match=r"'balance', which does not work with this algorithm"):
-        RobustSpec(rule="balance").check(COORDINATED_RULES, 6, "a round has")
-    RobustSpec(rule="balance").check(GOSSIP_RULES, 1, "seat 0 has")
+        RobustSpec(rule="balance").check(SERVER, 6, "a round has")
+    RobustSpec(rule="balance").check(GOSSIP, 1, "seat 0 has")

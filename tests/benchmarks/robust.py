@@ -14,7 +14,7 @@ from statistics import median
 
 import torch
 
-from p2pfl.aggregators.spec import COORDINATED_RULES, GOSSIP_RULES
+from p2pfl.aggregators.rules import GOSSIP, SERVER, rules_where
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config
 from p2pfl.app.simulation.run import simulate
@@ -22,7 +22,10 @@ from p2pfl.attacks.spec import AttackSpec
 from p2pfl.data.specs import PartitionSpec
 
 FOLDER = Path(__file__).parents[2] / "examples"
-RULES = {"robust": COORDINATED_RULES, "robust_gossip": GOSSIP_RULES}
+RULES = {
+    "robust": rules_where(lambda row: SERVER in row.places),
+    "robust_gossip": rules_where(lambda row: GOSSIP in row.places),
+}
 ATTACKS = {
     "none": {},
     "sign-flip": {"name": "sign-flip"},

@@ -97,11 +97,12 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "formerly", "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
     "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
     "CATALOGUE.items", "_BY_MESSAGE.get", "_BY_RESULT.get",  # views of it
+    "rules_where",  # a view of the robust rules
     "FieldKind", "WeakIdKeyDictionary",  # a description, and an empty cache
     "bounded", "fields", "including", "other_than", "one_of", "only", "_idle", "_only_with", "_without",  # make values
     "async_gossip_algorithm", "gossip_algorithm", "sampled_gossip_algorithm", "server_algorithm",  # make an Algorithm
     "learning_algorithm", "table_algorithm", "vertical_algorithm",
-    "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind",  # frozen declarations
+    "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind", "Rule",  # frozen declarations
     "_Catalogue",  # of names
     "default_modes",  # a decorator
     "internal",  # imports a private member of torch

@@ -1,4 +1,4 @@
-"""A new metric and a new rule of a policy work everywhere after the edits that CONTRIBUTING.md lists."""
+"""A new metric, robust rule or rule of a policy works everywhere after the edits that CONTRIBUTING.md lists."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -61,6 +62,22 @@ def test_a_metric_is_one_row(copy: Path) -> None:
     assert verdict is not None, done.stdout
     accuracy, misses, rows = map(float, verdict.groups())
     assert misses == round((1 - accuracy) * rows) > 0
+
+
+@pytest.mark.costly
+@pytest.mark.preloaded
+def test_a_robust_rule_is_a_function_and_a_row(copy: Path) -> None:
+    guide = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text().partition("## Add a robust rule")[2]
+    function, row = map(textwrap.dedent, re.findall(r"```py\n(.*?) *```", guide, re.DOTALL)[:2])
+    insert(copy / "p2pfl/aggregators/coordinates.py", "def trimmed_mean(", function)
+    insert(copy / "p2pfl/aggregators/rules.py", '    "krum":', row)
+    course = ("-m", "p2pfl", "simulate", "digits", "--course.rounds", "1", "--course.robust.rule", "midrange")
+    done = python(copy, *course)
+    assert done.returncode == 0, done.stderr
+    for field, value, cause in (("compress.up.select", "top-k", "zero"), ("course.robust.radius", "1", "no effect")):
+        done = python(copy, *course, f"--{field}", value)
+        said = " ".join(done.stderr.split())
+        assert done.returncode == 2 and field in said and cause in said, said
 
 
 @pytest.mark.costly

@@ -83,5 +83,7 @@ _DECLARED = {
     "algorithm.server": ("a server", "no server"),
     "algorithm.splits": ("an algorithm that gives nothing but models", ""),
     "algorithm.whole": ("an algorithm that sends whole models", ""),
+    "course.robust.own.names": ("it has a parameter `radius`", ""),
+    "course.robust.takes_sparse": ("it keeps entries that few updates have", ""),
 }
-"""The declarations of an algorithm in words: if it is SET, and if it is UNSET."""
+"""The declarations of an algorithm or a rule in words: if it is SET, and if it is UNSET."""

@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from p2pfl.aggregators.rules import STREAMS, rules_where
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.bounds import bounded
 from p2pfl.errors import require
@@ -44,7 +45,7 @@ from p2pfl.rounds.gossip.strategy import Adapt
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.requirement import SET, UNSET, Requirement, Values, only
 from p2pfl.rounds.server.wrappers.optimized import ServerDescent, momentum_sgd
-from p2pfl.rounds.streaming.combination import STREAMING_RULES, needed_changes
+from p2pfl.rounds.streaming.combination import needed_changes
 from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.exchange import ChangeExchange
 from p2pfl.rounds.streaming.fragments import Fragments
@@ -166,7 +167,7 @@ _NEEDS = {
     "nodes that stream weigh each change by the training behind it": {"course.weights": only("equal")},
     "each node that streams keeps the changes of all others": {"topology.open": UNSET},
     "nodes that stream must compute the same bits": {
-        "course.robust.rule": only("mean", *STREAMING_RULES),
+        "course.robust.rule": only(*rules_where(lambda rule: STREAMS in rule.places)),
         "course.robust.before": UNSET,
     },
     OWN_FORMAT.why: OWN_FORMAT.needs,
@@ -177,7 +178,7 @@ _REQUIRES = (
     *WITH_FEEDBACK,
     Requirement(
         {"compress.up.select": only("top-k", "random-k")},
-        {"course.robust.rule": only("mean", "norm-bound")},
+        {"course.robust.rule": only(*rules_where(lambda rule: STREAMS in rule.places and rule.sparse))},
         "most changes leave out any one weight, so a rule for single weights would find no change",
     ),
     Requirement({}, {"compress.up.select": only("all", "top-k", "random-k")}, "a fragment has no matrices"),

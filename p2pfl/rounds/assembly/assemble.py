@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from p2pfl.aggregators.spec import COORDINATED_RULES
+from p2pfl.aggregators.rules import SERVER
 from p2pfl.errors import require
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.model import Model
@@ -205,7 +205,7 @@ def _check_members(context: SeatContext, updates: int) -> None:
     robust = context.settings.robust
     if not robust.plain:
         given, whose = (robust.groups, "course.robust.groups is") if robust.groups else (updates, "a round ends with")
-        robust.check(COORDINATED_RULES, given, whose)
+        robust.check(SERVER, given, whose)
 
 
 def other_roles(settings: FedAvgSettings, server: type[Server] = Server) -> tuple[type, ...]:

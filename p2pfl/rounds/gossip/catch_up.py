@@ -15,7 +15,6 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from p2pfl.aggregators.robust import Updates, robust
-from p2pfl.aggregators.spec import BY_DISTANCE, GOSSIP_RULES
 from p2pfl.errors import (
     ImpossibleValue,
     LinkError,
@@ -194,9 +193,9 @@ class CatchUp:
     async def _pull_robustly(self, peers: Sequence[Peer]) -> tuple[int, Lead | None]:
         """Ask all neighbours for their rounds, and then the furthest for as many models as the rule needs."""
         spec = self.settings.defence
-        if spec.rule in BY_DISTANCE:  # a node that is behind cannot judge models by the distance to its own
+        if spec.by_distance:  # a node that is behind cannot judge models by the distance to its own
             spec = replace(spec, rule="median", before=())
-        liars, needed = spec.byzantine, max(spec.fewest(GOSSIP_RULES), 2 * spec.byzantine + 1)
+        liars, needed = spec.byzantine, max(spec.fewest(), 2 * spec.byzantine + 1)
         rounds = await self._ask_all(peers, self.settings.rounds, spare=liars)
         reached = reached_by((each.round for each in rounds.values()), liars)
         if not self._is_ahead(reached):

@@ -14,13 +14,16 @@ rules that use distances measure from the node's own model, and leave out or cli
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from inspect import signature
 
 import torch
 from torch import Tensor
 
-from p2pfl.aggregators.neighbors import balance, nearest, self_centered_clipping
+from p2pfl.aggregators.neighbors import nearest
 from p2pfl.aggregators.robust import Updates, robust
-from p2pfl.aggregators.spec import BY_DISTANCE, GOSSIP_RULES, RobustSpec
+from p2pfl.aggregators.rules import GOSSIP, function_of
+from p2pfl.aggregators.spec import RobustSpec
+from p2pfl.learn.import_path import taken
 from p2pfl.node.events import AggregationFailed
 from p2pfl.node.node import Node
 from p2pfl.offload import offload, on_thread_if
@@ -60,7 +63,7 @@ class RobustMixer(Mixer):
         Also returns the seats that it has used. Only the rules by distance tell which ones they leave out.
         """
         own = self._learner.seat
-        if spec.rule not in BY_DISTANCE:
+        if not spec.by_distance:
             everybody = [vector for _, vector in sorted([*heard.items(), (own, shared)], key=lambda each: each[0])]
             seed = seed_of(self._learner.seed, "robust", own, round)
             return robust(Updates(everybody, shared), spec, seed), set(heard)
@@ -90,7 +93,7 @@ class ModelScreen:
         fresh = await offload(len(own), lambda: {seat: (model - own).nan_to_num_() for seat, model in arrived.items()})
         latest = self._differences | fresh
         known = self._differences = {seat: latest[seat] for seat in linked if seat in latest}
-        if not _suffice(node, spec, round, len(linked) + 1) or len(known) + 1 < max(2, spec.fewest(GOSSIP_RULES)):
+        if not _suffice(node, spec, round, len(linked) + 1) or len(known) + 1 < max(2, spec.fewest()):
             return {}
         shares = await offload(len(own), self._shares, round, own, known)
         kept = {seat: share for seat in sorted(arrived) if (share := shares.get(seat, 0.0))}
@@ -99,29 +102,31 @@ class ModelScreen:
     def _shares(self, round: int, own: Tensor, known: Mapping[int, Tensor]) -> dict[int, float]:
         """The share of each difference that counts, by seat."""
         spec, centre = self._settings.defence, torch.zeros_like(own)
-        if spec.rule not in BY_DISTANCE:
+        if not spec.by_distance:
             seed = seed_of(self._learner.seed, "robust", self._learner.seat, round)
             centre = robust(Updates([centre, *known.values()], centre), spec, seed)
         distances = Updates(list(known.values()), centre).products().diagonal().sqrt()
         weights = _by_distance(spec, round / self._settings.rounds, own, distances, torch.ones_like(distances))
-        shares = weights if spec.rule == "self-centered-clipping" else (weights > 0).double()
+        # A rule that takes the mixing weights scales them. The others only choose neighbours.
+        scales = spec.by_distance and "shares" in signature(function_of(spec.rule)).parameters
+        shares = weights if scales else (weights > 0).double()
         return dict(zip(known, shares.tolist(), strict=True))
 
 
 def _by_distance(spec: RobustSpec, progress: float, own: Tensor, distances: Tensor, shares: Tensor) -> Tensor:
     """The weights of the neighbours' differences. `shares`: those without a rule. Other rules count as `nearest`."""
-    match spec.rule:
-        case "self-centered-clipping":
-            return self_centered_clipping(distances, shares, spec.byzantine, spec.radius)
-        case "balance":
-            return balance(distances, float(torch.linalg.vector_norm(own, dtype=torch.float64)), progress, spec.radius)
-        case _:
-            return nearest(distances, spec.byzantine)
+    if not spec.by_distance:
+        return nearest(distances, spec.byzantine)
+    function = function_of(spec.rule)
+    given = {"distances": distances, "shares": shares, "f": spec.byzantine, "radius": spec.radius, "progress": progress}
+    given["norm"] = float(torch.linalg.vector_norm(own, dtype=torch.float64))
+    weights: Tensor = function(**{name: given[name] for name in taken(spec.rule, function, given)})
+    return weights
 
 
 def _suffice(node: Node, spec: RobustSpec, round: int, members: int) -> bool:
     """Whether so many models are enough for the rule. If not, this is reported."""
-    if members < (fewest := spec.fewest(GOSSIP_RULES)):
+    if members < (fewest := spec.fewest()):
         reason = f"there are {members} models; {spec.rule} with byzantine = {spec.byzantine} needs {fewest}"
         node.emit(AggregationFailed(round + 1, reason))
     return members >= fewest
@@ -132,9 +137,9 @@ def check_robust_gossip(context: SeatContext) -> None:
     if (spec := context.settings.defence).plain:
         return
     if isinstance(context.topology, LiveGraph):
-        spec.check(GOSSIP_RULES, 1 + context.topology.overlay.degree, "a node with topology.degree neighbours has")
+        spec.check(GOSSIP, 1 + context.topology.overlay.degree, "a node with topology.degree neighbours has")
     elif not context.seat:  # seat 0 checks for all
         rounds = min(context.topology.period or _LOOKED_AT, _LOOKED_AT)
         graphs = map(context.topology.at, range(rounds))
         fewest, seat = min((len(graph.senders(seat)), seat) for graph in graphs for seat in range(graph.n))
-        spec.check(GOSSIP_RULES, 1 + fewest, f"seat {seat} with its neighbours has")
+        spec.check(GOSSIP, 1 + fewest, f"seat {seat} with its neighbours has")

@@ -14,10 +14,8 @@ from torch import Tensor
 
 from p2pfl.aggregators.spec import RobustSpec
 
-__all__ = ["STREAMING_RULES", "combined", "needed_changes"]
+__all__ = ["combined", "needed_changes"]
 
-STREAMING_RULES = ("norm-bound", "median", "trimmed-mean")
-"""The robust rules for nodes that stream."""
 _OUTLIER = 10.0  # without a rule, a change is clipped to this many times the median norm
 _NORM_BITS = 15  # of each number, in a norm
 

@@ -7,7 +7,7 @@ import p2pfl
 from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import check_new_run, from_mapping, to_mapping, with_settings
+from p2pfl.app.course.config import check_new_run, from_mapping, idle_notes, to_mapping, with_settings
 from p2pfl.app.course.options import parse_options
 from p2pfl.errors import ConfigError
 
@@ -26,6 +26,9 @@ def course(settings):
     [
         ("course.secagg.adversaries", 0.3, {}),
         ("course.robust.radius", 1.0, {"course.robust.rule": "median"}),
+        ("course.robust.radius", 1.0, {"course.robust.rule": "p2pfl.aggregators.coordinates:median"}),
+        ("course.robust.before", ["bucketing"], {"course.name": "dpsgd", "course.robust.rule": "balance"}),
+        ("compress.up.select", "top-k", {"course.robust.rule": "p2pfl.aggregators.coordinates:median"}),
         ("privacy.colluders", 2, NOISE),
         ("privacy.correlated", 2.0, NOISE),
         ("data.files", ["a.csv"], {}),
@@ -38,6 +41,18 @@ def test_a_misleading_setting_stops_only_a_new_run(name, value, others):
     with pytest.raises(ConfigError, match=name):
         check_new_run(config)
     assert any(name in note for note in data_notes(prepare(from_mapping(to_mapping(config), is_agreed=True))))
+
+
+@pytest.mark.parametrize(
+    ("function", "others"),
+    [
+        ("combinations:norm_bound", {"compress.up.select": "top-k", "course.robust.radius": 1.0}),
+        ("coordinates:trimmed_mean", {"compress.up.select": "top-k", "course.robust.byzantine": 0}),
+        ("coordinates:median", {"compress.up.values": "qsgd"}),
+    ],
+)
+def test_a_rule_of_the_user_may_have_the_settings_that_work_with_it(function, others):
+    assert idle_notes(course({"course.robust.rule": f"p2pfl.aggregators.{function}", **others})) == []
 
 
 def test_a_setting_that_is_left_over_gets_a_note():

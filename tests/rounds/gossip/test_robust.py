@@ -4,7 +4,7 @@ from functools import cache
 
 import pytest
 
-from p2pfl.aggregators.spec import GOSSIP_RULES
+from p2pfl.aggregators.rules import GOSSIP, rules_where
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
@@ -12,7 +12,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.events import AggregationFailed, UpdateMissing
 
 pytestmark = pytest.mark.slow
-RULES = [rule for rule in GOSSIP_RULES if rule != "mean"]
+RULES = [rule for rule in rules_where(lambda row: GOSSIP in row.places) if rule != "mean"]
 GRAPH = {"family": "regular", "n": 12, "parameters": {"degree": 6}}
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import p2pfl.rounds.server.clients
-from p2pfl.aggregators.spec import COORDINATED_RULES
+from p2pfl.aggregators.rules import SERVER, rules_where
 from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping
@@ -54,7 +54,7 @@ def test_every_place_is_as_likely_as_any_other():
     assert all(abs(count - 1000) < 150 for count in counts.values())
 
 
-COORDINATED = [rule for rule in COORDINATED_RULES if rule != "mean"]
+COORDINATED = [rule for rule in rules_where(lambda row: SERVER in row.places) if rule != "mean"]
 
 
 def played(rule, attack="sign-flip", *, course="fedavg", byzantine=2, told=lambda *_: None, **more):

@@ -7,12 +7,13 @@ import pytest
 import torch
 
 from p2pfl.aggregators.robust import Updates, robust
+from p2pfl.aggregators.rules import STREAMS, rules_where
 from p2pfl.aggregators.spec import RobustSpec
 from p2pfl.learn.compression.settings import UpSpec
 from p2pfl.learn.model import build_model
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.rounds.streaming.change_log import ChangeId, ChangeLog, FragmentChange
-from p2pfl.rounds.streaming.combination import STREAMING_RULES, combined
+from p2pfl.rounds.streaming.combination import combined
 from p2pfl.rounds.streaming.common_model import CommonModel
 from p2pfl.rounds.streaming.fragments import Fragments
 from tests.rounds.kit import dataset
@@ -54,7 +55,7 @@ def test_one_huge_change_counts_as_ten_usual_ones(start):
     assert float((found.params() - start.params()).max()) == pytest.approx((3 + 10) / 4, rel=1e-3)
 
 
-@pytest.mark.parametrize("rule", STREAMING_RULES)
+@pytest.mark.parametrize("rule", [rule for rule in rules_where(lambda row: STREAMS in row.places) if rule != "mean"])
 def test_the_rules_agree_with_those_of_a_server_and_ignore_claimed_work(rule):
     spec, noise = RobustSpec(rule=rule, byzantine=2), torch.Generator().manual_seed(0)
     vectors = [torch.randn(50, generator=noise) * scale for scale in (1, 2, 1, 300, 1, 0.1, 1)]

@@ -23,7 +23,8 @@ def test_a_host_reads_one_new_row_with_its_own_names_and_spellings():
     Path("new.csv").write_text("\n".join(table.read_text().splitlines()[:2]))
     table.unlink()
     assert p2pfl("predict", "ann/runs/run", "new.csv", "--to", "now.csv") == 0
-    now, then = (pl.read_csv(name)["probability yes"][0] for name in ("now.csv", "predictions.csv"))
+    now = pl.read_csv("now.csv", separator=";", decimal_comma=True)["probability yes"][0]
+    then = pl.read_csv("predictions.csv")["probability yes"][0]
     assert now == pytest.approx(then, abs=2e-4)
 
 

@@ -89,22 +89,24 @@ def predict_command(arguments: list[str]) -> int:
 
 def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     """Write to a file, or to standard output. `only`: the one column of the data to keep."""
+    from p2pfl.app.course.building.file_cells import FileCells  # noqa: PLC0415 - --help needs none of it
     from p2pfl.app.inference.predicted_rows import write_table  # noqa: PLC0415 - --help needs none of it
 
     cells = found.cells
+    marks = (cells.separator, cells.decimal) if isinstance(cells, FileCells) else (",", ".")
     if only is not None:
         own = matches([only], cells).get(only, only)
         require(own in cells, f"--id is {only!r}, but the data have only {', '.join(map(repr, cells))}")
         found = replace(found, cells={only: cells[own]})
     if to is None:
-        write_table(sys.stdout, found)
+        write_table(sys.stdout, found, *marks)
         return
     with writing("--to", to):
         if found.arrays:
             np.savez_compressed(to, allow_pickle=False, **found.arrays)
         else:
             with to.open("w", encoding="utf-8", newline="") as file:
-                write_table(file, found)
+                write_table(file, found, *marks)
     sys.stderr.write(f"{found.whole.sum()} predictions are in {to}\n")
 
 

@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from p2pfl.app.course.building.as_given import as_in_run
-from p2pfl.app.course.building.new_rows import NewRows, numbers_of, read_rows
+from p2pfl.app.course.building.file_cells import FileCells
+from p2pfl.app.course.building.new_rows import NewRows, check_rows, numbers_of, read_rows
 from p2pfl.app.course.building.own_data import given_by, load_examples
 from p2pfl.app.inference.new_graphs import as_in_graph_run, asked_links
 from p2pfl.app.inference.rated_pairs import unknown_notes
@@ -96,6 +97,8 @@ def _read(path: Path, trained: TrainedModel) -> NewRows:
 
 def _texts(path: Path, trained: TrainedModel) -> NewRows:
     spec = trained.config.data.without_expressions()
+    grid = read_grid(path, (spec.text,), spec.names)
+    check_rows(path, grid)
     columns = read_columns(path, replace(_anonymous(spec), label=spec.text, labels=(), group="", missing="refuse"))
     texts = columns[spec.text].cells
     if spec.missing != "fill":
@@ -103,8 +106,7 @@ def _texts(path: Path, trained: TrainedModel) -> NewRows:
     filled = texts.fill_null("").to_list()
     SizeLimit.of(path).require_tokens(map(len, filled))
     tokens = token_rows(spec.tokenizer, filled, spec.window)
-    cells = {name: column.to_list() for name, column in read_grid(path, (spec.text,), spec.names).columns.items()}
-    return NewRows(tokens, cells, np.ones(len(tokens), np.bool_))
+    return NewRows(tokens, FileCells(grid, spec.decimal), np.ones(len(tokens), np.bool_))
 
 
 def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewRows]:
@@ -114,12 +116,12 @@ def new_molecules(path: Path, trained: TrainedModel) -> tuple[Shard, NewRows]:
     spec = SiteSpec.of(trained.config.data, trained.inputs.own)
     with within_memory(path):
         grid = read_grid(path, (spec.own.names.get(spec.smiles, spec.smiles),), spec.names)
+        check_rows(path, grid)
         molecules, notes = read_unlabelled(path, spec, grid)
     rows = torch.arange(len(molecules.graphs))
     require(len(rows) > 0, f"{path} has no molecule that RDKit can read; check the column {spec.smiles!r}")
     shard = Dataset(path.stem, rows, rows, (), rows, rows[:0], store=molecules.graphs).train
-    cells = {name: column.to_list() for name, column in grid.columns.items()}
-    return shard, NewRows(rows, cells, molecules.readable, notes=notes)
+    return shard, NewRows(rows, FileCells(grid, spec.decimal), molecules.readable, notes=notes)
 
 
 def new_links(source: str, trained: TrainedModel) -> tuple[Shard, NewRows]:
@@ -337,13 +339,17 @@ def _labels(column: Column | None, classes: Sequence[str] = ()) -> Tensor:
 
 def _pairs(path: Path, trained: TrainedModel) -> NewRows:
     """The model's rows for the user and the item of each line, or UNKNOWN. A line with an unknown id is not whole."""
-    columns = columns_by_role(find_ratings(path, trained.config.data) or path, trained.config.data)
+    spec = trained.config.data
+    file = find_ratings(path, spec) or path
+    grid = read_grid(file, (), spec.names)
+    check_rows(file, grid)
+    columns = columns_by_role(file, spec)
     codes = []
     for role, names in _raters(trained, columns).items():
         columns[role].require()
         codes.append(columns[role].codes(names))
     x, cells = torch.from_numpy(np.stack(codes, 1)), {role: each.raw.to_list() for role, each in columns.items()}
-    named = {columns[role].name: each for role, each in cells.items()}
+    named = FileCells(replace(grid, columns={each.name: each.raw for each in columns.values()}), spec.decimal)
     return NewRows(x, named, (x != UNKNOWN).all(1).numpy(), columns.get("rating"), unknown_notes(cells, x))
 
 

@@ -69,7 +69,7 @@ def tell_notes(notes: Sequence[str]) -> None:
         sys.stderr.write(f"note: {one_line(note)}\n")
 
 
-def write_table(file: TextIO, table: PredictedRows) -> None:
+def write_table(file: TextIO, table: PredictedRows, separator: str = ",", decimal: str = ".") -> None:
     """Write a CSV file with the columns of the data, and beside them the predictions.
 
     Text stays text in a spreadsheet and in a terminal, because names of classes and columns may come from a peer.
@@ -78,13 +78,17 @@ def write_table(file: TextIO, table: PredictedRows) -> None:
     for name in (_cell(each, name_cell) for each in (*cells, *found)):
         others = (f"{name} {number}" for number in count(2))
         names.append(next(each for each in chain([name], others) if each not in names))
-    writer = csv.writer(file, lineterminator="\n")
+    writer = csv.writer(file, delimiter=separator, lineterminator="\n")
     writer.writerow(names)
     rows = zip(*(column if isinstance(column, Sequence) else list(column) for column in cells.values()), strict=True)
-    predicted = ([_cell(value, name_cell) for value in row] for row in zip(*found.values(), strict=True))
+    predicted = ([_predicted_cell(value, decimal) for value in row] for row in zip(*found.values(), strict=True))
     nothing = ("",) * len(found)
     for row, is_whole in zip(rows, table.whole.tolist(), strict=True):
         writer.writerow((*map(_data_cell, row), *(next(predicted) if is_whole else nothing)))
+
+
+def _predicted_cell(value: object, decimal: str) -> object:
+    return str(value).replace(".", decimal) if isinstance(value, float) else _cell(value, name_cell)
 
 
 def _data_cell(value: object) -> object:

@@ -76,10 +76,10 @@ def simulate(place: Path, name: str, *more: str, data: str = "patients.csv", lab
 
 @pytest.fixture
 def predict(place: Path, capsys: pytest.CaptureFixture[str]) -> Predict:
-    def predicted(run: str, data: Path | str, *more: str) -> list[Row]:
+    def predicted(run: str, data: Path | str, *more: str, separator: str = ",") -> list[Row]:
         capsys.readouterr()
         assert main(["predict", f"runs/{run}", str(data), *more]) == 0, capsys.readouterr().err
-        return list(csv.DictReader(io.StringIO(capsys.readouterr().out)))
+        return list(csv.DictReader(io.StringIO(capsys.readouterr().out), delimiter=separator))
 
     return predicted
 
@@ -107,7 +107,7 @@ def test_predictions_are_those_of_the_weights_whatever_the_order_of_columns(
     run = simulate(place, f"by-{standardise}", "--data.standardise", standardise)
     new = patients(9, 2)
     file = write(place / "new.csv", new, ("sex", "pressure", "age"), ";")
-    for row, found in zip(new, predict(run.name, file), strict=True):
+    for row, found in zip(new, predict(run.name, file, separator=";"), strict=True):
         chance = by_hand(run, row)
         assert float(found["probability ill"]) == pytest.approx(chance, abs=1e-5)
         assert float(found["probability well"]) == pytest.approx(1 - chance, abs=1e-5)

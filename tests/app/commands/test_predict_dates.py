@@ -28,7 +28,7 @@ def predicted(capsys: pytest.CaptureFixture[str], cells: list[str], *more: str) 
     Path("new.csv").write_text("day;size\n" + "".join(f"{cell};1\n" for cell in cells))
     capsys.readouterr()
     assert main(["predict", "runs/a", "new.csv", *more]) == 0
-    return [row["probability True"] for row in csv.DictReader(io.StringIO(capsys.readouterr().out))]
+    return [row["probability True"] for row in csv.DictReader(io.StringIO(capsys.readouterr().out), delimiter=";")]
 
 
 @pytest.mark.costly

@@ -13,9 +13,11 @@ import pytest
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.app.course.building.file_cells import FileCells
 from p2pfl.app.inference.predicted_rows import PredictedRows
 from p2pfl.app.inference.predictor import Scoring
 from p2pfl.app.inference.run_models import open_model
+from p2pfl.data.tables.cells import read_grid
 from p2pfl.errors import ConfigError
 
 pytestmark = pytest.mark.slow
@@ -123,3 +125,54 @@ def test_an_ambiguous_cell_is_refused_if_the_simulated_sites_differ() -> None:
     assert predicted(rows, "german").numbers() == pytest.approx(predicted(spelt("plain"), "plain").numbers())
     with pytest.raises(ConfigError, match=r"line 2, column 'pay'.*thousands"):
         predicted(rows[:1], "german")
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("course", [GLM, NETWORK], ids=["glm", "network"])
+def test_the_output_is_spelt_like_the_input_and_a_header_needs_rows(
+    course: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    train(course, "plain")
+    expected = predicted(spelt("plain")[20:40], "plain").numbers()[:, 0]
+    for spelling, (separator, _, decimal, *_) in SPELLINGS.items():
+        rows = spelt(spelling)[20:40]
+        assert main(["predict", str(RUN), written(rows, spelling), "--to", "out.csv"]) == 0
+        found = pl.read_csv("out.csv", separator=separator, decimal_comma=decimal == ",")
+        assert found.columns == [*HEADER, "predicted"]
+        assert found["predicted"].to_list() == pytest.approx(expected)
+        assert (decimal == ",") == ("," in Path("out.csv").read_text("utf-8").rpartition(separator)[2])
+    capsys.readouterr()
+    assert main(["predict", str(RUN), written(spelt("german")[20:21], "german"), "--id", "code"]) == 0
+    assert capsys.readouterr().out.startswith("code;predicted\n01;")
+    assert main(["predict", str(RUN), written([], "german")]) == 2
+    assert "no rows below its header" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("text", "given", "marks"),
+    [
+        ("a;b\n1.5;01.02.2024\n", "", ";."),
+        ("a;b\n1;x\n", "", ";,"),
+        ("a;b\n1.250;x\n", ".", ";."),
+        ("a\tb\n1\tx\n", "", "\t."),
+        ('a,b\n"1,5",x\n', "", ",."),
+        ("a b\n1.5 x\n", "", ",."),
+    ],
+)
+def test_the_cells_decide_the_decimal_mark_before_the_separator_does(text: str, given: str, marks: str) -> None:
+    Path("new.csv").write_text(text)
+    cells = FileCells(read_grid(Path("new.csv")), given)
+    assert cells.separator + cells.decimal == marks
+
+
+@pytest.mark.costly
+def test_predicted_ratings_are_spelt_like_their_pairs_and_need_rows(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("0.csv").write_text("user,item,rating\n" + "".join(f"u{i % 30},i{i % 17},{i % 5}\n" for i in range(500)))
+    data = 'data = {source = "0.csv", task = "regression"}'
+    Path("course.toml").write_text(f'{NETWORK}topology.n = 3\nmodel.name = "matrix-factorization"\n{data}')
+    assert main(["simulate", "course.toml", "--run", "a"]) == 0
+    for text, code in (("user;item\nu1;i2\n", 0), ("user;item\n", 2)):
+        Path("new.csv").write_text(text)
+        assert main(["predict", str(RUN), "new.csv"]) == code
+    shown = capsys.readouterr()
+    assert "user;item;predicted\nu1;i2;" in shown.out and "no rows below its header" in shown.err

@@ -75,7 +75,7 @@ def predicted(capsys, tmp_path):
         frame.to_csv(tmp_path / "new.csv", index=False, **how)
         capsys.readouterr()
         assert predict_command([str(folder), str(tmp_path / "new.csv"), *options]) == 0
-        return pd.read_csv(io.StringIO(capsys.readouterr().out))
+        return pd.read_csv(io.StringIO(capsys.readouterr().out), **how)
 
     return predict
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.app.course.building.file_cells import FileCells
 from p2pfl.app.course.model_inputs import ModelInputs
 from p2pfl.data.changes import outside_subset
 from p2pfl.data.expression_syntax import in_sequence, parse
@@ -31,7 +32,7 @@ from p2pfl.text import name_key
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["NewRows", "NewTable", "frame_features", "numbers_of", "read_features", "read_rows"]
+__all__ = ["NewRows", "NewTable", "check_rows", "frame_features", "numbers_of", "read_features", "read_rows"]
 
 log = logging.getLogger("p2pfl.app")
 _AS_PLAIN, _AS_ISO = "write a plain number there", "write the date like 2024-01-31"
@@ -81,9 +82,8 @@ def read_rows(
     places = {name: place for place, name in enumerate(_features(needed))}
     x = np.concatenate(encoded, 1)[:, [places[feature] for feature in features]]
     notes += [f"{len(whole) - whole.sum()} rows have empty cells, and get no prediction"] if not whole.all() else []
-    cells = {name: column.to_list() for name, column in whole_grid.columns.items()}
     found = columns[label[0]] if label else None
-    return NewRows(torch.from_numpy(x), cells, whole, found, tuple(notes))
+    return NewRows(torch.from_numpy(x), FileCells(whole_grid, spec.decimal), whole, found, tuple(notes))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -108,8 +108,9 @@ def read_features(
     else:
         grid = grid_of(as_polars(path, frame))
     if not every:  # a model such as y ~ 1 needs only the number of rows
+        check_rows(path, grid)
         rows = SiteTable({"": SiteColumn(np.zeros(len(grid.lines)))})
-        return NewTable(rows, {name: each.to_list() for name, each in grid.columns.items()}, ())
+        return NewTable(rows, FileCells(grid, spec.decimal), ())
     spec = _without_spellings(spec, [each.name for each in every if each.values is not None])
     (grid, columns, notes), found = _matched(path, spec, grid, needed, (), subset=label is not None), {}
     for feature in every:
@@ -125,7 +126,7 @@ def read_features(
         notes += (note + unknown * (feature is label) for note in column.other_notes(codes))
         cells = np.where(gaps, np.nan, np.where(codes < 0, len(values), codes))
         found[feature.name] = SiteColumn(cells, (*values, _OTHER))
-    return NewTable(SiteTable(found), {name: each.to_list() for name, each in grid.columns.items()}, tuple(notes))
+    return NewTable(SiteTable(found), FileCells(grid, spec.decimal), tuple(notes))
 
 
 def _in_header(spec: SiteSpec, names: Iterable[str]) -> list[str]:
@@ -157,6 +158,7 @@ def _matched(
     path: Path, spec: SiteSpec, whole: Grid, needed: Mapping[str, list[str]], label: Sequence[str], *, subset: bool
 ) -> tuple[Grid, dict[str, Column], list[str]]:
     """The rows, their needed columns and label under the names of the run, and notes. `subset`: apply data.where."""
+    check_rows(path, whole)
     known = (*needed, *label, spec.label, spec.group, *filter(None, [spec.time, spec.person]), *spec.drop)
     known += (*spec.calendar, *calendar_columns(spec), *filter(None, [spec.timeline]))
     read, sources = partial(site_columns, path, spec), _in_header(spec, spec.own.computed)
@@ -170,7 +172,6 @@ def _matched(
     grid = renamed(with_derived(grid, _lacking(spec, grid, (*needed, *label), spec.where * subset), read), known, {})
     unknown = [name for name in spec.underived(grid.columns) if name not in (*known, *spec.own.drop, *spec.inputs)]
     _check_columns(path, [*needed, *label], grid, unknown)
-    require(len(whole.lines) > 0, f"{path} has no rows below its header; it needs at least one")
     notes += [f"the model does not use {listed(unknown)} of {path}"] if unknown else []
     if outside := len(whole.lines) - len(grid.lines):
         require(len(grid.lines) > 0, f"data.where is true for no row of {path}; give rows like those of the run")
@@ -203,6 +204,11 @@ def _names(path: Path, spec: DataSpec, features: Sequence[str]) -> Sequence[str]
 
 def _features(needed: Mapping[str, Sequence[str]]) -> list[str]:
     return [f"{name}={value}" if values else name for name, values in needed.items() for value in values or ("",)]
+
+
+def check_rows(path: Path, grid: Grid) -> None:
+    """Raise ConfigError for a table that has only a header. The readers of columns assume a row."""
+    require(len(grid.lines) > 0, f"{path} has no rows below its header; it needs at least one")
 
 
 def _check_columns(path: Path, needed: Sequence[str], grid: Grid, unknown: Sequence[str]) -> None:

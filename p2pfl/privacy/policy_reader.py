@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import tomllib
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -15,6 +16,7 @@ from p2pfl.text import decode_text, toml_value
 
 __all__ = ["POLICY", "example_rule", "policy_of", "read_policy"]
 
+log = logging.getLogger("p2pfl.privacy")
 POLICY = Path("policy.toml")
 """The policy of the working folder. It counts unless --policy names another file."""
 
@@ -35,6 +37,9 @@ def read_policy(named: str | Path | None = None) -> dict[str, Any]:
         raise ConfigError(f"the policy {path} cannot be read ({error.strerror}); {fix}") from error
     except (UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise ConfigError(f"the policy {path} is not TOML in UTF-8 ({error}); correct it") from error
+    if not given:  # as after a failed copy; its site would believe itself protected
+        fix = "add some, or delete it and write one with p2pfl init --policy"
+        log.warning("the policy %s has no rules, so it demands only min_rows = %d; %s", path, MIN_ROWS, fix)
     try:
         policy = policy_of(given)
     except ConfigError as error:

@@ -83,3 +83,10 @@ def test_mistakes(text: str, words: str) -> None:
 def test_a_named_file_must_exist() -> None:
     with pytest.raises(ConfigError, match="--policy"):
         host_command(["--peers", "hub:1", "--policy", "mine.toml"])
+
+
+@pytest.mark.parametrize(("text", "is_empty"), [("", True), ("# min_rows = 50\n\n", True), ("min_rows = 50", False)])
+def test_a_policy_without_rules_says_so_once(text: str, is_empty: bool, caplog: pytest.LogCaptureFixture) -> None:
+    POLICY.write_text(text)
+    host_command(["--peers", "hub:1"])
+    assert caplog.text.count("policy.toml has no rules") == is_empty

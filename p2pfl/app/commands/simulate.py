@@ -16,6 +16,7 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.compute_options import ComputeOptions, device_lines, device_usage, make_compute
 from p2pfl.app.course.config import check_config, check_end, check_new_run, load_config, to_mapping
+from p2pfl.app.course.graph_seed import with_graph_seed
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.options import CourseOptions, parse_options, unnamed_data_notes
 from p2pfl.app.course.references import seal_code
@@ -38,6 +39,7 @@ from p2pfl.app.terminal.console import Display, spread_table, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
+from p2pfl.app.terminal.parser import last_value
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line, measured, measured_by_group
@@ -134,6 +136,8 @@ def simulate_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
     with loading():  # the algorithm of the course
         options = parse_options(SimulateOptions, arguments, "p2pfl simulate", _HELP)
+    if last_value("--seed", arguments) and not options.resume:
+        options = replace(options, config=with_graph_seed(options.config))
     where = Path(arguments[0])
     if options.resume and (code := _tell_again(options, where)) is not None:
         return code

@@ -18,6 +18,7 @@ from p2pfl.app.course.identity import short_name
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
 from p2pfl.app.course.permission import code_notes
+from p2pfl.app.simulation.arguments import refuse_script
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
@@ -40,6 +41,7 @@ _HELP = HelpPage("over scheduler trials workers metric course.rounds run verbose
 
 def tune_command(arguments: list[str]) -> int:
     """Run the command. `arguments`: a course file and options. Returns the exit code."""
+    refuse_script(next(iter(arguments), None), "p2pfl tune")
     with loading():  # the algorithm of the course
         options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
     make_reproducible()

@@ -67,6 +67,7 @@ class CourseShape:
     topology_family = Setting("", "topology.family")
     topology_file = Setting("", "topology.file")
     topology_text = Setting("", "topology.text")
+    topology_parameters = Setting[dict[str, Any]]({}, "topology.parameters")
     topology_edges = Setting(2, "topology.parameters.edges")  # of the family hierarchy
     topology_n = Setting(0, "topology.n")  # 0: not known
     source = Setting("", "data.source")

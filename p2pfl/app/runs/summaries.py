@@ -11,9 +11,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import fetched_script
-from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions
+from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions, without_seed
 from p2pfl.app.runs.verdict_lines import HELD_OUT, OWN_MODELS_NOTE, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
 from p2pfl.journal.json_lines import object_of, rows_of
@@ -264,12 +265,17 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
     """The means of finished runs that differ only in their seed, by their names. Runs with one seed count as one."""
     found = {}
     finished = (each for each in results if each.report and "seed" in each.config)
-    for runs in repetitions(finished, lambda run: run.config):
+    for runs in repetitions(finished, lambda run: _without_graph_seed(run.config)):
         seeds = {CourseShape(run.config).seed for run in runs}
         if len(seeds) > 1:
             values = [fmean(run.kept(metric) for run in runs if CourseShape(run.config).seed == seed) for seed in seeds]
             found[tuple(run.name for run in runs)] = SeedMean.of(values)
     return found
+
+
+def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
+    """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
+    return with_settings(config, {"topology.parameters": without_seed(CourseShape(config).topology_parameters)})
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

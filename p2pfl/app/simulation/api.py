@@ -26,8 +26,10 @@ from p2pfl.app.simulation.arguments import (
     changes_of,
     config_from,
     is_module,
+    is_script,
     model_name,
     names_data,
+    refuse_script,
     setup_from,
     sized,
 )
@@ -137,7 +139,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     `baselines` and `parallel`, as on the command line; `arguments` for the script; and `folder`, a new one in which to
     keep the run. Each member of a file is a process. A function and a course run in the caller's process.
     """
-    if callable(course) or (isinstance(course, str | Path) and str(course).lower().endswith(".py")):
+    if is_script(course):
         from p2pfl.app.simulation.scripts.outcome import simulate_script  # noqa: PLC0415 - loads the group's code
 
         of_courses = {"compute": compute, "start": start, "data": data, "model": model, "algorithm": algorithm}
@@ -175,6 +177,7 @@ def sweep(
     With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
     all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
     """
+    refuse_script(course, "p2pfl.sweep")
     for name, given in (("algorithms", algorithms), ("seeds", seeds)):
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
     context, changes = copy_context(), changes_of(data, settings, rounds)

@@ -20,6 +20,7 @@ from p2pfl.app.course.config import (
     with_settings,
     written_tables,
 )
+from p2pfl.app.course.graph_seed import with_graph_seed
 from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.errors import require
 from p2pfl.learn.import_path import name_object
@@ -35,8 +36,10 @@ __all__ = [
     "changes_of",
     "config_from",
     "is_module",
+    "is_script",
     "model_name",
     "names_data",
+    "refuse_script",
     "rounds_for",
     "setup_from",
     "sized",
@@ -51,6 +54,20 @@ class _Settings(Protocol):
 Course = Setup | Config[Any] | Mapping[str, Any] | Path | str | None
 AlgorithmChoice = str | Algorithm | _Settings | tuple[Algorithm, _Settings]
 ModelChoice = str | Callable[..., Any] | None
+
+
+def is_script(course: object) -> bool:
+    """Whether the argument for a course is a script: a Python file or a function."""
+    return callable(course) or (isinstance(course, str | Path) and str(course).lower().endswith(".py"))
+
+
+def refuse_script(course: object, program: str) -> None:
+    """Raise ConfigError if a program for courses is given a script."""
+    require(
+        not is_script(course),
+        f"{program} takes a course, not a script; simulate the script once for each trial, or name your own model in a "
+        "course, which for hundreds of clients is far cheaper than a script's processes (docs/how-to/models.md)",
+    )
 
 
 def changes_of(data: Any, settings: Mapping[str, Any] | None, rounds: int | None) -> dict[str, Any]:
@@ -87,7 +104,8 @@ def config_from(
         kept = {key: value for key, value in tables.get("model", {}).items() if key not in of_another}
         tables["model"] = kept | {"name": model_name(model)}
     plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
-    return from_mapping(with_settings(tables, plain))
+    config = from_mapping(with_settings(tables, plain))
+    return with_graph_seed(config) if "seed" in settings else config
 
 
 def sized(config: Config[Any], course: Course, settings: Mapping[str, Any], data: Any) -> Config[Any]:

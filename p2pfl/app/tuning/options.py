@@ -11,6 +11,7 @@ from itertools import product
 from typing import Any
 
 from p2pfl.app.course.config import Config, every_setting, from_mapping, with_settings, with_topology
+from p2pfl.app.course.graph_seed import with_graph_seed
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
 from p2pfl.learn.import_path import load_callable
@@ -121,4 +122,4 @@ class Variants:
         config = from_mapping(with_settings(base, changes))
         if config.topology.file != base["topology"]["file"]:
             config = replace(config, topology=replace(config.topology, text=""))
-        return with_topology(config)
+        return with_topology(with_graph_seed(config) if "seed" in changes else config)

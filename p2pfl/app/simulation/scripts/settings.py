@@ -10,7 +10,8 @@ from statistics import median
 from typing import Any
 
 from p2pfl.app.course.building.script_tables import chosen_tables, sites_of, with_sites
-from p2pfl.app.course.config import with_profile, with_settings
+from p2pfl.app.course.config import from_mapping, with_profile, with_settings
+from p2pfl.app.course.graph_seed import with_graph_seed
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.course.typed_tables import field_types, readable_tables
 from p2pfl.capacity import available_cpus
@@ -37,7 +38,8 @@ class ScriptSettings(TopologyChoice):
     nodes: int = 4
     """The number of members; the script reads it as group.size."""
     seed: int = 0
-    """Decides the masks, the links, the speeds, the outages, and the default random generators of each member."""
+    """Decides cohorts, random graphs, compression, links, speeds, outages, and each member's default random
+    generators. It replaces the seed of a course file."""
     train_seconds: float = 0.0
     """The virtual time of one training on the median device; 0: its weight / devices.examples_per_second."""
     baselines: bool = False
@@ -71,15 +73,22 @@ class ScriptSettings(TopologyChoice):
             raise ConfigError("\n".join(mistakes.values()))
         found = cls(**tables, course=None if file is None else Path(file), course_settings=of_course)
         if file is not None or of_course:
-            found = found._with_course(has_nodes="nodes" in given)
+            found = found._with_course(has_nodes="nodes" in given, has_seed="seed" in given)
         is_used = bool(found.coordinators) or "coordinator_mbps" not in given.get("network", {})
         require(is_used, "network.coordinator_mbps is for courses with a server; leave it out")
         return found
 
-    def _with_course(self, *, has_nodes: bool) -> ScriptSettings:
+    def _with_course(self, *, has_nodes: bool, has_seed: bool) -> ScriptSettings:
         """The settings with the whole course in `course_settings`, so that no member reads a file."""
-        tables = with_sites(chosen_tables(self.course, self.course_settings), self.nodes, is_default=not has_nodes)
-        return replace(self, course=None, course_settings=tables, nodes=len(sites_of(tables)))
+        tables = chosen_tables(self.course, self.course_settings)
+        if has_seed:
+            tables["seed"] = self.seed
+        graph = {name: tables[name] for name in ("seed", "course", "topology") if name in tables}
+        config = from_mapping(graph, check=False)
+        if has_seed:
+            tables = with_settings(tables, {"topology.parameters": with_graph_seed(config).topology.parameters})
+        tables = with_sites(tables, self.nodes, is_default=not has_nodes)
+        return replace(self, course=None, course_settings=tables, nodes=len(sites_of(tables)), seed=config.seed)
 
     @property
     def coordinators(self) -> list[int]:

@@ -35,7 +35,7 @@ class OwnCompute:
     seat: int
     spec: TrainSpec  # of this seat, for evaluations
     shard: Shard | None  # stands for all examples of the site
-    corrects: bool = False  # whether the proximal term of a job is the algorithm's, and so must be applied
+    corrects: bool = False  # whether the algorithm is known to add a term to each gradient
     secret: bytes = b""  # mixed into the seeds of evaluations
     trained: Callable[[int, ArrayResult], None] = lambda round, result: None
     """Gets each training's round, from 0, and its result. If it raises an error, the training has failed."""
@@ -68,7 +68,7 @@ class OwnCompute:
         if job.private is not None:
             raise ComputeError("privacy.unit is 'example', but your own code trains without clipping and noise")
         correction = self._correction(job)
-        spec = replace(job.spec, proximal=0.0, follow=0.0) if self.corrects else job.spec
+        spec = replace(job.spec, proximal=0.0, follow=0.0) if self._pulls(job) else job.spec
         found = await self.functions.train(
             ArrayJob(job.params.numpy(), spec, job.seed, job.round, self.seat, correction)
         )
@@ -79,13 +79,18 @@ class OwnCompute:
         steps = Work.of(found.num_examples, spec).steps if found.steps is None else found.steps
         return FitResult(params, found.weight, math.nan if found.loss is None else found.loss, steps)
 
+    def _pulls(self, job: FitJob) -> bool:
+        """Whether p2pfl adds the job's proximal term. The site's code applies the settings of [train] itself."""
+        is_the_algorithms = job.spec.proximal != self.spec.proximal
+        return self.corrects or (is_the_algorithms and self.functions.corrects)
+
     def _correction(self, job: FitJob) -> Correction | None:
-        if job.drift is None and not (self.corrects or job.by_step_length):
+        if job.drift is None and not (self._pulls(job) or job.by_step_length):
             return None
         if not self.functions.corrects:
             raise ComputeError("the algorithm corrects every gradient, which needs a torch module in p2pfl.join")
         drift = {} if job.drift is None else self.functions.layout.views(job.drift.numpy())
-        proximal = job.spec.proximal if self.corrects else 0.0
+        proximal = job.spec.proximal if self._pulls(job) else 0.0
         return Correction(drift, proximal, job.lr if job.by_step_length else None, job.spec.momentum)
 
     async def _evaluate(self, job: EvaluateJob) -> Evaluation:

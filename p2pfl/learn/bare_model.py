@@ -17,6 +17,7 @@ from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.task import Task
 from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
 from p2pfl.modules.meanings import meanings_of
+from p2pfl.modules.paths import normalisation_layers
 from p2pfl.modules.shards import whole_of
 
 __all__ = ["BareModel", "first_of", "frozen_digest"]
@@ -31,6 +32,7 @@ class BareModel(Model):
     frozen: str = field(default="", kw_only=True)  # see FirstModel
     state: tuple[StateEntry, ...] = field(default=(), kw_only=True)  # the same
     meanings: dict[str, str] = field(default_factory=dict, kw_only=True)  # the same
+    normalising: tuple[str, ...] = field(default=(), kw_only=True)  # the same
 
     def __post_init__(self) -> None:
         return None  # there are no layers to look at
@@ -42,7 +44,7 @@ class BareModel(Model):
         task = Task(_cannot_run)
         return cls(
             nn.Module(), layout, task, initial, False, [], [],
-            wire=wire, frozen=first.frozen, state=first.state, meanings=first.meanings,
+            wire=wire, frozen=first.frozen, state=first.state, meanings=first.meanings, normalising=first.normalising,
         )  # fmt: skip
 
     def frozen_digest(self) -> str:
@@ -50,6 +52,9 @@ class BareModel(Model):
 
     def meaning_digests(self) -> dict[str, str]:
         return self.meanings
+
+    def normalisation_layers(self) -> tuple[str, ...]:
+        return self.normalising
 
     def state_entries(self) -> tuple[StateEntry, ...]:
         return self.state
@@ -72,8 +77,9 @@ def first_of(module: nn.Module, whole: Callable[[str, Tensor], Tensor] = whole_o
     for name, view, tensor in zip(names, layout.views(flat), layout.tensors(module), strict=True):
         view.copy_(whole(name, tensor))
     frozen = frozen_digest(tensors_of(module), whole)
+    state = entries_of(module, names)
     return FirstModel(
-        layout.schema, layout.trainable, frozen, flat.numpy(), entries_of(module, names), meanings_of(module)
+        layout.schema, layout.trainable, frozen, flat.numpy(), state, meanings_of(module), normalisation_layers(module)
     )
 
 

@@ -24,6 +24,7 @@ class FirstModel:
     params: Floats
     state: tuple[StateEntry, ...] = ()  # for Flower clients; see `entries_of`
     meanings: dict[str, str] = field(default_factory=dict)  # see `meanings_of`
+    normalising: tuple[str, ...] = ()  # see `normalisation_layers`
 
 
 def check_layout(layout: Laid, trainable: int) -> None:

@@ -47,6 +47,7 @@ from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from p2pfl.learn.tensor_kinds import Constants, ModelTensor, carry_kinds, tensors_of, watched
 from p2pfl.modules.internals import internal
 from p2pfl.modules.meanings import meanings_of
+from p2pfl.modules.paths import normalisation_layers
 from p2pfl.modules.pytrees import tree_map_only
 
 __all__ = ["LOSSES", "Loss", "Model", "build_model", "build_module", "check_names", "task_of", "trial_batches"]
@@ -158,6 +159,10 @@ class Model:
     def meaning_digests(self) -> dict[str, str]:
         """See `meanings_of`."""
         return meanings_of(self.module)
+
+    def normalisation_layers(self) -> tuple[str, ...]:
+        """The names of the module's normalisation layers."""
+        return normalisation_layers(self.module)
 
     def state_entries(self) -> tuple[StateEntry, ...]:
         """The entries of the module's `state_dict`."""

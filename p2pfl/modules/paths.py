@@ -9,12 +9,19 @@ from torch import nn
 
 from p2pfl.modules.names import bare, plain_name
 
-__all__ = ["CHECKPOINTED", "layer_named", "plain_keys", "plain_layers", "tensor_paths", "without_levels"]
+__all__ = [
+    "CHECKPOINTED", "layer_named", "normalisation_layers", "plain_keys", "plain_layers", "tensor_paths",
+    "without_levels",
+]  # fmt: skip
 
 CHECKPOINTED = "_checkpoint_wrapped_module"
 """The level that activation checkpointing puts into a path."""
 
 _LEVELS = ("_orig_mod", CHECKPOINTED, "module", "_module")
+_NORMALISATION = (
+    nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm, nn.GroupNorm, nn.LayerNorm,
+    nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d,
+)  # fmt: skip
 
 
 def tensor_paths(module: nn.Module) -> dict[str, str]:
@@ -30,6 +37,11 @@ def plain_layers(module: nn.Module) -> dict[str, nn.Module]:
     """The result of `named_modules` for the bare module. No wrapper is in it."""
     layers = ((path, layer) for path, layer in module.named_modules() if bare(layer) is layer)
     return {_layer_name(module, path): layer for path, layer in layers}
+
+
+def normalisation_layers(module: nn.Module) -> tuple[str, ...]:
+    """The plain names of a module's normalisation layers, sorted."""
+    return tuple(sorted(name for name, layer in plain_layers(module).items() if isinstance(layer, _NORMALISATION)))
 
 
 def _layer_name(module: nn.Module, path: str) -> str:

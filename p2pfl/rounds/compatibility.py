@@ -222,9 +222,10 @@ def check_seat(context: SeatContext, algorithm: Algorithm | None, traits: Traits
         "course": context.settings,
         "compress": context.compress,
         "privacy": context.privacy,
-        "train": context.learner.train,
         CHECKPOINTS: context.stop is not None,
     }
+    if not context.learner.is_script:
+        tables["train"] = context.learner.train
     _refuse(conflicts(algorithm, tables, traits))
 
 

@@ -7,7 +7,7 @@ import logging
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Self, TypeVar
 
 from torch import Tensor
 
@@ -23,6 +23,7 @@ from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.tasks.task import Task
+from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
@@ -98,6 +99,20 @@ class Learner:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "parts", Payload(self.model))
+
+    @property
+    def is_script(self) -> bool:
+        """Whether a script with a `Group` trains, which never sees `train`; see script_learner.py."""
+        return False
+
+    @property
+    def has_optimizer_state(self) -> bool:
+        """Whether `fit` has an optimizer with a state that `memory` can carry to the next round."""
+        return not self.is_script and is_mindful(self.train)
+
+    def allowing(self, trainings: int) -> Self:
+        """The learner for a hook of an algorithm in which a script's loop can make only so many trainings."""
+        return self
 
     @property
     def training_shard(self) -> Shard:

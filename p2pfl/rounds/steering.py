@@ -7,13 +7,13 @@ import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, NamedTuple
 
-from p2pfl.errors import PolicyError
+from p2pfl.errors import P2pflError
 from p2pfl.node.node import Node
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["STEERED_END", "MadeMean", "Steering", "note_mean", "run_steered", "steering_of"]
+__all__ = ["STEERED_END", "MadeMean", "Steering", "WatchedSteps", "note_mean", "run_steered", "steering_of"]
 
 STEERED_END = "a script has ended its loop"
 
@@ -31,6 +31,24 @@ class MadeMean(NamedTuple):
     """The new model."""
 
 
+class WatchedSteps(NamedTuple):
+    """The steps of the script's last training, as far as hooks on its optimizer have seen them."""
+
+    steps: int = 0
+    rate: float = 0.0
+    """Their mean learning rate."""
+    why_no_rate: str = "which is known only at a site, after its training; send it in the update from there"
+    """Continues a sentence about the rate. Empty if `rate` holds."""
+
+    def then(self, later: WatchedSteps) -> WatchedSteps:
+        """These steps and the later ones, as one training."""
+        if not self.steps:
+            return later
+        steps = self.steps + later.steps
+        way = self.steps * self.rate + later.steps * later.rate
+        return WatchedSteps(steps, way / steps, self.why_no_rate or later.why_no_rate)
+
+
 async def _begin_at_once(round: int) -> None:
     """The default of `Steering.before_round`."""
 
@@ -45,8 +63,13 @@ class Steering:
         """Awaited at the start of each round. `end_after` cancels it."""
         self.on_lost: Callable[[int], None] = lambda round: None
         """Called before a client trains a round again because the sum of that round was lost."""
-        self.on_refusal: Callable[[PolicyError], None] = lambda error: None
-        """Called if the site's policy keeps an update out of a sum. The script then gets that error, as among peers."""
+        self.on_refusal: Callable[[P2pflError], None] = lambda error: None
+        """Ends the script with this error: the site's policy keeps an update out of a sum, or the algorithm asks for
+        what a script cannot do.
+        """
+        self.why_no_hooks = ""
+        """Continues a sentence about the optimizer's steps. Empty if p2pfl can hook into them."""
+        self.watched = WatchedSteps()
         self.scales_changes = False
         """Whether the sites of gossip scale their changes by their weights; see `ScriptCourse.scales_changes`."""
         self.patience = 0.0

@@ -51,10 +51,11 @@ class Rolling(Adapt):
 
 def _steps(context: SeatContext) -> Rolling:
     train, momentum = context.learner.train, context.settings.momentum
-    require(
-        train.momentum in (0, momentum),
-        f"train.momentum is {train.momentum}, and course.momentum {momentum}; leave the first out",
-    )
+    if not context.learner.is_script:  # the momentum of a script's optimizer is checked at its first step
+        require(
+            train.momentum in (0, momentum),
+            f"train.momentum is {train.momentum}, and course.momentum {momentum}; leave the first out",
+        )
     return Rolling(context.learner.parts, momentum)
 
 

@@ -35,7 +35,6 @@ from p2pfl.bounds import bounded
 from p2pfl.errors import require
 from p2pfl.learn.compression.fractions import DILOCO_FRACTIONS
 from p2pfl.learn.compression.settings import CompressSpec
-from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.rounds.algorithm import Algorithm, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.compatibility_table import WITHOUT_GOAL
@@ -97,7 +96,7 @@ class Outer(Adapt):
         super().__init__(learner.parts)
         self._settings = settings
         self._trainable = learner.model.layout.trainable_numel
-        self._carries = settings.carry and is_mindful(learner.train)
+        self._carries = settings.carry and learner.has_optimizer_state
         self.restart()
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:

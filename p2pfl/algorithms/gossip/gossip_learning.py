@@ -188,7 +188,9 @@ class Forwarder(AsyncGossip):
         training = self._learner.fit(self.params, round, use=self._training.use(f"fit {number}"))
         fitted = await self._training.attempt(node, round, training)
         if fitted is not None:
-            self.params, self.age = fitted.params, min(self.age + fitted.steps, _MAX_STEPS)
+            self.params = fitted.params
+            steps = 1 if self._learner.is_script else fitted.steps  # a script tells no steps, so its trainings count
+            self.age = min(self.age + steps, _MAX_STEPS)
         return fitted
 
     async def _send(self, node: Node, many: int, draw: Random) -> int:

@@ -10,8 +10,8 @@ whatever the examples are.
 
 Because models count late, training is slower than with a server by the factor 1 + the mean delay: 1.7 on a star of 9, 3
 on a chain of 9, and 21 on a chain of 64. On the default tree, `shallow-tree`, it is at most 4, as two nodes are at most
-4 hops apart. Its nodes multiply `train.lr` by this factor if the course leaves it out. With another tree or your own
-learning rate, the rate is used unchanged, as in the paper: choose a larger one than for D-PSGD.
+4 hops apart. Its nodes multiply `train.lr` by this factor if the course leaves it out. With another tree, your own
+learning rate or a script, the rate is unchanged, as in the paper: choose a larger one than for D-PSGD.
 
 Deviation: the paper always divides by n, and uses the first model for missing ones. Here, as in its code for links that
 lose messages, the sum is divided by the number of models in it. A model that does not arrive in a round is left out of
@@ -70,6 +70,8 @@ class Relayed(Adapt):
         self._heard: dict[int, Tensor] = {}  # by seat: the vectors received in the last round
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
+        if self._factor == 1:
+            return await learner.fit(params, round)
         return await learner.fit(params, round, train=replace(learner.train, lr=self._factor * learner.train.lr))
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
@@ -113,8 +115,8 @@ class Relayed(Adapt):
 def _steps(context: SeatContext) -> Relayed:
     require_fixed(context, "choose one tree")
     tree = context.topology.union
-    corrects = tree.family == _FAMILY and context.learner.train.lr == TrainSpec().lr
-    factor = slowness(tree) if corrects else 1.0
+    has_own_rate = context.learner.is_script or context.learner.train.lr != TrainSpec().lr
+    factor = 1.0 if has_own_rate or tree.family != _FAMILY else slowness(tree)
     return Relayed(Payload(context.learner.model, count=1), tree.n, tree.neighbors(context.seat), factor)
 
 

@@ -23,12 +23,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from torch import nn
-
 from p2pfl.bounds import bounded
 from p2pfl.learn.model import Model
 from p2pfl.learn.subset import layers_of
-from p2pfl.modules.paths import plain_layers
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.gossip.partial import private_of
@@ -37,11 +34,6 @@ from p2pfl.rounds.server.strategy import Strategy
 from p2pfl.rounds.server.wrappers.partial import PartialSettings, shared
 
 __all__ = ["FEDBN", "FEDPER", "LGFEDAVG", "FedBnSettings", "FedPerSettings", "LgFedAvgSettings"]
-
-_NORMALISATION = (
-    nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm, nn.GroupNorm, nn.LayerNorm,
-    nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d,
-)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +67,7 @@ def last_layers(model: Model, count: int) -> frozenset[str]:
 
 
 def _normalising(model: Model, settings: FedBnSettings) -> frozenset[str]:
-    layers = [name for name, module in plain_layers(model.module).items() if isinstance(module, _NORMALISATION)]
+    layers = model.normalisation_layers()
     names = [entry.name for entry in model.layout.entries if entry.name.rpartition(".")[0] in layers]
     return private_of(model, settings.name, settings.private, names)
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pfl.algorithms.server.fedopt import PARTIAL, FedAvgMSettings, descending
-from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.rounds.algorithm import Traits
 from p2pfl.rounds.assembly.assemble import server_algorithm
 from p2pfl.rounds.learner import Learner
@@ -54,7 +53,7 @@ class DilocoSettings(FedAvgMSettings):
 
 
 def _rule(learner: Learner, settings: DilocoSettings) -> Strategy:
-    inner = PersistentOptimizerTraining if settings.carry and is_mindful(learner.train) else Training
+    inner = PersistentOptimizerTraining if settings.carry and learner.has_optimizer_state else Training
     return descending(learner, settings, inner)
 
 

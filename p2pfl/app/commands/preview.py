@@ -16,6 +16,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
 from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
+from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms
@@ -234,7 +235,10 @@ def _checked_file(options: CheckOptions) -> Config[Any]:
         from p2pfl.app.course.building.script_tables import chosen_tables, with_sites  # noqa: PLC0415 - loads the node
         from p2pfl.app.topologies.course import ScriptCourse  # noqa: PLC0415 - loads torch
 
-        return ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()
+        config = ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()
+        refusal = why_not_script(config)
+        require(not refusal, refusal)
+        return config
     config = load_config(options.course, code=options.code)
     refuse_code_from_elsewhere(file, config, options.code)
     if config.partition.scheme != "own":  # "own": the files are on other hosts

@@ -59,6 +59,8 @@ class AlgorithmEntry(NamedTuple):
     """Raise it when its messages or results change. Standing sites refuse a job for another revision."""
     is_personal: bool = False  # in gossip: whether each node's model is made for its own examples
     only_averages: bool = False  # whether a round is known to give just the weighted mean of the trained models
+    trains_twice: bool = False  # whether each round also trains a second model, which is never sent
+    finds_layers: bool = False  # whether it keeps the module's normalisation layers at each site
 
     @property
     def path(self) -> str:
@@ -119,10 +121,10 @@ CATALOGUE: Mapping[str, AlgorithmEntry] = {
         sends="embeddings",
         no_own_code="it adds a term to the loss, and needs the projections of single examples",
     ),
-    "fedbn": _personal("fedper", no_own_code="it looks for normalisation layers in the module (fedper can name them)"),
+    "fedbn": _personal("fedper", finds_layers=True),
     "fedper": _personal("fedper"),
     "lgfedavg": _personal("fedper"),
-    "ditto": _personal("ditto", audited=True, corrects=True),
+    "ditto": _personal("ditto", audited=True, corrects=True, trains_twice=True),
     "fedrep": _personal("fedrep", no_own_code=_FREEZES),
     "fedbabu": _personal("fedbabu", no_own_code=_FREEZES),
     "perfedavg": _personal("perfedavg", no_own_code=_BATCHES),

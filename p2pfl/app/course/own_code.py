@@ -5,8 +5,13 @@ from __future__ import annotations
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.common_settings import value_at
+from p2pfl.rounds.server.client_sampling import RANKING_BY_LOSS
 
-__all__ = ["refuse_own_code", "why_not_own_code"]
+__all__ = ["refuse_own_code", "why_not_own_code", "why_not_script"]
+
+_OWN_MODEL = "or let p2pfl train, in a course that names your model (docs/how-to/models.md)"
+_SECOND_MODEL = "trains a second model, which would share the script's optimizer and its curve with the first"
 
 
 def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
@@ -19,7 +24,33 @@ def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
         return "it corrects every gradient, which needs a torch module in p2pfl.join or in a callback"
     if not hooks and entry.counts_steps:
         return "it counts the optimizer's steps, which needs a torch module in p2pfl.join or in a callback"
+    if not hooks and entry.finds_layers:
+        return "it looks for normalisation layers, which needs a torch module (fedper can name them)"
     return entry.no_own_code
+
+
+def why_not_script(tables: object) -> str:
+    """The sentence that refuses a new run of a script with a `Group`; empty if nothing is known to stand in its way.
+
+    This spares the user the start of a run. A `ScriptLearner` refuses the same, and more, when the algorithm asks.
+    """
+    shape = CourseShape(tables)
+    settings = shape.settings
+    if shape.entry.trains_twice:
+        cure = f"keep some layers at each site with fedper or local=, {_OWN_MODEL}"
+        return f"course.name is {shape.algorithm!r}, which {_SECOND_MODEL}; {cure}"
+    if entry_of(settings.personal).trains_twice:
+        cure = f"keep some layers at each site with course.private or local=, {_OWN_MODEL}"
+        return f"course.personal is {settings.personal!r}, which {_SECOND_MODEL}; {cure}"
+    if settings.finetune_epochs:
+        return f"course.finetune_epochs {_SECOND_MODEL}; leave it out, and fine-tune in the script after its loop"
+    if value_at(tables, "course", "stragglers"):
+        cure = "leave it out, and let the script draw its epochs in each round"
+        return f"course.stragglers shortens train.epochs, which a script never sees; {cure}"
+    if (sampler := value_at(tables, "course", "sampler")) in RANKING_BY_LOSS:
+        cure = f"use another sampler, {_OWN_MODEL}"
+        return f"course.sampler is {sampler!r}, which ranks sites by a loss that a script does not tell; {cure}"
+    return ""
 
 
 def refuse_own_code(tables: object, *, hooks: bool) -> None:

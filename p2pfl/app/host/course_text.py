@@ -128,8 +128,15 @@ def _sends_start(setup: Setup) -> bool:
 def first_model(setup: Setup) -> FirstModel:
     """The model with which a course begins. It takes long for a large model."""
     model, layout = setup.model, setup.model.layout
-    frozen, meanings = model.frozen_digest(), model.meaning_digests()
-    return FirstModel(layout.schema, layout.trainable, frozen, model.initial.numpy(), model.state_entries(), meanings)
+    return FirstModel(
+        layout.schema,
+        layout.trainable,
+        model.frozen_digest(),
+        model.initial.numpy(),
+        model.state_entries(),
+        model.meaning_digests(),
+        model.normalisation_layers(),
+    )
 
 
 def withheld_start(setup: Setup) -> str:

@@ -16,9 +16,11 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.model_notes import hash_entries, scaling_entries
 from p2pfl.app.course.building.notes import data_notes
 from p2pfl.app.course.building.party_tables import begun_with
+from p2pfl.app.course.building.setup import roles_of
 from p2pfl.app.course.building.site_sizes import weights_advice
 from p2pfl.app.course.compute_options import device_lines, device_usage
 from p2pfl.app.course.config import Config
+from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.app.host.grown_model import follow_growth
@@ -45,6 +47,7 @@ from p2pfl.compute.job import Compute, Job
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
 from p2pfl.data.specs import OwnExport
+from p2pfl.errors import require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
 from p2pfl.learn.training.progress import Checkpoints
@@ -54,6 +57,7 @@ from p2pfl.rounds.algorithm import HoldsModel, HoldsResult, Resumes
 from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
+from p2pfl.rounds.script_learner import ScriptLearner
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.steering import steering_of
 
@@ -173,7 +177,12 @@ class ModelRun(SeatRun):
             compute = SecretSeeds(compute, secret)
         if config.shape.settings.is_elected:
             return self._measuring_roles(compute)
-        return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
+        steering = steering_of(self.node)
+        # A script's course that is refused today was begun by an earlier release. It ends as it has begun.
+        if steering is None or why_not_script(config):
+            return setup.roles(seat, compute, journal=kept.journal, floors=self.floors)
+        context = setup.context(seat, compute, journal=kept.journal, floors=self.floors)
+        return roles_of(setup.algorithm, replace(context, learner=ScriptLearner.of(context.learner, steering)))
 
     def _measuring_roles(self, compute: Compute) -> tuple[object, ...]:
         """The roles of a peer that measures the common model on its own data."""
@@ -251,6 +260,8 @@ class ModelRun(SeatRun):
             assert isinstance(model, BareModel), "own code has the module"
             with_model = replace(course, layout=model.layout.schema, frozen=model.frozen, meanings=model.meanings)
             await asyncio.to_thread(self.code.check, with_model)
+            if self.setup.config.shape.entry.finds_layers:
+                await asyncio.to_thread(_check_layers, self.code, model)
             self.code.entered(replace(course, state=model.state), self.kept, holders_of(self.setup.config))
 
     def _checkpoint_seconds(self, agreed: Config[Any], seat: int) -> float:
@@ -319,6 +330,15 @@ def keep_inputs(folder: RunFolder, setup: Setup, seat: int, own: OwnExport | Non
     """Write data.json. A vertical party keeps its first one, because its model is bound to those means and rows."""
     if not setup.parts or begun_with(folder.path, seat)[0] is None:
         folder.inputs(inputs_of(setup, own))
+
+
+def _check_layers(code: OwnCode, model: BareModel) -> None:
+    """These layers stay at the site, so another node must not choose them. Raises ConfigError."""
+    own = () if code.first is None else code.first().normalising
+    require(
+        own == model.normalising,
+        "the course's model has other normalisation layers than this site's; build both the same way",
+    )
 
 
 def _bare_notes(setup: Setup, code: OwnCode | None) -> list[str]:

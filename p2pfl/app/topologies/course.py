@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.building.bare import prepare_bare
-from p2pfl.app.course.building.script_tables import USED_TABLES, Tables, graph_config, sites_of
+from p2pfl.app.course.building.script_tables import REPLACED_SETTINGS, USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
@@ -132,6 +132,7 @@ class ScriptCourse:
         return [
             *(f"[{name}]" for name in given if name not in (*USED_TABLES, "model")),
             *(f"model.{name}" for name in sorted(model - {"wire"})),
+            *(f"course.{name}" for name in REPLACED_SETTINGS if name in given["course"]),
         ]
 
     def rounds_for(self, count: int) -> int:

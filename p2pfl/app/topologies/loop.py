@@ -15,6 +15,7 @@ from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.topologies.mean_watch import MeanWatch
 from p2pfl.app.topologies.means import MeanRecord
 from p2pfl.app.topologies.messages import LoopExit, ScriptPlace, ScriptStage
+from p2pfl.app.topologies.optimizer_hooks import OptimizerHooks
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, Trainings
 from p2pfl.app.topologies.vector import CourseVector
@@ -35,7 +36,7 @@ from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
 from p2pfl.journal.journal import Journal
-from p2pfl.learn.training.corrected import MeasuredSteps
+from p2pfl.modules.paths import normalisation_layers
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.steering import MadeMean
@@ -69,8 +70,9 @@ class CourseLoop:
         self.node = program.seat.node
         self.noise = program.noise
         self.form: FlatTree[Any]
-        self.common: SiteModel  # once it is open, like the next six
+        self.common: SiteModel  # once it is open, like the next seven
         self._model: SharedModel
+        self._hooks: OptimizerHooks
         self._vector: CourseVector
         self._trainings: Trainings
         self._checks: TrainingChecks
@@ -85,7 +87,6 @@ class CourseLoop:
         self._has_only_masks = self._course.is_masked and self._course.shape.noise.plain
         self._round = -1  # the script's present one
         self._training: AskedTraining | None = None  # of that round; None if a restart only repeats it
-        self._steps: MeasuredSteps | None = None
         self._record = MeanRecord()  # of the script's last round
         self._lost_round: int | None = None  # until it is trained again
         self._trained: SiteModel | None = None  # this site's weights in that mean
@@ -116,6 +117,7 @@ class CourseLoop:
     async def opening(self, model: SharedModel) -> AsyncIterator[None]:
         refuse_own_code(self._course.config(), hooks=model.module is not None)
         self._model = model
+        self._hooks = OptimizerHooks(model, self._course, self._seat.steering)
         with self._program.turn():
             yield
 
@@ -136,7 +138,7 @@ class CourseLoop:
             score=None,
             check=self._vector.check,
             entered=lambda *_: None,
-            first=partial(self._vector.first, self.common.content),
+            first=partial(self._vector.first, self.common.content, self._normalisation_layers()),
             hooks=self._model.module is not None,
         )
         self._seat.steering.on_lost = self._note_lost
@@ -148,6 +150,10 @@ class CourseLoop:
                 "this course cannot weight its sites, so it ignores the weight in round.average. To accept that, set "
                 "course.weights to 'equal'"
             )
+
+    def _normalisation_layers(self) -> tuple[str, ...]:
+        """Only an algorithm that keeps them at the sites needs their names."""
+        return normalisation_layers(self._model.module) if self._course.shape.entry.finds_layers else ()
 
     async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
         layout = self.form.layout
@@ -284,14 +290,9 @@ class CourseLoop:
     def note_training(self, *, is_first: bool) -> None:
         if is_first:  # the wait for the others is no part of this script's pace
             self._report.timer.begin_work()
-        self._unhook()
-        if self._training is not None and self._training.correction is not None:
-            self._steps = MeasuredSteps(self._model.tree, *self._training.correction)
-
-    def _unhook(self) -> None:
-        if self._steps is not None:
-            self._steps.remove()
-        self._steps = None
+        self._hooks.remove()
+        if self._training is not None:
+            self._hooks.begin(self._training, continues=self.common is self._trained)
 
     # -- the mean ----------------------------------------------------------------------------------------------------
 
@@ -349,8 +350,7 @@ class CourseLoop:
         form, addend = await copy_tree(read, weight)
         require_same_layout(form.layout, self.form.layout)
         start = self._start.content
-        steps = self._steps.plain_steps() if self._steps is not None and weight else 0
-        self._unhook()
+        steps = self._hooks.end(is_counted=bool(weight))
         if weight:
             await offload(form.layout.numel, self._vector.check_update, addend.content)
             await self._checks.check_update(addend.content, start, self._round, relies_on_masks=self._has_only_masks)
@@ -363,6 +363,7 @@ class CourseLoop:
         if self._settings.local:
             await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), start.data)
         if weight and sent.mean_weight:
+            asked.check_scale(weight / sent.mean_weight)
             write = partial(self._vector.write, is_masked=self._course.is_masked)
             await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
             sent = sent._replace(sample=await self._checks.sample(addend, start))
@@ -415,7 +416,7 @@ class CourseLoop:
         self._seat.meeting.end_after(max(rounds or 0, self.common.rounds))
 
     def close(self, *, was_entered: bool) -> None:
-        self._unhook()
+        self._hooks.remove()
         if not was_entered:
             return
         self._end_round()

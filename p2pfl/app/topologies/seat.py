@@ -12,6 +12,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from p2pfl.app.course.config import idle_notes
+from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import concluded
@@ -91,6 +93,8 @@ class ScriptSeat:
         self.process = process
         self.node = process.node
         self.home = RunHome(options.runs)
+        if not self.home.facts.run and (refusal := why_not_script(course.config())):
+            raise ConfigError(refusal)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
         self.results = ScriptResults(self.home, course.sites)
         self.means = MeanBook(self.meeting, self.results)
@@ -127,6 +131,8 @@ class ScriptSeat:
                 self.policy.warn(
                     f"{joined(unused)} is not used, because the script has the model, data and training; leave that out"
                 )
+            for note in idle_notes(self.course.config()):
+                self.policy.warn(note)
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()

@@ -10,8 +10,9 @@ from typing import NamedTuple
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.vector import CourseVector
 from p2pfl.compute.array_functions import Correction
-from p2pfl.errors import LinkClosed
+from p2pfl.errors import LinkClosed, require
 from p2pfl.learn.arrays import Floats
+from p2pfl.learn.specs import TrainSpec
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
 from p2pfl.sums.vectors import Vector
@@ -33,8 +34,19 @@ class AskedTraining(NamedTuple):
     weights: dict[str, Floats]
     """The course reads the update from these arrays."""
     correction: Correction | None
+    momentum: float
+    """The one that the algorithm gives to SGD; 0 if it leaves that to the script."""
     answer: asyncio.Future[tuple[float, float]]
     """The weight and the steps. It is cancelled if the course goes on without them."""
+
+    def check_scale(self, scale: float) -> None:
+        """Raise ConfigError if the site may not scale its change so; see `ScriptCourse.scales_changes`."""
+        is_corrected = self.correction is not None and bool(self.correction.drift or self.correction.proximal)
+        require(
+            scale == 1 or not is_corrected,
+            "the algorithm of course.name corrects the gradients, and would misread changes that the sites scale by "
+            "their weights; set course.weights to 'equal'",
+        )
 
 
 class Trainings:
@@ -56,12 +68,12 @@ class Trainings:
         return SiteModel(await offload(self._vector.layout.numel, self._vector.content, weights), rounds)
 
     async def fit(
-        self, weights: dict[str, Floats], round: int, correction: Correction | None = None
+        self, weights: dict[str, Floats], spec: TrainSpec, round: int, correction: Correction | None = None
     ) -> tuple[dict[str, Floats], float, dict[str, float], float]:
         """The course's training function. A training that no script makes has the weight 0."""
         node = self._seat.node
         start = await self.site_model(weights, round)
-        asked = AskedTraining(start, weights, correction, asyncio.get_running_loop().create_future())
+        asked = AskedTraining(start, weights, correction, spec.momentum, asyncio.get_running_loop().create_future())
         self._asked.append(asked)
         node.notify_change()
         try:

@@ -52,11 +52,11 @@ class CourseVector:
                     return False
         return True
 
-    def first(self, content: Vector) -> FirstModel:
+    def first(self, content: Vector, normalising: tuple[str, ...]) -> FirstModel:
         params = np.empty(self.layout.numel, np.float32)
         self.layout.write(params, {leaf.name: values for leaf, values in self._sent(content)})
-        terms = self._terms
-        return FirstModel(self.layout.entries, len(self._trained), terms.frozen, params, meanings=terms.meanings or {})
+        meanings = self._terms.meanings or {}
+        return FirstModel(self.layout.entries, len(self._trained), self._terms.frozen, params, (), meanings, normalising)
 
     def check(self, course: CourseText) -> None:
         """Raise ConfigError if a course has another model."""

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.own_module import part_for
 from p2pfl.learn.training.step_hooks import StepArguments, StepHook, require_sgd
@@ -90,15 +89,17 @@ class CorrectedSteps:
         found = []
         for group in optimizer.param_groups:
             ours = [weight for weight in group["params"] if id(weight) in self._names]
-            if ours and self._lr is not None:
-                self._check_length(optimizer, group, ours, self._lr)
+            if ours:
+                self._before_group(optimizer, group, ours)
             found += ours
         for weight in found:
             self._steps[self._names[id(weight)]] += 1
         return found
 
-    def _check_length(self, optimizer: Optimizer, group: Mapping[str, Any], weights: list[Tensor], lr: float) -> None:
-        require_sgd(optimizer, group, lr, self._momentum, "round.settings")
+    def _before_group(self, optimizer: Optimizer, group: dict[str, Any], weights: list[Tensor]) -> None:
+        """Check the next step of a group of parameters, of which these weights are the module's."""
+        if self._lr is not None:
+            require_sgd(optimizer, group, self._lr, self._momentum, "round.settings")
 
     def _correct(self, weights: list[Tensor], scale: Tensor | None) -> None:
         """`scale`: by which a fused optimizer has yet to divide the gradients."""
@@ -124,36 +125,92 @@ class CorrectedSteps:
 
 
 class MeasuredSteps(CorrectedSteps):
-    """Takes SGD with any learning rate, schedule and momentum, and measures its steps in plain ones of length `lr`.
+    """The hooks for a script that never sees the table [train], and so has its own learning rate and momentum.
 
+    With `lr`, it takes SGD with any rate, schedule and momentum, and measures its steps in plain ones of that length.
     The algorithm then infers a weighted mean of this round's gradients. So the momentum of earlier rounds is dropped.
+
+    With `momentum` and no `lr`, the script's SGD gets this momentum, which starts at zero.
     """
 
-    @cached_property
-    def _ways(self) -> dict[int, tuple[float, float]]:
-        """By the id of a weight: its speed and its way so far, if all gradients were 1."""
-        return {}
+    def __init__(
+        self,
+        tensors: Callable[[], Mapping[str, Tensor]],
+        drift: Mapping[str, Floats],
+        proximal: float,
+        lr: float | None,
+        momentum: float = 0.0,
+    ) -> None:
+        super().__init__(tensors, drift, proximal, lr, momentum)
+        self._is_needed = bool(drift or proximal or momentum) or lr is not None  # otherwise it only watches
+        self._ways: dict[int, tuple[float, float]] = {}  # by a weight's id: its speed and way if all gradients were 1
+        self._is_plain = True  # whether all steps so far are those of SGD without momentum
+        self._own_momenta: dict[int, tuple[dict[str, Any], float]] = {}  # by the id of a group whose own is replaced
 
     def plain_steps(self) -> float:
-        """Raises ConfigError."""
-        self.require_steps()
-        ways = [way for _, way in self._ways.values()] or [self.steps]
-        require(
-            math.isclose(min(ways), max(ways), rel_tol=1e-5),
-            "the algorithm calculates with one length of steps, but the model's layers have different ones; give them "
-            "the same learning rate and momentum, or use an algorithm such as fedavg",
-        )
-        return ways[0]
+        """The number of steps; with `lr`, in plain ones of that length. Raises ConfigError."""
+        if self._is_needed:
+            self.require_steps()
+        if self._lr is None:
+            return self.steps
+        way = self._common_way()
+        if way is None:
+            raise ConfigError(
+                "the algorithm calculates with one length of steps, but the model's layers have different ones; give "
+                "them the same learning rate and momentum, or use an algorithm such as fedavg"
+            )
+        return way
 
-    def _check_length(self, optimizer: Optimizer, group: Mapping[str, Any], weights: list[Tensor], lr: float) -> None:
-        own_lr, momentum = float(group["lr"]), group.get("momentum", 0.0)
-        require_sgd(optimizer, group, own_lr, momentum, "")
+    def mean_rate(self) -> tuple[float, str]:
+        """Without `lr`: the mean learning rate of the steps. Or 0, and the end of a sentence on why there is none."""
+        if not self.steps:
+            return 0.0, "but has seen no step; update the model with torch.optim.SGD"
+        if not self._is_plain:
+            return 0.0, "but the script's steps do not follow from it; use torch.optim.SGD without momentum"
+        way = self._common_way()
+        if way is None:
+            return 0.0, "but the model's layers have different ones; give them the same"
+        return way / self.steps, ""
+
+    def remove(self) -> None:
+        super().remove()
+        for group, momentum in self._own_momenta.values():
+            group["momentum"] = momentum
+
+    def _common_way(self) -> float | None:
+        ways = [way for _, way in self._ways.values()]
+        return ways[0] if math.isclose(min(ways), max(ways), rel_tol=1e-5) else None
+
+    def _before_group(self, optimizer: Optimizer, group: dict[str, Any], weights: list[Tensor]) -> None:
+        own_lr = float(group.get("lr") or 0.0)  # some optimizers find their own rate
+        if self._lr is not None:
+            require_sgd(optimizer, group, own_lr, group.get("momentum", 0.0), "")
+        elif self._momentum:
+            self._set_momentum(optimizer, group)
+        momentum = group["momentum"] if isinstance(optimizer, SGD) else 0.0
+        self._is_plain = self._is_plain and isinstance(optimizer, SGD) and not momentum
+        starts_anew = self._lr is not None or self._momentum
         for weight in weights:
-            if id(weight) not in self._ways:
+            if starts_anew and id(weight) not in self._ways:
                 optimizer.state[weight].pop("momentum_buffer", None)
             speed, way = self._ways.get(id(weight), (0.0, 0.0))
             speed = momentum * speed + 1
-            self._ways[id(weight)] = speed, way + speed * own_lr / lr
+            self._ways[id(weight)] = speed, way + speed * own_lr / (self._lr or 1.0)
+
+    def _set_momentum(self, optimizer: Optimizer, group: dict[str, Any]) -> None:
+        """The script's own momentum is not replaced in silence, unless it is none."""
+        sets = f"the algorithm gives SGD a heavy-ball momentum of {self._momentum:g}"
+        require(
+            isinstance(optimizer, SGD) and not (group["nesterov"] or group["dampening"]),
+            f"{sets}, but your optimizer is another; use torch.optim.SGD without nesterov and dampening, or an "
+            "algorithm such as dpsgd",
+        )
+        require(
+            group["momentum"] == 0 or math.isclose(group["momentum"], self._momentum, rel_tol=1e-5),
+            f"{sets}, but your optimizer has {group['momentum']:g}; leave that out, or set course.momentum to it",
+        )
+        self._own_momenta.setdefault(id(group), (group, group["momentum"]))
+        group["momentum"] = self._momentum
 
 
 def _dense_copy(gradient: Tensor) -> Tensor:

@@ -72,7 +72,8 @@ class RowCounts:
         journal = context.journal
         # Up to 0.7.0 the count was kept under ROWS, where a host with its own table has the hashes of its rows.
         kept = {} if journal is None else journal.kept(JournalEntry.ROW_COUNT) or journal.kept(JournalEntry.ROWS) or {}
-        rows = kept.get("rows", max(1, len(context.learner.shard or ())))
+        known = 0 if context.learner.is_script else len(context.learner.shard or ())
+        rows = kept.get("rows", max(1, known))
         self.rows: float = rows if isinstance(rows, float) else int(rows)
         """Of this node, as its last training has counted them. Only the weight of a script is a float."""
         self._in_step = in_step

@@ -271,7 +271,7 @@ class Stepping(Gossiping, ABC):
         steps, before = self._steps, self.params
         fitted = None
         if not self._learner.is_unseen:
-            fitted = await self._training.attempt(node, round, steps.fit(self._learner, before, round))
+            fitted = await self._training.attempt(node, round, steps.fit(self._learner.allowing(1), before, round))
         trained = before if fitted is None else fitted.params
         given = await offload(len(before), steps.give, before, trained)
         shared = await offload(len(given), self.statistics.into, given, trained)

@@ -169,7 +169,7 @@ class Outbox:
     async def _train(self, learner: Learner, round: int, received: Tensor, counted: int | None, salt: str) -> Update:
         if self._strategy.summed and counted is not None:
             self._summed.begin(round, counted)
-        learner = learner.at(round)
+        learner = learner.at(round).allowing(1)
         if self._training_seconds > _QUICK_SECONDS:
             release_idle()  # the buffers of the last round would lie beside the gradients and activations
         began = time.monotonic()
@@ -283,7 +283,7 @@ class Trainer:
         if self._best is not None:
             self.params = self._best
             return
-        learner = self._learner.at(self._rounds)
+        learner = self._learner.at(self._rounds).allowing(0)
         self.params = await self.outbox.local.personal(learner, self._final)  # the server does not wait for this
 
     def state(self) -> RoleState:

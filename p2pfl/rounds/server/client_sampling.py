@@ -16,11 +16,12 @@ from p2pfl.learn.import_path import failure_of, load_callable, taken
 from p2pfl.rounds.algorithm import Remembering, RoleState
 
 __all__ = [
-    "SAMPLERS", "ClientRecord", "Grouped", "Oort", "Own", "PowerOfChoice", "Responsiveness", "Sampler", "SamplerSpec",
-    "Uniform",
+    "RANKING_BY_LOSS", "SAMPLERS", "ClientRecord", "Grouped", "Oort", "Own", "PowerOfChoice", "Responsiveness",
+    "Sampler", "SamplerSpec", "Uniform",
 ]  # fmt: skip
 
-SAMPLERS = ("uniform", "responsiveness", "grouped", "power-of-choice", "oort")
+RANKING_BY_LOSS = ("power-of-choice", "oort")
+SAMPLERS = ("uniform", "responsiveness", "grouped", *RANKING_BY_LOSS)
 _KEPT, _TOLD = "seen", "told"
 
 

@@ -6,7 +6,6 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import ComputeError, RemoteProtocolError
-from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.train import FitResult
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import Remembering
@@ -33,7 +32,7 @@ class LocalWork(Remembering):
         self._fresh = torch.zeros(fragments.weights)  # learned since each fragment's last turn
         self._error = torch.zeros(fragments.weights)  # left out by compression
         self._examples = torch.zeros(fragments.count, dtype=torch.int64)  # behind `_fresh`, by fragment
-        self._memory = torch.empty(0) if carry and is_mindful(learner.train) else None
+        self._memory = torch.empty(0) if carry and learner.has_optimizer_state else None
 
     async def train(self, common: Tensor, round: int, sent: FragmentChange | None) -> tuple[FitResult, FragmentChange]:
         """Train in a round, and take out its change. `sent`: that of the round before, which `common` still lacks.
@@ -62,9 +61,16 @@ class LocalWork(Remembering):
         packed = fragments.encode(wanted, fitted.params[weights:], seed_of(learner.seed, "change", round, learner.seat))
         wanted -= fragments.decode(packed, round)[0]
         fragments.of(fresh, round).zero_()
-        batch = min(learner.train.batch_size * learner.train.accumulate, fitted.num_examples)
-        examples = self._examples + fitted.steps * batch
+        examples = self._examples + _examples_in(learner, fitted)
         work = int(examples[round % fragments.count].clamp(1, MAX_WORK))
         examples[round % fragments.count] = 0
         self._fresh, self._error, self._examples, self._memory = fresh, error, examples, fitted.memory
         return FragmentChange(work, packed)
+
+
+def _examples_in(learner: Learner, fitted: FitResult) -> float:
+    """The examples that a training has gone through. Scripts count equally, since each scales its change itself."""
+    if learner.is_script:
+        return 0
+    batch = min(learner.train.batch_size * learner.train.accumulate, fitted.num_examples)
+    return fitted.steps * batch

@@ -19,12 +19,17 @@ from p2pfl.rounds.common_settings import value_at
 from p2pfl.topology.families import FAMILIES
 from p2pfl.topology.file import dumps, load
 
-__all__ = ["USED_TABLES", "Tables", "check_file", "chosen_tables", "graph_config", "sites_of", "with_sites"]
+__all__ = [
+    "REPLACED_SETTINGS", "USED_TABLES", "Tables", "check_file", "chosen_tables", "graph_config", "sites_of",
+    "with_sites",
+]  # fmt: skip
 
 Tables = dict[str, Any]
 
 USED_TABLES = ("seed", "course", "topology", "compress", "privacy", "attack")
 """The script replaces the others."""
+REPLACED_SETTINGS = ("ask", "best_by", "best_is", "carry", "evaluate_every", "evaluators", "hosts_may_set")
+"""Those of [course] that concern only p2pfl's own examples, optimizer or evaluation."""
 _BY_FAMILY = {"": "fedavg", "star": "fedavg", "hierarchy": "hierarchical"}
 _IN_GOSSIP = "dpsgd"
 _POOLS = "the script measures the model with group.average, and stops with group.finish"

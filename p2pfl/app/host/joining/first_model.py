@@ -54,10 +54,18 @@ class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
     withheld: str = ""
     """The hash of the first weights, if they are not sent because each host must bring them."""
     meanings: dict[str, str] = field(default_factory=dict)
+    normalising: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, first: FirstModel, withheld: str = "") -> ModelLayout:
+        """All of a first model but its weights."""
+        return cls(
+            first.layout, first.trainable, first.frozen, first.state, withheld, first.meanings, first.normalising
+        )
 
     def with_weights(self, params: Floats) -> FirstModel:
         """The whole first model."""
-        return FirstModel(self.layout, self.trainable, self.frozen, params, self.state, self.meanings)
+        return FirstModel(self.layout, self.trainable, self.frozen, params, self.state, self.meanings, self.normalising)
 
 
 class FetchLayout(Request[ModelLayout], reveals=Reveals.NOTHING):
@@ -102,7 +110,7 @@ class FirstModelServer:
             if is_first:
                 self.refused()
             return ModelLayout()
-        return ModelLayout(first.layout, first.trainable, first.frozen, first.state, self.withheld, first.meanings)
+        return ModelLayout.of(first, self.withheld)
 
     @FetchWeights.handler
     async def weights(self, request: FetchWeights, peer: Peer) -> FirstWeights:
@@ -240,9 +248,8 @@ async def fetch_weights(
 
 async def store_first(journal: Journal, first: FirstModel) -> None:
     """Store the first model of a run. Raises JournalError."""
-    told = ModelLayout(first.layout, first.trainable, first.frozen, first.state, meanings=first.meanings)
     await journal.keep(JournalEntry.FIRST_WEIGHTS, {"params": first.params})
-    await journal.keep(FIRST_LAYOUT, {"layout": msgspec.json.encode(told).decode()})
+    await journal.keep(FIRST_LAYOUT, {"layout": msgspec.json.encode(ModelLayout.of(first)).decode()})
 
 
 def has_first(before: StoredRun | OpenRun | None) -> bool:

@@ -87,9 +87,11 @@ async def fit_newcomer(learner: Learner, start: Tensor) -> Tensor:
     Some clients cannot train, for example with a single example and batch normalisation, or with too few steps of
     DP-SGD left. They use `start`, so that the course does not fail.
     """
-    train = replace(learner.train, epochs=_NEWCOMER_EPOCHS, steps=0)
+    train = learner.train  # a script makes its usual training, which is its first
+    if not learner.is_script:
+        train = replace(train, epochs=_NEWCOMER_EPOCHS, steps=0)
     try:
-        return (await learner.fit(start, 0, train=train, use="newcomer")).params
+        return (await learner.allowing(1).fit(start, 0, train=train, use="newcomer")).params
     except (ComputeError, PrivacySpent) as error:
         log.warning("seat %d uses a model that was not fine-tuned: %s", learner.seat, error)
         return start

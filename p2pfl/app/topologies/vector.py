@@ -56,7 +56,9 @@ class CourseVector:
         params = np.empty(self.layout.numel, np.float32)
         self.layout.write(params, {leaf.name: values for leaf, values in self._sent(content)})
         meanings = self._terms.meanings or {}
-        return FirstModel(self.layout.entries, len(self._trained), self._terms.frozen, params, (), meanings, normalising)
+        return FirstModel(
+            self.layout.entries, len(self._trained), self._terms.frozen, params, (), meanings, normalising
+        )
 
     def check(self, course: CourseText) -> None:
         """Raise ConfigError if a course has another model."""

@@ -12,7 +12,7 @@ import torch
 import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.own_code import why_not_own_code
+from p2pfl.app.course.own_code import why_not_own_code, why_not_script
 from p2pfl.app.inference.group_model import stored_model
 from p2pfl.errors import ConfigError, InvalidTree, PolicyError
 from tests.app.simulation.test_scripts import outage
@@ -77,12 +77,13 @@ def fitting(count=12):
         return group.average(loss().item()), len(group.contributors)
 
 
-TAKEN = [name for name in CATALOGUE if not why_not_own_code(name, hooks=True)]
+JOINED = [name for name in CATALOGUE if not why_not_own_code(name, hooks=True)]
+TAKEN = [name for name in JOINED if not (why_not_script({"course": {"name": name}}) or CATALOGUE[name].finds_layers)]
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", in_ci(TAKEN, "fedbuff", "ditto", "adpsgd", "plexus"))
-def test_every_algorithm_that_join_takes_fits_a_line(name):
+@pytest.mark.parametrize("name", in_ci(TAKEN, "fedbuff", "fedper", "adpsgd", "plexus"))
+def test_every_algorithm_that_takes_a_script_fits_a_line(name):
     outcome = run(fitting, {"course.name": name, "unmasked": True})
     [(loss, sites)] = set(outcome.results)
     assert loss < (3 if name == "fedasync" else 1) and sites == 4  # from over 4; a round of fedasync has one update

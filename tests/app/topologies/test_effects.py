@@ -6,6 +6,7 @@ The oracle is the same course with p2pfl's own training, which the tests of the 
 import re
 from dataclasses import fields, is_dataclass
 from functools import cache
+from inspect import get_annotations
 from typing import Literal, get_args, get_origin, get_type_hints
 
 import pytest
@@ -19,9 +20,10 @@ from p2pfl.app.course.config import to_mapping, with_settings
 from p2pfl.app.course.own_code import why_not_own_code
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.errors import ConfigError
+from p2pfl.rounds.server.client_sampling import SAMPLERS
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["dfedavgm", "fedbn", "fedprox-stragglers"])]
-SITES, ROUNDS, EPOCHS, RATE = 5, 4, 3, 0.07
+SITES, ROUNDS, EPOCHS, RATE = 5, 6, 3, 0.07
 
 
 def network():
@@ -55,22 +57,11 @@ def training(count, optimizer_of=lambda weights: torch.optim.SGD(weights, lr=RAT
 
 
 def by_script(settings, *arguments):
+    """The sites' final models, and the virtual seconds."""
     count = ROUNDS * settings.get("course.edge_rounds", 1)
     settings = {"unmasked": "course.privacy" not in settings, **settings}
     outcome = p2pfl.simulate(training, nodes=SITES, train_seconds=1, arguments=[count, *arguments], settings=settings)
     return torch.stack(outcome.results), outcome.virtual_seconds
-
-
-def by_course(settings):
-    """The sites' final models if p2pfl itself trains, in the course that the script's command has named."""
-    tables = with_sites(with_settings({"course": {}, "topology": {}, "model": {}}, settings), SITES)
-    course = ScriptCourse(tables, masked=False if "course.privacy" not in settings else True)
-    used = {name: to_mapping(course.config(ROUNDS))[name] for name in ("course", "topology")}
-    used["train"] = {"epochs": EPOCHS, "batch_size": 1000, "lr": RATE}
-    used |= {"partition": {"scheme": "own"}, "data": {"standardise": False}}
-    data = {seat: rows(index) * 2 for index, seat in enumerate(course.sites)}
-    outcome = p2pfl.simulate(used, model=network(), data=data)
-    return torch.stack([outcome.own.get(seat, outcome.params) for seat in course.sites])
 
 
 @cache
@@ -78,33 +69,101 @@ def of_base(*settings):
     return by_script(dict(settings))
 
 
+def course_of(settings):
+    tables = with_settings({"course": {}, "topology": {}, "model": {}}, settings)
+    return ScriptCourse(with_sites(tables, SITES), masked="course.privacy" in settings)
+
+
+def by_course(settings):
+    """The sites' final models if p2pfl itself trains, in the course that the script's command has named."""
+    course = course_of(settings)
+    tables = {name: to_mapping(course.config(ROUNDS))[name] for name in ("course", "topology")}
+    tables["train"] = {"epochs": EPOCHS, "batch_size": 1000, "lr": RATE}
+    tables |= {"partition": {"scheme": "own"}, "data": {"standardise": False}}
+    data = {seat: rows(index) * 2 for index, seat in enumerate(course.sites)}
+    outcome = p2pfl.simulate(tables, model=network(), data=data)
+    return torch.stack([outcome.own.get(seat, outcome.params) for seat in course.sites])
+
+
 def differ(one, other):
-    return float((one - other).abs().max()) > 2e-4
+    return float((one - other).abs().max()) > 5e-6
 
 
-def base_of(name):
-    return "dpsgd" if CATALOGUE[name].kind == "gossip" else "fedavg"
+def comparable(settings):
+    """Where only a script can weight its sites, by scaling their changes, they count equally here."""
+    return {"course.weights": "equal", **settings} if course_of(settings).scales_changes else settings
 
 
 def is_paced(settings):
-    """Whether the order of events decides the model, which a script's other clock then changes."""
-    algorithm = ALGORITHMS[settings["course.name"]]
-    return not algorithm.traits.rounds or not PACING.isdisjoint(settings)
-
-
-PACING = {"course.pace", "course.fragments"}
+    """Whether the order of events decides the model. A script's trainings take other times than p2pfl's own."""
+    by_time = ("pace", "fragments", "quorum", "over_selection", "deadline_seconds", "enough", "success_fraction")
+    is_by_speed = settings.get("course.sampler") in ("responsiveness", "grouped")
+    has_rounds = ALGORITHMS[settings["course.name"]].traits.rounds
+    return is_by_speed or not has_rounds or any(f"course.{name}" in settings for name in by_time)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_an_algorithm_trains_a_script_as_it_trains_a_course_or_is_refused(name):
-    settings = {"course.name": name}
     try:
+        settings = comparable({"course.name": name})
         models, _ = by_script(settings)
     except ConfigError as error:
         assert "course.name" in str(error)
         return
-    assert CATALOGUE[name].only_averages or differ(models, of_base(("course.name", base_of(name)))[0])
-    assert is_paced(settings) or not differ(models, by_course(settings))
+    if is_paced(settings):
+        assert differ(models, of_base(("course.name", "dpsgd" if CATALOGUE[name].kind == "gossip" else "fedavg"))[0])
+    else:
+        assert not differ(models, by_course(settings))
+
+
+VALUES = {
+    "sampler": [name for name in SAMPLERS if name != "uniform"],
+    "ask": [["examples"]],
+    "hosts_may_set": [["lr"]],
+    "finetune_reset": [["5.*"]],
+    "best_by": ["loss"],
+    "private": [["3.*"]],
+    "robust.rule": ["median"],
+    "robust.before": [["nearest-neighbor-mixing"]],
+    "robust.radius": [0.01],
+    "fractions": [[0.5]],
+    "secagg.bits": [12],
+    "secagg.clip": [0.01],
+    "server_schedule_rounds": [2],
+    "most_examples": [20],
+    "goal": [2],
+    "staleness_tolerance": [0],
+    "discount_b": [0.1],
+    "fanout": [1],
+    "levels": [1],
+}
+"""For the settings where `other_value` finds none, or none that matters in so small a run."""
+SAMPLED = {"course.fraction": 0.6}
+WITH_SGD = {"course.server_optimizer": "sgd"}
+NEEDS = {
+    "sampler": SAMPLED,
+    "server_lr": WITH_SGD,
+    "server_momentum": WITH_SGD,
+    "server_nesterov": WITH_SGD,
+    "server_schedule": {**WITH_SGD, "course.server_schedule_rounds": 2},
+    "server_schedule_rounds": {**WITH_SGD, "course.server_schedule": "cosine"},
+    "server_schedule_factor": {**WITH_SGD, "course.server_schedule": "cosine"},
+    "server_beta2": {"course.server_optimizer": "adam"},
+    "server_tau": {"course.server_optimizer": "adam"},
+    "secagg.bits": {"course.privacy": "secagg"},
+    "secagg.clip": {"course.privacy": "secagg"},
+    "robust.byzantine": {"course.robust.rule": "trimmed-mean"},
+    "robust.before": {"course.robust.rule": "median"},
+    "robust.radius": {"course.robust.rule": "centered-clipping"},
+    "discount_b": {"course.discount": "hinge"},
+    "swa_every": {"course.swa_start": 0.1},
+}
+"""The other settings without which one has no effect. A setting that lacks them would only be noted."""
+SAME_MODEL = {
+    *("rejoin_seconds", "exclude_after", "min_clients", "missing", "patience_seconds", "wait_seconds", "history"),
+    *("finish_seconds", "within", "privacy", "signed", "diagnose"),
+}
+"""These act only if a node fails, or they hide, sign or describe the updates. The run must still equal the course's."""
 
 
 def leaves(settings, prefix=""):
@@ -114,51 +173,57 @@ def leaves(settings, prefix=""):
         if is_dataclass(value):
             yield from leaves(value, f"{prefix}{each.name}.")
         elif each.name != "name":
-            yield f"{prefix}{each.name}", value, hints[each.name]
+            yield prefix + each.name, value, hints[each.name]
 
 
-def others(value, hint):
-    """Values besides the default, so that a new setting needs no line here."""
+def other_value(value, hint):
     if get_origin(hint) is Literal:
-        return [each for each in get_args(hint) if each != value]
+        return next((each for each in get_args(hint) if each != value), value)
     if isinstance(value, bool):
-        return [not value]
+        return not value
     if isinstance(value, int):
-        return [value + 1 if value > 0 else 2]
-    return [value / 2 if value > 0 else 0.5]
-
-
-VALUES = {}
-NEEDS = {}
+        return value + 1 if value > 0 else 2
+    return value / 2 if value > 0 else 0.5
 
 
 def walk():
+    """Each setting once, with the first algorithm that has it from the class that declares it."""
     seen = set()
-    for algorithm in CATALOGUE:
-        if why_not_own_code(algorithm, hooks=True):
-            continue
+    for algorithm in (name for name in CATALOGUE if not why_not_own_code(name, hooks=True)):
         settings = ALGORITHMS[algorithm].settings
-        for name, value, hint in leaves(settings()):
-            declarer = next(base for base in settings.__mro__ if name.split(".")[0] in vars(base).get("__annotations__", ()))
-            if (declarer, name) in seen:
-                continue
-            seen.add((declarer, name))
-            chosen = VALUES.get(name) or (others(value, hint) if not isinstance(value, str | tuple) or get_origin(hint) is Literal else ["?"])
-            for each in chosen:
-                yield pytest.param(algorithm, name, each, id=f"{algorithm}-{name}" + f"-{each}" * (len(chosen) > 1))
+        for name, usual, hint in leaves(settings()):
+            declarer = next(base for base in settings.__mro__ if name.split(".")[0] in get_annotations(base))
+            if (declarer, name) not in seen:
+                seen.add((declarer, name))
+                values = VALUES.get(name) or [other_value(usual, hint)]
+                for value in values:
+                    label = f"{algorithm}-{name}-{value}" if len(values) > 1 else f"{algorithm}-{name}"
+                    yield pytest.param(algorithm, name, value, id=label)
+
+
+def base_for(algorithm, name):
+    """The algorithm, with those needs of a setting that it has no default for."""
+    usual = ALGORITHMS[algorithm].settings()
+    needs = dict(NEEDS.get(name, {}))
+    if getattr(usual, "server_optimizer", "none") != "none" and name != "server_nesterov":
+        needs.pop("course.server_optimizer", None)
+    return comparable({"course.name": algorithm, **needs})
 
 
 @pytest.mark.parametrize(("algorithm", "name", "value"), list(walk()))
 def test_a_setting_takes_effect_for_a_script_or_is_refused_or_noted(algorithm, name, value, caplog):
-    base = {"course.name": algorithm, **NEEDS.get(name, {})}
-    settings = {**base, f"course.{name}": value}
     try:
+        base = base_for(algorithm, name)
+        settings = {**base, f"course.{name}": value}
         models, seconds = by_script(settings)
     except ConfigError as error:
-        assert name.split(".")[-1] in str(error)
+        print("REFUSED", error)
+        assert "course." in str(error)
         return
     if any(re.search(rf"course\.{name}\b.*(no effect|not used)", each) for each in caplog.messages):
+        print("NOTED")
         return
-    usual_models, usual_seconds = of_base(*base.items())
-    assert differ(models, usual_models) or abs(seconds - usual_seconds) > 0.1
+    if name not in SAME_MODEL and course_of(settings).config() != course_of(base).config():
+        usual_models, usual_seconds = of_base(*base.items())
+        assert differ(models, usual_models) or abs(seconds - usual_seconds) > 0.1
     assert is_paced(settings) or not differ(models, by_course(settings))

@@ -21,7 +21,7 @@ from torch import Tensor
 from p2pfl.data.arrays.arrays import with_usual_names
 from p2pfl.data.arrays.from_arrays import graph_or_arrays, labelled, passages, undivided
 from p2pfl.data.arrays.images import image_dataset
-from p2pfl.data.arrays.saved import is_saved, load_from_hub, load_saved
+from p2pfl.data.arrays.saved import is_saved, load_saved
 from p2pfl.data.arrays.streams import Given
 from p2pfl.data.arrays.unused_arrays import unused_notes
 from p2pfl.data.changes import DataChange
@@ -70,9 +70,12 @@ def load_dataset(spec: DataSpec, seed: int = 0, given: Given | None = None) -> D
 
     Raises ConfigError for data that cannot be read, and MissingPackage with the command that installs the package.
     """
-    if given is None and is_of_hub(spec.source):
-        given = Given(load_from_hub(spec), spec.source)
     with within_memory(spec.source if given is None else given.name):
+        if given is None and is_of_hub(spec.source):
+            from p2pfl.data.tables.hub import HubTable, open_hub  # noqa: PLC0415 - loads polars
+
+            found = open_hub(spec)
+            given = Given(found.dataset(spec) if isinstance(found, HubTable) else found, spec.source)
         return _load(spec, seed, given)
 
 

@@ -26,8 +26,8 @@ from p2pfl.text import name_key
 
 __all__ = [
     "BUILT_IN_DATA", "PARTS", "TABLES", "TASK_NAMES", "DataSpec", "Option", "OwnExport", "PartitionSpec", "SiteSpec",
-    "calendar_columns", "is_import_path", "is_json", "is_leaf_file", "is_named", "is_of_hub", "is_table",
-    "names_function",
+    "calendar_columns", "hub_folder", "is_common", "is_import_path", "is_json", "is_leaf_file", "is_named", "is_of_hub",
+    "is_table", "names_function",
 ]  # fmt: skip
 
 TABLES = (".csv", ".tsv", ".txt", ".data", ".xlsx", ".parquet", ".jsonl", ".json", ".dta", ".sav", ".sas7bdat", ".xpt")
@@ -75,9 +75,21 @@ def is_of_hub(source: str) -> bool:
     return source.startswith("hf:") and "/" in source
 
 
+def hub_folder(source: str) -> Path | None:
+    """The folder of an `hf:` source on this host; None for a data set on the hub, and for any other source."""
+    name = source.removeprefix("hf:").partition(":")[0]
+    is_folder = is_of_hub(source) and (name.startswith((".", "/", "~")) or "{seat}" in name or Path(name).is_dir())
+    return Path(name).expanduser() if is_folder else None
+
+
 def is_named(source: str) -> bool:
-    """Whether `data.source` means the same data on every host, and so travels with the course."""
+    """Whether `data.source` travels with the course, so that a host need not name its data."""
     return source in BUILT_IN_DATA or is_of_hub(source)
+
+
+def is_common(source: str) -> bool:
+    """Whether `data.source` means the same rows on every host. A folder is each host's own, also after `hf:`."""
+    return is_named(source) and hub_folder(source) is None
 
 
 def is_table(path: Path) -> bool:
@@ -452,6 +464,8 @@ class SiteSpec(DataSpec):
     """Read only the rows with these values of `group`, and in this order. Empty: all, as the file has them."""
     spellings: tuple[Spelling, ...] = field(default=(), repr=False, kw_only=True)
     """For new rows: those of the table that the model was trained on."""
+    unnamed_features: bool = field(default=False, repr=False, kw_only=True)
+    """Whether the model knows its features only by their order, as in the runs of 0.8.0 on tables of the hub."""
 
     @classmethod
     def of(cls, spec: DataSpec, own: OwnExport | None = None, features: Sequence[str] = ()) -> SiteSpec:

@@ -1,14 +1,25 @@
 """`data.source = "hf:..."`, on local folders that are laid out as repositories of the hub are."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
+import polars as pl
 import pytest
+import torch
 
+from p2pfl.app.commands.simulate import simulate_command
+from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import Config, course_hash
 from p2pfl.app.course.permission import host_part
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import draft_of
+from p2pfl.app.host.own_files import with_own_files
+from p2pfl.app.inference.new_examples import labelled_examples, new_examples
+from p2pfl.app.inference.run_setup import prepared_again
+from p2pfl.app.inference.trained_model import open_run
+from p2pfl.data.arrays.saved import load_from_hub
+from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, names_function
 from p2pfl.errors import ConfigError, MissingPackage
@@ -80,3 +91,149 @@ def test_a_host_must_allow_the_download():
         host_part(course, None, "", ["hf:lab/other"])
     assert host_part(course, None, "", [SOURCE]).data.source == SOURCE
     assert names_function("hf:load") and not names_function("hf:lab/x.py:load")
+
+
+def write(folder, ending="csv", **splits):
+    """Write the splits of a data set, and return its source."""
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    for name, rows in splits.items():
+        frame, file = pl.DataFrame(rows), f"{folder}/{name}.{ending}"
+        {"csv": frame.write_csv, "jsonl": frame.write_ndjson, "parquet": frame.write_parquet}[ending](file)
+    return f"hf:./{folder}"
+
+
+def patients(seed=0, count=40):
+    a, b = np.random.default_rng(seed).normal(size=(2, count)).round(3)
+    return pl.DataFrame({"a": a, "b": b, "ward": [*"xy"] * (count // 2), "label": np.where(a > b, "ill", "well")})
+
+
+def assert_same(found, oracle):
+    for name in ("features", "classes", "group_names"):
+        assert getattr(found, name) == getattr(oracle, name)
+    assert torch.equal(found.x, oracle.x) and torch.equal(found.y, oracle.y)
+
+
+@pytest.mark.parametrize("ending", ["csv", "jsonl", "parquet"])
+def test_splits_are_read_as_their_rows_in_a_csv_file(datasets, ending):
+    rows = patients().with_columns(site=pl.Series([2.0**30, 2.0**30 + 1] * 20))
+    rows.write_csv("all.csv")
+    source = write("set", ending, train_1=rows[:10], train_2=rows[10:30, ::-1], test=rows[30:, ::-1])
+    found = load_dataset(DataSpec(source, group="site"))
+    assert_same(found, load_dataset(DataSpec("all.csv", group="site")))
+    assert len(found.group_names) == 2
+    assert found.test_indices.tolist() == [*range(30, 40)]
+
+
+def test_files_of_a_folder_may_be_written_as_any_table(datasets):
+    rows = patients()
+    rows.write_csv("all.csv")
+    source = write("set", test=rows[30:].rename({"a": "A"}))
+    Path("set/train.csv").write_text("Patients\n" + rows[:30].write_csv(separator=";"))
+    Path("set/more.csv").write_text("a\n1\n")
+    found = load_dataset(DataSpec(source, drop=("absent",)))
+    assert_same(found, load_dataset(DataSpec("all.csv")))
+    assert len(found.train) == 30
+    assert all(name in " ".join(found.notes) for name in ("more.csv", "absent"))
+
+
+def test_the_options_of_a_readme_hold(datasets):
+    source = write("set", train=patients())
+    Path("set/README.md").write_text("---\nconfigs:\n- config_name: a\n  data_files: train.csv\n  nrows: 20\n---\n")
+    assert len(load_dataset(DataSpec(source)).x) == 20
+
+
+def test_mistakes_in_a_folder_are_named(datasets):
+    with pytest.raises(ConfigError, match=r"only one of .*test\.csv has the columns 'b'"):
+        load_dataset(DataSpec(write("set", train=patients(), test=patients().drop("b"))))
+    with pytest.raises(ConfigError, match="no rows in its split train"):
+        load_dataset(DataSpec(write("set", train=patients()[:0], test=patients())))
+    with pytest.raises(ConfigError, match="there is no folder"):
+        load_dataset(DataSpec("hf:./absent"))
+
+
+@pytest.mark.parametrize("ending", ["csv", "jsonl", "parquet"])
+@pytest.mark.parametrize(
+    ("labels", "mark", "task"),
+    [
+        ([0, 1], -1, "classification"),
+        (["no", "yes"], "", "classification"),
+        (["no", "yes"], "-1", "classification"),
+        ([0, 1], None, "classification"),
+        ([0.5, -1.0], -1.0, "regression"),
+    ],
+)
+def test_labels_are_hidden_in_any_type(datasets, ending, labels, mark, task):
+    rows = pl.DataFrame({"x": np.arange(10.0), "label": labels * 5})
+    hidden = rows.with_columns(label=pl.lit(mark, rows["label"].dtype))
+    found = load_dataset(DataSpec(write("set", ending, train=rows, validation=rows[:4], test=hidden), task=task))
+    assert (len(found.train), len(found.test)) == (10, 4)
+    assert "'test without labels'" in " ".join(found.notes)
+
+
+def test_minus_one_is_a_class_if_the_training_has_it(datasets):
+    rows = {"x": np.arange(10.0), "label": [-1, 1] * 5}
+    assert len(load_dataset(DataSpec(write("set", train=rows, test={"x": [1.0] * 3, "label": [-1] * 3}))).test) == 3
+
+
+def test_classes_keep_their_names_and_single_hidden_labels_are_missing(datasets):
+    rows = datasets.Dataset.from_dict({"x": np.arange(12.0), "label": [0, 2, -1] * 4})
+    rows.cast_column("label", datasets.ClassLabel(names=[*"cba"])).to_parquet("lab/set/train.parquet")
+    with pytest.raises(ConfigError, match=r"line 3, column 'label'.*data\.missing"):
+        load_dataset(DataSpec(SOURCE))
+    found = load_dataset(DataSpec(SOURCE, missing="drop"))
+    assert (found.classes, found.y.tolist()) == ((*"cba",), [0, 2] * 4)
+    numbered = write("numbered", train={"x": np.arange(10.0), "label": [1, 0] * 5})
+    found = load_dataset(DataSpec(numbered, labels=("well", "ill")))
+    assert (found.classes, found.y.tolist()) == (("well", "ill"), [1, 0] * 5)
+
+
+def test_arrays_keep_large_ids_and_skip_hidden_labels(datasets):
+    rows = pl.DataFrame({"x": [[1.0, 2.0]] * 10, "site": [2.0**30, 2.0**30 + 1] * 5, "label": [0, 1] * 5})
+    source = write("set", "jsonl", train=rows, validation=rows[:4], test=rows.with_columns(label=-1))
+    found = load_dataset(DataSpec(source, group="site"))
+    assert (len(found.group_names), len(found.test), found.input_shape) == (2, 4, (2,))
+
+
+def test_texts_keep_their_splits(datasets, monkeypatch):
+    lengths = lambda _, texts, window: torch.tensor([[len(text)] for text in texts])  # noqa: E731
+    monkeypatch.setattr("p2pfl.data.arrays.from_arrays.token_rows", lengths)
+    monkeypatch.setattr("p2pfl.data.arrays.from_arrays.cut_notes", lambda *_: ())
+    source = write("set", train={"t": ["a", "bb"], "label": [0, 1]}, test={"label": [1], "t": ["ccc"]})
+    found = load_dataset(DataSpec(source, text="t", tokenizer="any"))
+    assert (found.x[found.test_indices].tolist(), found.y.tolist()) == ([[3]], [0, 1, 1])
+
+
+def test_a_folder_is_each_hosts_own(datasets):
+    def scheme(source):
+        return with_own_files(Config(FedAvgSettings(), data=DataSpec(source))).partition.scheme
+
+    sources = ("hf:./mine", "hf:/data/mine:subset", SOURCE, "hf:lab/on-the-hub")
+    assert [*map(scheme, sources)] == ["own", "own", "own", "iid"]
+
+
+def simulated(name, source, scheme="own"):
+    Path("course.toml").write_text('course = {name = "fedavg", rounds = 1}\ntopology.n = 3\n')
+    assert simulate_command(["course.toml", "--data.source", source, "--partition.scheme", scheme, "--runs", name]) == 0
+    [file] = Path(name).glob("*/course.json")
+    return open_run(file.parent, [source])
+
+
+def test_sites_with_columns_in_another_order_train_and_predict_as_with_csv_files(datasets):
+    write("site1", train=patients(1))
+    write("site2", train=patients(2)[:, ::-1])
+    new = write("new", train=patients(3).drop("label")[:, ::-1])
+    hub, csv = simulated("hub", "hf:./site{seat}"), simulated("csv", "site{seat}/train.csv")
+    assert hub.kind == csv.kind
+    assert torch.equal(new_examples(new, hub).x, new_examples("new/train.csv", csv).x)
+    assert_same(labelled_examples("hf:./site2", hub)[0], labelled_examples("site2/train.csv", csv)[0])
+
+
+def test_a_run_without_names_of_features_reads_its_table_as_before(datasets, monkeypatch):
+    source = write("set", train=patients().with_columns(ward=pl.col("ward") == "x"))  # a table makes two features of it
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pfl.data.tables.hub.open_hub", load_from_hub)
+        trained = simulated("run", source, "iid")
+    assert new_examples(source, trained).x.shape == (40, 3)
+    assert prepared_again(trained.folder, trained.config).dataset.input_shape == (3,)
+    like = ExpectedSchema(trained.kind, "the hub")
+    assert prepare(trained.config, 1, like).dataset.input_shape == (3,)

@@ -17,7 +17,7 @@ from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import DataSpec, is_named
+from p2pfl.data.specs import DataSpec, is_common
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.sums.vectors import vector_hash
@@ -31,7 +31,7 @@ def draft_of(config: Config[Any], hub: str, run: str) -> CourseText:
     """The course for other nodes, as far as it is known without data. `hub`: the peer id of its hub."""
     source, own_data = _unnamed(config.data), bool(seat_tables(config).with_data)
     # Built-in data need no preparation, so older nodes can join.
-    prepare = "alone" if is_named(source) and not own_data else config.data.prepare
+    prepare = "alone" if is_common(source) and not own_data else config.data.prepare
     public = replace(
         with_sources(config, _unnamed),
         data=replace(config.data, source=source, files=(), prepare=prepare),

@@ -17,7 +17,7 @@ from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.site_data import SiteData, terms_of
 from p2pfl.data.dataset import Dataset
-from p2pfl.data.specs import is_named, names_function
+from p2pfl.data.specs import hub_folder, is_common, names_function
 from p2pfl.errors import JournalError, UserError, require
 from p2pfl.host.status.words import counted
 
@@ -56,7 +56,7 @@ class NewData:
     async def watched(self) -> AsyncIterator[None]:
         """Give new data to the roles of the seat during the block, if the course is endless and p2pfl reads them."""
         setup = self.setup
-        reads = not setup.has_external_model and not is_named(self._source)
+        reads = not setup.has_external_model and not is_common(self._source)
         if not (setup.is_endless and reads and len(setup.dataset.train_indices)):
             yield
             return
@@ -75,7 +75,7 @@ class NewData:
                 self._warn(error)
 
     async def _watch(self) -> None:
-        path = await asyncio.to_thread(Path(self._source).expanduser)
+        path = await asyncio.to_thread(lambda: hub_folder(self._source) or Path(self._source).expanduser())
         seen = await asyncio.to_thread(_state_of, path)
         read, had_break = seen if seen.changed_ns < self.since_ns else None, seen.whole
         while True:

@@ -19,7 +19,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
 from p2pfl.app.terminal.parser import last_value, parse, values_of
 from p2pfl.bounds import bounded, check_bounds
-from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_named
+from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_common
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
 from p2pfl.privacy.policy_reader import read_policy
@@ -262,7 +262,7 @@ def _own_course(hosting: Hosting, written: Mapping[str, Any], arguments: list[st
     data = LocalData(unnamed=unnamed, lacks_scheme=lacks_scheme)
     typed = (name for name in READING if values_of(f"--data.{name.replace('_', '-')}", arguments))
     own = {name: value for name in typed if (value := getattr(config.data, name))}
-    if not (own and hosting.node.peers) or is_named(config.data.source):  # a hub's options are those of the course
+    if not (own and hosting.node.peers) or is_common(config.data.source):  # a hub's options are those of the course
         return config, data
     with suppress(ConfigError):  # an option that resolves a conflict in the file stays in the course
         shared = with_reading_of(config, typed_table("data", DataSpec, written.get("data", {})), own)

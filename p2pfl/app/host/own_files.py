@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.config import Config, check_config, config_of, from_mapping, seat_tables, to_mapping
-from p2pfl.data.specs import DataSpec, PartitionSpec, is_named, names_function
+from p2pfl.data.specs import DataSpec, PartitionSpec, is_common, names_function
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def with_own_files(config: Config[Any]) -> Config[Any]:
     """
     source, spec = config.data.source, config.partition
     is_divided = spec != PartitionSpec(holdout=spec.holdout) or isinstance(config.data.public, float)
-    if is_divided or is_named(source) or names_function(source) or seat_tables(config).with_data:
+    if is_divided or is_common(source) or names_function(source) or seat_tables(config).with_data:
         return config
     own = replace(config, partition=replace(spec, scheme="own"))
     try:
@@ -44,7 +44,7 @@ def with_reading_of(config: Config[Any], other: DataSpec, names: Collection[str]
 def share_note(setup: Setup, seat: int) -> str:
     """A sentence if a host uses only a part of its local data, else "". No host can tell whether others have a copy."""
     scheme, source = setup.config.partition.scheme, config_of(setup.config, seat).data.source
-    if scheme in ("own", "columns") or is_named(source) or setup.has_external_model:
+    if scheme in ("own", "columns") or is_common(source) or setup.has_external_model:
         return ""
     rows, shard = setup.data_of(seat), setup.shards.get(seat)
     is_whole = shard is not None and shard.dataset.edges is None and len(shard) == len(shard.dataset.train_indices)

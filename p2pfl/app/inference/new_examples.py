@@ -39,11 +39,12 @@ from p2pfl.data.limits import SizeLimit, within_memory
 from p2pfl.data.names import places_of
 from p2pfl.data.rating_ids import PAIR
 from p2pfl.data.schema import FieldKind, level_of
-from p2pfl.data.specs import DataSpec, SiteSpec, is_named, is_table, names_function
+from p2pfl.data.specs import DataSpec, SiteSpec, is_named, is_of_hub, is_table, names_function
 from p2pfl.data.stores.fields import Fields, Uneven, field_kind
 from p2pfl.data.tables.cells import read_grid
 from p2pfl.data.tables.column import Column
 from p2pfl.data.tables.features import read_columns
+from p2pfl.data.tables.hub import HubTable, open_hub
 from p2pfl.data.tables.ratings import columns_by_role, find_ratings
 from p2pfl.data.tables.smiles import read_unlabelled
 from p2pfl.data.tokens import token_rows
@@ -63,7 +64,9 @@ def new_examples(source: str, trained: TrainedModel) -> NewRows:
     measure = "p2pfl evaluate measures it, and p2pfl.load_run loads it in Python"
     by_row = trained.config.data.text or kind.sizes or kind.task == "tagging"
     require(not kind.vocabulary and not (kind.codes and not by_row), f"{texts}; {measure}")
-    if not path.exists() and (is_named(source) or names_function(source)):
+    if (of_hub := _rows_of_hub(source, trained)) is not None:
+        found = of_hub
+    elif not path.exists() and (is_named(source) or names_function(source)):
         try:
             found = _numbered(_loaded(source, trained).x)
         except NoLabelError:
@@ -93,6 +96,17 @@ def _read(path: Path, trained: TrainedModel) -> NewRows:
     if len(kind.shape) == 3 and (images := _images(path, spec)) is not None:
         return images
     return _numbered(_loaded(str(path), trained).x)
+
+
+def _rows_of_hub(source: str, trained: TrainedModel, *, labelled: bool = False) -> NewRows | None:
+    """The rows of an `hf:` source, if it is a table and the model knows its columns by name."""
+    if not (is_of_hub(source) and trained.kind.features):
+        return None
+    table = open_hub(replace(trained.config.data, source=source))
+    if not isinstance(table, HubTable):
+        return None
+    rows = read_rows(table.path, trained.config.data, trained.inputs, labelled=labelled, given=table.grid)
+    return replace(rows, notes=(*table.grid.notes, *rows.notes))
 
 
 def _texts(path: Path, trained: TrainedModel) -> NewRows:
@@ -178,9 +192,11 @@ def labelled_examples(source: str, trained: TrainedModel) -> tuple[Dataset, tupl
     if kind.sizes:
         pairs = _pairs(path, trained)
         return _tested(trained, pairs.x[pairs.whole], ratings_of(path, pairs)[pairs.whole]), pairs.notes
-    if is_table(path) and kind.features:
+    found = _rows_of_hub(source, trained, labelled=True)
+    if found is None and is_table(path) and kind.features:
         with within_memory(path):
             found = read_rows(path, trained.config.data, trained.inputs, labelled=True)
+    if found is not None:
         rows = torch.from_numpy(found.whole)
         return _tested(trained, trained.prepared(found.x)[rows], _labels(found.labels, kind.classes)[rows]), found.notes
     if level_of(kind.fields):
@@ -284,6 +300,8 @@ def _as_read(source: str, trained: TrainedModel) -> Dataset:
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own
     if own.task == "links" and not own.former_ids:
         own = replace(SiteSpec.of(own), only_tested=True)
+    if is_of_hub(source) and not trained.kind.features:
+        own = replace(SiteSpec.of(own), unnamed_features=True)
     return as_in_run(load_examples(own, trained.config.seed), trained.kind, trained.config)
 
 

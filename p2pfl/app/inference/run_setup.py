@@ -17,7 +17,7 @@ from p2pfl.app.runs.agreement import Agreement
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import SiteSpec
+from p2pfl.data.specs import SiteSpec, is_of_hub
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
@@ -48,9 +48,11 @@ def simulated_again(folder: Path, config: Config[Any]) -> Setup:
     if not has_row_ids:
         _warn_of_changed_files(folder, config)
     has_ids = has_row_ids or not stored_ids(folder).keys().isdisjoint(("node", "user"))
-    if not has_ids or seat_tables(config).with_data:
+    kinds = [each.kind for each in read_inputs(folder).values()]
+    is_unnamed = is_of_hub(config.data.source) and any(kind.shape and not kind.features for kind in kinds)
+    if not (has_ids or is_unnamed) or seat_tables(config).with_data:
         return prepare(config)
-    spec = replace(SiteSpec.of(config.data), run_folder=str(folder))
+    spec = replace(SiteSpec.of(config.data), run_folder=str(folder) if has_ids else None, unnamed_features=is_unnamed)
     return replace(prepare(replace(config, data=spec)), config=config)
 
 

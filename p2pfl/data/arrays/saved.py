@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.former_images import former_pixels
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.names import listed
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import DataSpec, hub_folder
 from p2pfl.data.unused import IMAGE_SETTINGS, file_notes, not_used
 from p2pfl.errors import ConfigError, MissingPackage, needs_package, pip_install
 
-__all__ = ["Arrays", "arrays_of", "is_saved", "load_from_hub", "load_saved", "saved_notes", "saved_settings"]
+__all__ = [
+    "Arrays", "arrays_of", "from_hub", "has_single_values", "is_saved", "labelled_splits", "load_from_hub",
+    "load_saved", "saved_notes", "saved_settings", "split_notes",
+]  # fmt: skip
 
 _TESTS = ("test", "validation", "val")  # splits for testing; the first that exists is used
 
@@ -47,22 +52,32 @@ def load_saved(folder: Path) -> Any:
 
 def load_from_hub(spec: DataSpec) -> Any:
     """The `DatasetDict` that `hf:OWNER/NAME` or `hf:OWNER/NAME:SUBSET` names. Raises MissingPackage, ConfigError."""
+    return from_hub("load_dataset", spec)
+
+
+def from_hub(function: str, spec: DataSpec) -> Any:
+    """The result of a function of the library for an `hf:` source. Raises MissingPackage, ConfigError."""
     need = f"data.source {spec.source}"
     with needs_package(need, "datasets[vision]>=4"):
         import datasets  # noqa: PLC0415 - optional
     if int(datasets.__version__.partition(".")[0]) < 4:  # those can run a script that comes with the data
         raise MissingPackage(need, pip_install("datasets[vision]>=4"))
     name, _, subset = spec.source.removeprefix("hf:").partition(":")
+    folder = hub_folder(spec.source)
+    if folder is not None and not folder.is_dir():  # the library would ask the hub for it
+        raise ConfigError(f"{need}: there is no folder {folder}; the path is relative to {Path.cwd()}")
     try:
-        found = datasets.load_dataset(name, subset or None)
+        return getattr(datasets, function)(str(folder or name), subset or None)
     except Exception as error:  # the hub's client, Arrow and each format have errors of their own
-        cause = " ".join(str(error).split())[:300]
+        cause = " ".join(str(error.__cause__ or error).split())[:300] or "a file may be empty"
         cure = "check the network and the name, which is hf:OWNER/NAME or hf:OWNER/NAME:SUBSET"
+        cure = cure if folder is None else "check its files and the name, which is hf:./FOLDER or hf:./FOLDER:SUBSET"
         raise ConfigError(f"{need} cannot be loaded ({cause}); {cure}") from error
-    test = found.get("test")
-    if test is not None and hasattr(test.features.get(spec.label), "names") and test.unique(spec.label) == [-1]:
-        found["test without labels"] = found.pop("test")  # as in GLUE; a note names each unused split
-    return found
+
+
+def has_single_values(kind: Any) -> bool:
+    """Whether a column of this type has one number, text or class in each cell."""
+    return type(kind).__name__ in ("Value", "ClassLabel")
 
 
 def arrays_of(found: Any, spec: DataSpec) -> Arrays:
@@ -72,7 +87,7 @@ def arrays_of(found: Any, spec: DataSpec) -> Arrays:
     as it is (images scaled to `data.image_size`), or several columns of numbers side by side. With `data.text`, x holds
     the texts of that column. Raises ConfigError for columns that do not fit.
     """
-    train, *tests = _used_splits(found).values()
+    train, *tests = labelled_splits(found, spec).values()
     members = {"groups": _column(train, spec.group, "data.group")} if spec.group else {}
     test = next(iter(tests), None)
     if spec.task == "language":
@@ -107,14 +122,14 @@ def _numbered_as(classes: tuple[str, ...], own: tuple[str, ...], y: npt.NDArray[
 
 def saved_notes(found: Any, spec: DataSpec, folder: Path | None = None) -> tuple[str, ...]:
     """Notes on the splits and columns that `arrays_of` leaves out, and on other files in their folder."""
-    splits = _used_splits(found)
+    splits = labelled_splits(found, spec)
     read = [spec.group, *spec.label_columns, *([spec.text] if spec.text else splits["train"].column_names)]
     columns = {name for split in splits.values() for name in split.column_names}
     notes = not_used("column", columns.difference(read, spec.drop), "data.drop hides this note")
     if absent := [name for name in spec.drop if name not in columns]:
         notes += (f"data.drop has {listed(absent)}, but data.source has no such column",)
     if isinstance(found, Mapping):
-        notes += not_used("split", found.keys() - splits.keys(), f"the course reads {' and '.join(splits)}")
+        notes += split_notes(found, splits)
     if folder is not None:
         notes += file_notes(folder, _own_files(found, folder), "save_to_disk has not written them")
     return notes
@@ -127,7 +142,7 @@ def saved_settings(found: Any, spec: DataSpec) -> list[str]:
         settings.append("label")
     if spec.text:
         settings.append("window")
-    elif any(type(kind).__name__ == "Image" for kind in _used_splits(found)["train"].features.values()):
+    elif any(type(kind).__name__ == "Image" for kind in labelled_splits(found, spec)["train"].features.values()):
         settings += IMAGE_SETTINGS
     return settings
 
@@ -138,13 +153,37 @@ def _own_files(found: Any, folder: Path) -> list[Path]:
     return [folder / "state.json", folder / "dataset_info.json", *folder.glob("*.arrow")]
 
 
-def _used_splits(found: Any) -> dict[str, Any]:
-    """The split for training and, if there is one, that for testing."""
+def labelled_splits(found: Any, spec: DataSpec, labels: Callable[[Any], Iterable[Any]] | None = None) -> dict[str, Any]:
+    """The split for training, and the first one for testing whose labels are not hidden, if there is one.
+
+    The hub hides labels as -1 or as empty cells. `labels`: gives those of a split that is no `Dataset`.
+    """
     splits: Mapping[str, Any] = found if isinstance(found, Mapping) else {"train": found}
     if "train" not in splits:
         raise ConfigError(f"data.source has the splits {', '.join(splits)}; it needs one named train")
     tests = [name for name in _TESTS if name in splits]
+    kind = None if labels else splits["train"].features.get(spec.label)
+
+    def seen(name: str) -> set[str]:
+        split = splits[name]
+        if labels is not None:
+            cells = labels(split)
+        else:
+            cells = split.unique(spec.label) if spec.label in split.column_names else ()
+        return {class_name(str(cell).strip()) for cell in cells if cell is not None}
+
+    if tests and spec.task != "language" and (labels or has_single_values(kind)) and (known := seen("train")):
+        is_a_class = "-1" in known and spec.has_classes and not hasattr(kind, "names")  # as in labels -1 and 1
+        marks = {"", "nan"} if is_a_class else {"", "nan", "-1"}
+        tests = [name for name in tests if not seen(name) <= marks]
     return {name: splits[name] for name in ("train", *tests[:1])}
+
+
+def split_notes(found: Mapping[str, Any], used: Mapping[str, Any]) -> tuple[str, ...]:
+    """A note on the splits that `labelled_splits` has left out."""
+    hidden = takewhile(lambda name: name not in used, (name for name in _TESTS if name in found))
+    names = {name: name for name in found if name not in used} | {name: f"{name} without labels" for name in hidden}
+    return not_used("split", names.values(), f"the course reads {' and '.join(used)}")
 
 
 def _examples(
@@ -199,7 +238,8 @@ def _require(split: Any, name: str, setting: str) -> None:
 
 def _column(split: Any, name: str, setting: str) -> npt.NDArray[Any]:
     _require(split, name, setting)
-    column = np.asarray(split.with_format("numpy", columns=[name])[:][name])
+    exact = {"dtype": None} if has_single_values(split.features[name]) else {}  # float32 would merge large ids
+    column = np.asarray(split.with_format("numpy", columns=[name], **exact)[:][name])
     texts = column.dtype == object and all(isinstance(value, str) for value in column.flat)
     return column.astype(str) if texts else column
 

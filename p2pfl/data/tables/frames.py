@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import polars as pl
 import torch
 
@@ -31,11 +32,13 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     """
     if spec.smiles:
         return read_molecules(path, spec, grid, train)
+    last = grid.lines[train - 1] if grid is not None and train else 0  # the line of the last row for training
     if spec.text:
         columns, record, notes = read_recorded(path, spec, grid)
         texts = texts_of(columns, spec)
         dataset = replace(of_arrays(path, texts.members, spec, texts.classes), record=record)
         dataset = replace(dataset, notes=(*notes, *dataset.notes))
+        dataset = _divided(dataset, columns[spec.text].lines <= last) if train else dataset
         by_row = spec.person and dataset.persons is None  # a text for a language model may have become several rows
         return replace(dataset, persons=torch.from_numpy(texts.members["persons"])) if by_row else dataset
     table = read_csv(path, spec, grid)
@@ -44,13 +47,17 @@ def table_of(path: Path, spec: DataSpec, grid: Grid | None = None, train: int = 
     dataset = replace(dataset, groups=groups, group_names=table.group_names, persons=persons)
     dataset = replace(dataset, features=table.features, row_units=table.timeline, expression_inputs=table.inputs)
     if train and table.lines is not None:  # rows with missing values may have been dropped
-        size = int((table.lines <= train).sum())
-        dataset = replace(dataset, train_indices=torch.arange(size), test_indices=torch.arange(size, len(dataset.x)))
+        dataset = _divided(dataset, table.lines <= last)
     if table.lines is not None and (every := table.all_lines) is not None:
         places = torch.from_numpy(every.searchsorted(table.lines))
         dataset = replace(dataset, origin=Origin(places, len(every), train or len(every)))
     dates = tuple(column.name for column in table.columns if column.date)
     return replace(dataset, columns=table.columns, notes=table.notes, gaps=table.gaps, dates=dates, record=table.record)
+
+
+def _divided(dataset: Dataset, trains: npt.NDArray[np.bool_]) -> Dataset:
+    rows = torch.arange(len(dataset.x))
+    return replace(dataset, train_indices=rows[trains], test_indices=rows[~trains])
 
 
 def of_frames(path: Path, frames: Sequence[Any], spec: DataSpec) -> Dataset:

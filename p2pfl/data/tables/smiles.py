@@ -55,8 +55,8 @@ def read_molecules(path: Path, spec: DataSpec, grid: Grid | None = None, train: 
         told.append(ColumnRead(spec.group, "group", names))
     if (persons := persons_of(columns, spec)) is not None:
         dataset = replace(dataset, persons=torch.from_numpy(persons))
-    if train:
-        rows, size = dataset.train_indices, int((columns[spec.smiles].lines <= train).sum())
+    if train and grid is not None:
+        rows, size = dataset.train_indices, int((columns[spec.smiles].lines <= grid.lines[train - 1]).sum())
         dataset = replace(dataset, train_indices=rows[:size], test_indices=rows[size:])
     scaffolds = torch.from_numpy(np.unique(np.array(molecules.scaffolds, object), return_inverse=True)[1][numbers])
     task = "multilabel" if _has_flags(spec) else ""

@@ -43,7 +43,7 @@ from p2pfl.data.input_comparison import absence_notes, check_inputs, difference_
 from p2pfl.data.partition import partition, partition_test
 from p2pfl.data.row_history import UsedRows
 from p2pfl.data.schema import DataSchema
-from p2pfl.data.specs import DataSpec, SiteSpec, is_named, names_function
+from p2pfl.data.specs import DataSpec, SiteSpec, is_common, names_function
 from p2pfl.data.splitting.former_rows import with_former_parts, with_keys
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import MIN_ROWS
@@ -257,7 +257,7 @@ def _read(
 
 def _as_before(dataset: Dataset, spec: DataSpec) -> Dataset:
     """The data of a host, in which the rows that its run has used keep their parts. Raises ConfigError."""
-    if not isinstance(spec, SiteSpec) or spec.run_folder is None or is_named(spec.source):
+    if not isinstance(spec, SiteSpec) or spec.run_folder is None or is_common(spec.source):
         return dataset
     used = stored_rows(spec.run_folder) if spec.run_folder else UsedRows.empty()
     if dataset.drawn_rows:  # they are drawn anew, and a user's last item must stay in the test
@@ -278,7 +278,9 @@ def _reading(config: Config[Any], kind: DataSchema | None) -> DataSpec:
             # Elsewhere, the rows that are left decide the sizes of parts; see privacy_budgets.py.
             skips_gaps = spec.by_place and not config.partition.holdout and not spec.own.missing
             spec = replace(spec, uses=listed_uses(config, kind), skips_gaps=skips_gaps)
-    return spec if kind is None else SiteSpec.of(spec, features=kind.features)
+    if kind is None:
+        return spec
+    return replace(SiteSpec.of(spec, features=kind.features), unnamed_features=bool(kind.shape) and not kind.features)
 
 
 def _fit_all(
@@ -310,7 +312,7 @@ def _fit_all(
 def is_divided(config: Config[Any], data: Any) -> bool:
     """Whether a simulation has a single file for sites that will each have their own."""
     spec = config.data
-    single = "{seat}" not in spec.source and not is_named(spec.source) and not names_function(spec.source)
+    single = "{seat}" not in spec.source and not is_common(spec.source) and not names_function(spec.source)
     return single and data is None and not spec.files and spec.prepare == "together"
 
 

@@ -13,7 +13,7 @@ from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.rating_ids import awaits_items, with_items
 from p2pfl.data.schema import DataSchema, ImageScale, level_of
-from p2pfl.data.specs import DataSpec, is_named, names_function
+from p2pfl.data.specs import DataSpec, hub_folder, is_common, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.sums.thresholds import FEWEST_MASKED
@@ -132,7 +132,7 @@ def settled(config: Config[Any], dataset: Dataset | None, *, blank: bool) -> Con
 def has_source(spec: DataSpec, seat: int) -> bool:
     """Whether the data source of a seat exists on this host."""
     source = source_of_seat(spec, seat)
-    return is_named(source) or names_function(source) or Path(source).expanduser().exists()
+    return is_common(source) or names_function(source) or (hub_folder(source) or Path(source).expanduser()).exists()
 
 
 def hides_statistics(config: Config[Any]) -> bool:
@@ -147,7 +147,7 @@ def may_pool(config: Config[Any], sites: int) -> bool:
     own = config.partition.scheme == "own" and kind_of_algorithm(ALGORITHMS[config.course.name]).trains
     possible = config.privacy.plain and (sites >= FEWEST_MASKED or not hides_statistics(config))
     own = own and not seat_tables(config).with_data
-    return own and possible and data.prepare == "together" and not is_named(data.source) and not data.ranges
+    return own and possible and data.prepare == "together" and not is_common(data.source) and not data.ranges
 
 
 def pools(config: Config[Any], sites: int, dataset: Dataset) -> bool:

@@ -142,6 +142,11 @@ def test_the_options_of_a_readme_hold(datasets):
     assert len(load_dataset(DataSpec(source)).x) == 20
 
 
+def test_a_header_may_have_numbers(datasets):
+    source = write("set", train=patients().rename({"a": "400", "b": "410"}))
+    assert load_dataset(DataSpec(source)).features[:2] == ("400", "410")
+
+
 def test_mistakes_in_a_folder_are_named(datasets):
     with pytest.raises(ConfigError, match=r"only one of .*test\.csv has the columns 'b'"):
         load_dataset(DataSpec(write("set", train=patients(), test=patients().drop("b"))))
@@ -182,7 +187,11 @@ def test_classes_keep_their_names_and_single_hidden_labels_are_missing(datasets)
         load_dataset(DataSpec(SOURCE))
     found = load_dataset(DataSpec(SOURCE, missing="drop"))
     assert (found.classes, found.y.tolist()) == ((*"cba",), [0, 2] * 4)
-    numbered = write("numbered", train={"x": np.arange(10.0), "label": [1, 0] * 5})
+
+
+@pytest.mark.parametrize("ending", ["csv", "parquet"])
+def test_data_labels_names_numbered_classes(datasets, ending):
+    numbered = write("numbered", ending, train={"x": np.arange(10.0), "label": [1, 0] * 5})
     found = load_dataset(DataSpec(numbered, labels=("well", "ill")))
     assert (found.classes, found.y.tolist()) == (("well", "ill"), [1, 0] * 5)
 

@@ -15,6 +15,7 @@ from p2pfl.data.dataset import Dataset
 from p2pfl.data.names import is_number, listed, matches
 from p2pfl.data.specs import DataSpec, SiteSpec, calendar_columns, hub_folder, is_table
 from p2pfl.data.tables.cells import Grid, grid_of, read_grid
+from p2pfl.data.tables.declared import Declared
 from p2pfl.data.tables.frames import table_of
 from p2pfl.data.tables.matching import renamed
 from p2pfl.data.unused import file_notes, with_notes
@@ -36,18 +37,12 @@ class HubTable:
 
     def dataset(self, spec: DataSpec) -> Dataset:
         """The examples, as those of a file with these cells. Raises ConfigError."""
-        grid = self.grid
-        there = {*matches(spec.drop, grid.columns), *spec.derive, *calendar_columns(spec)}
+        there = {*matches(spec.drop, self.grid.columns), *spec.derive, *calendar_columns(spec)}
         absent = [name for name in spec.drop if name not in there]  # the subsets of a data set may differ in these
         notes = [f"data.drop has {listed(absent)}, but data.source has no such column"] if absent else []
         spec = replace(spec, drop=tuple(name for name in spec.drop if name in there))
-        if self.classes:
-            spec = replace(spec, labels=spec.labels or self.classes)
-        elif spec.labels and not any(map(is_number, spec.labels)) and spec.label in grid.columns:
-            cells = grid.columns[spec.label]  # on the hub, classes are numbered from 0, and data.labels may name them
-            if cells.cast(pl.Int64, strict=False).drop_nulls().is_between(0, len(spec.labels) - 1).sum() == len(cells):
-                grid = replace(grid, columns={**grid.columns, spec.label: _named(cells, spec.labels)})
-        return with_notes(table_of(self.path, spec, grid, self.train), *notes)
+        spec = replace(spec, labels=spec.labels or self.classes)
+        return with_notes(table_of(self.path, spec, self.grid, self.train), *notes)
 
 
 def open_hub(spec: DataSpec) -> Any:
@@ -55,13 +50,25 @@ def open_hub(spec: DataSpec) -> Any:
     if spec.task == "language" or (isinstance(spec, SiteSpec) and spec.unnamed_features and not spec.text):
         return load_from_hub(spec)
     if (table := _of_files(spec)) is not None:
-        return table
+        return _with_named_classes(table, spec)
     found = load_from_hub(spec)
     splits = labelled_splits(found, spec)
     kinds = splits["train"].features
     if spec.text or not all(has_single_values(kind) or name in spec.drop for name, kind in kinds.items()):
         return found
-    return _of_splits(splits, spec, split_notes(found, splits))
+    return _with_named_classes(_of_splits(splits, spec, split_notes(found, splits)), spec)
+
+
+def _with_named_classes(table: HubTable, spec: DataSpec) -> HubTable:
+    """On the hub, classes are numbered from 0. So `data.labels` may give their names."""
+    cells = table.grid.columns.get(spec.label)
+    if table.classes or cells is None or not spec.labels or any(map(is_number, spec.labels)):
+        return table
+    if not cells.cast(pl.String).is_in([*map(str, range(len(spec.labels)))]).all():
+        return table
+    columns = {**table.grid.columns, spec.label: _named(cells, spec.labels)}
+    declared = {**table.grid.declared, spec.label: Declared("categories")}
+    return replace(table, grid=replace(table.grid, columns=columns, declared=declared))
 
 
 def _of_splits(splits: Mapping[str, Any], spec: DataSpec, notes: tuple[str, ...]) -> HubTable:

@@ -8,11 +8,12 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import p2pfl
+from p2pfl.errors import ConfigError
 from tests.manual.test_docs import blocks
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly]
 
-ROUNDS, STEPS, LR = 6, 3, 0.1
+ROUNDS, STEPS, LR = 6, 3, 0.07  # not the default rate, which a script never sees
 EQUAL, UNEQUAL = (12,) * 5, (5, 60, 10, 30, 8)
 START = torch.linspace(-0.2, 0.2, 15)
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_algorithm.py"
@@ -185,3 +186,43 @@ def test_scaffold_stays_right_when_a_client_is_gone(named, tmp_path):
     counts = Counter(done.participants for done in own.rounds)
     assert counts[5] and counts[4] > 5
     assert_close(own.params, ours.params)
+
+
+def script(sizes):
+    """Gives the final model of its site."""
+    model = new_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=LR)
+    with p2pfl.Group() as group:
+        x, y = rows_of(group.index, sizes)
+        for round in group.rounds(model, ROUNDS, local=[optimizer]):
+            for _ in range(STEPS):
+                optimizer.zero_grad()
+                cross_entropy(model(x), y).backward()
+                optimizer.step()
+            round.average(len(x))
+    return torch.nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def as_script(settings, sizes):
+    outcome = p2pfl.simulate(lambda: script(sizes), nodes=len(sizes), settings={"unmasked": True, **settings})
+    return torch.stack(outcome.results)
+
+
+@pytest.mark.parametrize("many", [5, 2])
+@pytest.mark.parametrize("name", ["CONTROLLED", "FEDACG"])
+def test_a_script_on_a_star_equals_the_loop(named, name, many):
+    found = as_script(with_server(named, name, UNEQUAL, many), UNEQUAL)
+    assert_close(found, WITH_SERVER[name](UNEQUAL, many).expand(5, -1))
+
+
+def test_a_script_on_a_ring_tracks_gradients(named):
+    settings = {"course.name": named("TRACKING"), "topology.family": "ring"}
+    assert_close(as_script(settings | {"course.weights": "equal", "course.finish": "own"}, UNEQUAL), tracking(UNEQUAL))
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"), [("PROBE", "measures a loss"), ("STAR", r"course\."), ("RING", r"course\.")]
+)
+def test_the_other_examples_refuse_a_script(named, name, cause):
+    with pytest.raises(ConfigError, match=cause):
+        as_script({"course.name": named(name)}, UNEQUAL)

@@ -146,6 +146,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         for name, value in (of_courses | {"rounds": rounds, "roles": roles}).items():
             require(value is None, f"{name} is for courses; pass what a script needs in arguments=")
         return simulate_script(course, settings=settings, **more)
+    course = cast("Course", course)  # a function is a script
     check_seat_roles(roles)
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)

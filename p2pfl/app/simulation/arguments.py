@@ -56,7 +56,7 @@ AlgorithmChoice = str | Algorithm | _Settings | tuple[Algorithm, _Settings]
 ModelChoice = str | Callable[..., Any] | None
 
 
-def is_script(course: object) -> bool:
+def is_script(course: object) -> TypeGuard[str | Path | Callable[..., Any]]:
     """Whether the argument for a course is a script: a Python file or a function."""
     return callable(course) or (isinstance(course, str | Path) and str(course).lower().endswith(".py"))
 

@@ -83,7 +83,7 @@ class ScriptSettings(TopologyChoice):
         tables = chosen_tables(self.course, self.course_settings)
         if has_seed:
             tables["seed"] = self.seed
-        graph = {name: tables[name] for name in ("seed", "course", "topology") if name in tables}
+        graph: dict[str, Any] = {name: tables[name] for name in ("seed", "course", "topology") if name in tables}
         config = from_mapping(graph, check=False)
         if has_seed:
             tables = with_settings(tables, {"topology.parameters": with_graph_seed(config).topology.parameters})

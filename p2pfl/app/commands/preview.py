@@ -15,8 +15,8 @@ from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_no
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
 from p2pfl.app.course.options import names_course, parse_options
-from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.course.own_code import why_not_script
+from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
 from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.app.site.terms import Terms

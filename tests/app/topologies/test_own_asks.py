@@ -13,6 +13,7 @@ from p2pfl.algorithms import Averaging, FedAvgSettings, Strategy, Trained, Train
 from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.steering import WatchedSteps
+from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
 STEPS = 3
@@ -180,3 +181,36 @@ def test_check_refuses_a_second_model_for_a_script(tmp_path, capsys):
     file.write_text('model.name = "script"\ntopology = {family = "star", n = 4}\ncourse.name = "ditto"\n')
     assert main(["check", str(file)]) == 2
     assert "second model" in capsys.readouterr().err
+
+
+@pytest.mark.costly
+def test_a_run_with_a_second_model_that_has_begun_resumes_after_a_restart(tmp_path, monkeypatch):
+    def script():
+        model = nn.ParameterList([torch.zeros(1)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with p2pfl.Group() as group:
+            for round in group.rounds(model, 3):
+                monkeypatch.undo()  # the upgrade
+                optimizer.zero_grad()
+                ((model[0] - group.index) ** 2).backward()
+                optimizer.step()
+                round.average()
+        return model[0].item()
+
+    monkeypatch.setattr("p2pfl.app.topologies.seat.why_not_script", lambda tables: "")
+    settings = {"course.name": "ditto", "unmasked": True, **outage(tmp_path, "1,45,0", "1,50,1")}
+    outcome = p2pfl.simulate(script, nodes=3, train_seconds=10, settings=settings)
+    assert outcome.sites[1].restarts == 1
+    assert outcome.results == sorted(set(outcome.results))  # the personal models
+
+
+@pytest.mark.costly
+def test_the_server_cannot_make_a_site_send_its_normalisation_layers():
+    def script():
+        with p2pfl.Group() as group:
+            second = nn.LayerNorm(2, bias=False) if group.index else nn.PReLU(2)  # the same names and shapes
+            for round in group.rounds(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2), second), 1):
+                round.average()
+
+    with pytest.raises(ConfigError, match="other normalisation layers"):
+        p2pfl.simulate(script, nodes=3, settings={"course.name": "fedbn"})

@@ -80,6 +80,13 @@ HARMLESS = (
     _without("course.finetune_lr", "course.finetune_epochs"),
     _only_with("course.discount_a", "course.discount", "polynomial", "hinge"),
     _only_with("course.discount_b", "course.discount", "hinge"),
+    _only_with("course.capacity", "course.account", "simple", "generalized", "randomized"),
+    _only_with("course.reactivity", "course.account", "generalized", "randomized"),
+    _idle(
+        "course.retain course.gain course.history",
+        {"course.fragments": only(1), "compress": UNSET},
+        "nodes stream only with course.fragments or [compress]",
+    ),
     _only_with("course.finish_seconds", "course.finish", "agree"),
     _idle("course.pull course.personal_epochs", {"course.personal": only("none")}, "course.personal is 'none'"),
     _idle("topology.degree", {"algorithm.server": SET}, "only nodes in gossip choose their links"),

@@ -102,7 +102,7 @@ class Learner:
 
     @property
     def is_script(self) -> bool:
-        """Whether a script with a `Group` trains, which never sees `train`; see script_learner.py."""
+        """Whether a script with a `Group` trains, which never sees `train`."""
         return False
 
     @property

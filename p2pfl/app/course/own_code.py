@@ -5,13 +5,12 @@ from __future__ import annotations
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.common_settings import value_at
 from p2pfl.rounds.server.client_sampling import RANKING_BY_LOSS
 
 __all__ = ["refuse_own_code", "why_not_own_code", "why_not_script"]
 
 _OWN_MODEL = "or let p2pfl train, in a course that names your model (docs/how-to/models.md)"
-_SECOND_MODEL = "trains a second model, which would share the script's optimizer and its curve with the first"
+_SECOND_MODEL = "trains a second model that would share the script's optimizer and its curve with the first"
 
 
 def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
@@ -44,10 +43,10 @@ def why_not_script(tables: object) -> str:
         return f"course.personal is {settings.personal!r}, which {_SECOND_MODEL}; {cure}"
     if settings.finetune_epochs:
         return f"course.finetune_epochs {_SECOND_MODEL}; leave it out, and fine-tune in the script after its loop"
-    if value_at(tables, "course", "stragglers"):
+    if settings.stragglers:
         cure = "leave it out, and let the script draw its epochs in each round"
         return f"course.stragglers shortens train.epochs, which a script never sees; {cure}"
-    if (sampler := value_at(tables, "course", "sampler")) in RANKING_BY_LOSS:
+    if (sampler := settings.sampler) in RANKING_BY_LOSS:
         cure = f"use another sampler, {_OWN_MODEL}"
         return f"course.sampler is {sampler!r}, which ranks sites by a loss that a script does not tell; {cure}"
     return ""

@@ -21,6 +21,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.rounds.gossip.sampled import SamplingSettings
+from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.secure_settings import HOOD
 from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
@@ -38,7 +39,13 @@ class ScriptCourse:
         """`tables`: see `with_sites`. Raises ConfigError."""
         self.sites = sites_of(tables)
         self._given = tables
-        shape = graph_config(tables).shape
+        graph = graph_config(tables)
+        shape = graph.shape
+        require(
+            isinstance(graph.course, FedAvgSettings | GossipSettings),
+            f"course.name is {shape.algorithm!r}, whose own roles do not train a script; derive its settings from "
+            "FedAvgSettings or MixingSettings, or let p2pfl train, in a course that names your model",
+        )
         used = {name: table for name, table in tables.items() if name in USED_TABLES}
         used["model"] = {"name": OWN_MODEL, "wire": CourseShape(tables).wire}
         used = _with_masks(with_settings(used, {"course.evaluate": "none"}), shape, masked=masked)

@@ -4,8 +4,9 @@ The oracle is the same course with p2pfl's own training, which the tests of the 
 """
 
 import re
-from dataclasses import fields, is_dataclass
-from functools import cache
+import time
+from dataclasses import fields, is_dataclass, replace
+from functools import cache, partial
 from inspect import get_annotations
 from typing import Literal, get_args, get_origin, get_type_hints
 
@@ -16,10 +17,12 @@ from torch import nn
 import p2pfl
 from p2pfl.app.course.building.script_tables import with_sites
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
-from p2pfl.app.course.config import to_mapping, with_settings
+from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.own_code import why_not_own_code
 from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.errors import ConfigError
+from p2pfl.learn.specs import ModelSpec, TrainSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly(but=["dfedavgm", "fedbn", "fedprox-stragglers"])]
@@ -27,8 +30,10 @@ SITES, ROUNDS, EPOCHS, RATE = 5, 6, 3, 0.07
 
 
 def network():
+    """Without biases, a script's vector has the order of a course's, on which wavelets depend."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(4, 6), nn.LayerNorm(6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 3))
+    linear = partial(nn.Linear, bias=False)
+    return nn.Sequential(linear(4, 6), nn.LayerNorm(6, bias=False), nn.Tanh(), linear(6, 6), nn.Tanh(), linear(6, 3))
 
 
 def rows(index):
@@ -42,9 +47,9 @@ def flat(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def training(count, optimizer_of=lambda weights: torch.optim.SGD(weights, lr=RATE)):
+def training(count):
     model = network()
-    optimizer = optimizer_of(model.parameters())
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     with p2pfl.Group() as group:
         x, y = rows(group.index)
         for round in group.rounds(model, count):
@@ -52,15 +57,16 @@ def training(count, optimizer_of=lambda weights: torch.optim.SGD(weights, lr=RAT
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(model(x), y).backward()
                 optimizer.step()
+            time.sleep(0.4 * group.index)  # so that deadlines and staleness matter
             round.average(len(x))
     return flat(model)
 
 
-def by_script(settings, *arguments):
+def by_script(settings):
     """The sites' final models, and the virtual seconds."""
     count = ROUNDS * settings.get("course.edge_rounds", 1)
     settings = {"unmasked": "course.privacy" not in settings, **settings}
-    outcome = p2pfl.simulate(training, nodes=SITES, train_seconds=1, arguments=[count, *arguments], settings=settings)
+    outcome = p2pfl.simulate(training, nodes=SITES, train_seconds=1, arguments=[count], settings=settings)
     return torch.stack(outcome.results), outcome.virtual_seconds
 
 
@@ -77,11 +83,15 @@ def course_of(settings):
 def by_course(settings):
     """The sites' final models if p2pfl itself trains, in the course that the script's command has named."""
     course = course_of(settings)
-    tables = {name: to_mapping(course.config(ROUNDS))[name] for name in ("course", "topology")}
-    tables["train"] = {"epochs": EPOCHS, "batch_size": 1000, "lr": RATE}
-    tables |= {"partition": {"scheme": "own"}, "data": {"standardise": False}}
+    config = replace(
+        course.config(ROUNDS),
+        model=ModelSpec(),
+        train=TrainSpec(epochs=EPOCHS, batch_size=1000, lr=RATE),
+        partition=PartitionSpec(scheme="own"),
+        data=DataSpec(standardise=False),
+    )
     data = {seat: rows(index) * 2 for index, seat in enumerate(course.sites)}
-    outcome = p2pfl.simulate(tables, model=network(), data=data)
+    outcome = p2pfl.simulate(config, model=network(), data=data)
     return torch.stack([outcome.own.get(seat, outcome.params) for seat in course.sites])
 
 
@@ -127,8 +137,12 @@ VALUES = {
     "robust.before": [["nearest-neighbor-mixing"]],
     "robust.radius": [0.01],
     "fractions": [[0.5]],
-    "secagg.bits": [12],
+    "secagg.bits": [24],
+    "round_seconds": [9.0],
+    "deadline_seconds": [0.3],
+    "degree": [4],
     "secagg.clip": [0.01],
+    "server_schedule": ["cosine"],
     "server_schedule_rounds": [2],
     "most_examples": [20],
     "goal": [2],
@@ -140,12 +154,14 @@ VALUES = {
 """For the settings where `other_value` finds none, or none that matters in so small a run."""
 SAMPLED = {"course.fraction": 0.6}
 WITH_SGD = {"course.server_optimizer": "sgd"}
+HOOD = {"course.privacy": "secagg-hood", "topology.family": "full"}
+OWN_END = {"course.finish": "own"}  # in the agreement, p2pfl's own training also judges models by their loss
 NEEDS = {
     "sampler": SAMPLED,
     "server_lr": WITH_SGD,
     "server_momentum": WITH_SGD,
     "server_nesterov": WITH_SGD,
-    "server_schedule": {**WITH_SGD, "course.server_schedule_rounds": 2},
+    "server_schedule": WITH_SGD,
     "server_schedule_rounds": {**WITH_SGD, "course.server_schedule": "cosine"},
     "server_schedule_factor": {**WITH_SGD, "course.server_schedule": "cosine"},
     "server_beta2": {"course.server_optimizer": "adam"},
@@ -157,11 +173,19 @@ NEEDS = {
     "robust.radius": {"course.robust.rule": "centered-clipping"},
     "discount_b": {"course.discount": "hinge"},
     "swa_every": {"course.swa_start": 0.1},
+    "gossip privacy": {"topology.family": "full"},
+    "gossip secagg.bits": HOOD,
+    "gossip secagg.clip": HOOD,
+    "gossip robust.rule": OWN_END,
+    "gossip robust.byzantine": {**OWN_END, "topology.family": "full", "course.robust.rule": "trimmed-mean"},
+    "gossip robust.before": {**OWN_END, "course.robust.rule": "median"},
+    "gossip robust.radius": {**OWN_END, "course.robust.rule": "self-centered-clipping"},
+    "choco restart_every": {"compress.up.select": "top-k"},
 }
 """The other settings without which one has no effect. A setting that lacks them would only be noted."""
 SAME_MODEL = {
     *("rejoin_seconds", "exclude_after", "min_clients", "missing", "patience_seconds", "wait_seconds", "history"),
-    *("finish_seconds", "within", "privacy", "signed", "diagnose"),
+    *("finish_seconds", "within", "privacy", "secagg.bits", "signed", "diagnose"),
 }
 """These act only if a node fails, or they hide, sign or describe the updates. The run must still equal the course's."""
 
@@ -204,7 +228,8 @@ def walk():
 def base_for(algorithm, name):
     """The algorithm, with those needs of a setting that it has no default for."""
     usual = ALGORITHMS[algorithm].settings()
-    needs = dict(NEEDS.get(name, {}))
+    keys = (f"{algorithm} {name}", f"{CATALOGUE[algorithm].kind} {name}", name)
+    needs = dict(next((NEEDS[key] for key in keys if key in NEEDS), {}))
     if getattr(usual, "server_optimizer", "none") != "none" and name != "server_nesterov":
         needs.pop("course.server_optimizer", None)
     return comparable({"course.name": algorithm, **needs})
@@ -214,14 +239,12 @@ def base_for(algorithm, name):
 def test_a_setting_takes_effect_for_a_script_or_is_refused_or_noted(algorithm, name, value, caplog):
     try:
         base = base_for(algorithm, name)
-        settings = {**base, f"course.{name}": value}
+        settings = comparable({**base, f"course.{name}": value})
         models, seconds = by_script(settings)
     except ConfigError as error:
-        print("REFUSED", error)
         assert "course." in str(error)
         return
     if any(re.search(rf"course\.{name}\b.*(no effect|not used)", each) for each in caplog.messages):
-        print("NOTED")
         return
     if name not in SAME_MODEL and course_of(settings).config() != course_of(base).config():
         usual_models, usual_seconds = of_base(*base.items())

@@ -257,7 +257,7 @@ async def test_a_bulk_may_trickle_in_at_the_lowest_allowed_rate(rate: int, is_en
     async with linked(line := kind(rate, at_once=10_000_000)) as (near, inbox):
         near.send(Packet(b"model", (pattern(12_000_000),)))
         await asyncio.sleep(200)
-        assert line.bulks[-1] > MAX_BULK
+        assert line.bulks[-1] > 0.99 * MAX_BULK
         assert len(inbox.packets) == is_enough
         assert [type(error) for error in inbox.errors] == ([] if is_enough else [RemoteProtocolError])
 

@@ -1,4 +1,4 @@
-"""The memory, the CPUs and the GPUs that this process may use.
+"""The memory, the CPUs, the GPUs and the open files that this process may use.
 
 On Linux, a container, a service or a job of a cluster may have less than its host. Its control group says how much, and
 the limits of all groups above it apply too.
@@ -13,10 +13,14 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-__all__ = ["available_cpus", "gpu_share", "ram_bytes", "thread_share"]
+from p2pfl.errors import ConfigError
+
+__all__ = ["allow_open_files", "available_cpus", "gpu_share", "ram_bytes", "thread_share"]
 
 _MEMBERSHIPS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
+_OWN_FILES = 16  # any process needs about so many for itself
+_SPARE_FILES = 512  # for those that the calling program has open, as a notebook does
 
 
 @cache
@@ -42,6 +46,27 @@ def available_cpus() -> int:
             case [quota, period] if quota > 0:  # version 1 writes -1 for no limit
                 allowed = min(allowed, max(1, round(quota / period)))
     return allowed
+
+
+def allow_open_files(children: int, each: int) -> None:
+    """Raise the soft limit, which is 256 on macOS, so that `each` files can stay open for each child process.
+
+    Raises ConfigError if the hard limit is too low for them.
+    """
+    import resource  # noqa: PLC0415 - only POSIX has it
+
+    needed = children * each + _OWN_FILES
+    wanted = needed + _SPARE_FILES
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard != resource.RLIM_INFINITY:
+        if hard < needed:
+            raise ConfigError(
+                f"{children} processes need {needed} open files, but the hard limit is {hard}; start fewer, or raise "
+                "that limit (ulimit -Hn), which may need an administrator"
+            )
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def thread_share(processes: int) -> dict[str, str]:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import resource
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 import pytest
 
 from p2pfl import capacity
-from p2pfl.capacity import available_cpus, ram_bytes
+from p2pfl.capacity import allow_open_files, available_cpus, ram_bytes
 from p2pfl.data.limits import SizeLimit
+from p2pfl.errors import ConfigError
 from p2pfl.link.base import LinkLimits
 
 GIB = 1 << 30
@@ -91,3 +95,34 @@ def test_a_system_without_sysconf_finds_the_same(monkeypatch: pytest.MonkeyPatch
     assert size <= psutil.virtual_memory().total
     monkeypatch.delattr("os.sysconf")
     assert ram_bytes() == size
+
+
+@contextmanager
+def few_open_files(spare: int) -> Iterator[None]:
+    """Lower the soft limit of this process, so that it can open only so many more files."""
+    before = resource.getrlimit(resource.RLIMIT_NOFILE)
+    opened = [os.open(os.devnull, os.O_RDONLY) for _ in range(spare)]  # they get the lowest free numbers
+    for each in opened:
+        os.close(each)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(opened) + 1, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, before)
+
+
+@pytest.mark.parametrize(
+    ("soft", "hard", "raised"), [(256, resource.RLIM_INFINITY, [912]), (256, 400, [400]), (1024, 4096, [])]
+)
+def test_the_soft_limit_of_open_files_rises_within_the_hard_one(soft, hard, raised, monkeypatch):
+    given = []
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (soft, hard))
+    monkeypatch.setattr(resource, "setrlimit", lambda kind, limits: given.append(limits))
+    allow_open_files(128, 3)
+    assert given == [(each, hard) for each in raised]
+
+
+def test_a_hard_limit_that_is_too_low_is_named(monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (256, 256))
+    with pytest.raises(ConfigError, match=r"400 open files.*ulimit"):
+        allow_open_files(128, 3)

@@ -20,7 +20,7 @@ from p2pfl.app.terminal.options import Hidden, Positional, Remainder, with_value
 from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.topologies.options import with_course_settings
-from p2pfl.capacity import gpu_share, thread_share
+from p2pfl.capacity import allow_open_files, gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.forks import handle_signals
@@ -30,6 +30,7 @@ from p2pfl.host.launched import Launched
 __all__ = ["launch_command"]
 
 _GRACE_SECONDS = 10.0  # for a script to say goodbye
+_FILES_OF_SCRIPT = 2  # its output, and the descriptor by which asyncio sees its end
 _OWN_OPTIONS = ("--course", "--unmasked", "--fresh", "--run")  # beside those of COURSE_TABLES
 
 
@@ -65,6 +66,7 @@ def launch_command(arguments: list[str]) -> int:
         except ConfigError as error:  # keeps the released exit code, that of a failed script
             raise CourseError(str(error)) from error
     _tell_of_late_options(options)
+    allow_open_files(options.nodes, _FILES_OF_SCRIPT)
     folder = _group_folder(options)
     hosts = _free_addresses(options.nodes)
     own_arguments = options.arguments[1:] if options.arguments[:1] == ("--",) else options.arguments

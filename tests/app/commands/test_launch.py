@@ -11,6 +11,7 @@ import pytest
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.building.script_tables import check_file
 from p2pfl.app.terminal.labelled_output import LabelledOutput
+from tests.compute.test_capacity import few_open_files
 
 TELLING = """
 import os, sys
@@ -64,6 +65,14 @@ def test_run_takes_no_folder_of_a_simulation(tmp_path, monkeypatch, capsys):
     Path("runs/peers/rehearsal.json").touch()
     assert main(["launch", "--run", "peers", "--fresh", "2", __file__]) == 2
     assert "--run" in capsys.readouterr().err and Path("runs/peers").exists()
+
+
+@pytest.mark.slow
+def test_a_low_soft_limit_of_open_files_is_raised(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("empty.py").touch()
+    with few_open_files(spare=6):
+        assert main(["launch", "4", "empty.py"]) == 0
 
 
 def test_mistakes(tmp_path: Path) -> None:

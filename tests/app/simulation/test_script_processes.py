@@ -23,6 +23,7 @@ from p2pfl.app.simulation.scripts import fork_server, memory_need
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.sim.loop import Stalled
 from tests.app.simulation.test_scripts import last, new_model, outage, train
+from tests.compute.test_capacity import few_open_files
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
@@ -251,16 +252,25 @@ def test_a_terminal_shows_the_progress_on_one_line():
 
 @pytest.mark.costly
 @pytest.mark.parametrize("code", ["data = np.ones(2**24)", "model = np.zeros(2**23)"])
-def test_members_that_cannot_fit_are_refused_before_they_train(code, monkeypatch):
+def test_members_that_seem_not_to_fit_get_one_warning_and_run(code, monkeypatch, caplog):
     monkeypatch.setattr(memory_need, "ram_bytes", lambda: 3 * 2**27)
-    with pytest.raises(ConfigError, match=r"nodes is 3.*memory"):
-        simulate(f"{code}\nwith p2pfl.Group() as group:\n    for _ in group.rounds(model, 1): sys.exit(1)")
+    loop = "with p2pfl.Group() as group:\n    for round in group.rounds(model, 1): round.average()"
+    simulate(f"model = np.zeros(1)\n{code}\n{loop}")
+    assert len([line for line in caplog.messages if "nodes is 3" in line and "memory" in line]) == 1
 
 
-def test_one_large_site_does_not_stand_for_all():
+@pytest.mark.costly
+def test_a_low_soft_limit_of_open_files_is_raised():
+    script = "with p2pfl.Group() as group: time.sleep(60)"
+    with few_open_files(spare=12):
+        simulate(script, nodes=5)
+
+
+def test_one_large_site_does_not_stand_for_all(caplog):
     need = memory_need.MemoryNeed(4)
     for share in (2, 100, 3):
         need.note(capacity.ram_bytes() // share, 0)
+    assert not caplog.messages
     with pytest.raises(ConfigError, match="nodes"):
         memory_need.MemoryNeed(10**9)
 

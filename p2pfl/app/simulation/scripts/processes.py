@@ -32,10 +32,12 @@ from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.turns import LOOK_SECONDS
 from p2pfl.app.simulation.scripts.world import ScriptFailed, ScriptWorld
 from p2pfl.app.terminal.labelled_output import LabelledLines
-from p2pfl.capacity import gpu_share, thread_share
+from p2pfl.capacity import allow_open_files, gpu_share, thread_share
 from p2pfl.errors import CourseError
 
 __all__ = ["ProcessWorld"]
+
+_FILES_OF_MEMBER = 3  # its pipe, its stdout and its stderr
 
 
 class ProcessWorld(ScriptWorld):
@@ -46,6 +48,7 @@ class ProcessWorld(ScriptWorld):
         self._script = script
         self._server = server
         self._memory = MemoryNeed(len(record.sites))
+        allow_open_files(len(record.sites) + len(record.coordinators), _FILES_OF_MEMBER)
         self._router = LetterRouter(self._wire, [*record.sites, *record.coordinators])
         self._parallel = plan.settings.at_once(len(record.sites))
         self._running: dict[SiteRecord, _MemberProcess] = {}  # in the order of their starts, which decides ties

@@ -114,12 +114,12 @@ class Meter:
                 self._acknowledged[" ".join(line.split()[3:5])] = int(found[1])
         return sum(self._acknowledged.values())
 
-    def mark(self) -> None:
-        """Note the counters of a program that is one process."""
+    def mark(self, **more: float) -> None:
+        """Note the counters of a program that is one process, with further figures."""
         if not self._is_watching:
             self._is_watching = True
             self._watch_loops()
-        row = self._counters() | {"fsyncs": self._fsyncs, "sent": self._sent(), "baseline": self._baseline}
+        row = self._counters() | {"fsyncs": self._fsyncs, "sent": self._sent(), "baseline": self._baseline} | more
         if self._hold:
             row["hold"] = self._hold
         self._hold = 0.0
@@ -147,6 +147,7 @@ class Meter:
             "kernel": os.times().system,
             "disk": int(written),
             "peak": _bytes_in("self", "VmHWM"),
+            "resident": _bytes_in("self", "VmRSS"),
         }
 
     def _append(self, row: dict[str, float]) -> None:

@@ -9,7 +9,7 @@ from dataclasses import astuple
 import pytest
 import torch
 
-from tests.benchmarks import masked_means, round_cost
+from tests.benchmarks import masked_means, round_cost, topology_cost
 from tests.benchmarks.shapes import RandomSteps, entries_of, module_of
 from tests.examples.forks import GROUP, forking_group_leaders
 
@@ -29,6 +29,27 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
     assert all(map(math.isfinite, astuple(cost)))
     assert min(cost.sent, cost.fsyncs) >= 1
     assert "| group.average | " in round_cost.table(costs, load)
+
+
+@pytest.mark.costly
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
+@pytest.mark.parametrize("program", ["star", pytest.param("secagg", marks=pytest.mark.full)])
+def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    if program in topology_cost.WITH_FLOWER:
+        pytest.importorskip("flwr")
+    with forking_group_leaders(*GROUP):
+        figures = topology_cost.measure(topology_cost.Job(program, 3, 1000, 0, "float32", 1))
+    assert all(map(math.isfinite, figures))
+    assert 0 < figures.held <= figures.peak
+
+
+def test_memory_is_the_median_in_models_without_that_of_a_tiny_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = iter(topology_cost.Figures(0.5, 1.0, *[size] * 3) for size in (1300, 9000, 1100, 100))
+    monkeypatch.setattr(topology_cost, "measure", lambda job: next(runs))
+    found = topology_cost.compare([topology_cost.Job("star", 4, 100, 0, "bfloat16", 1)], repeats=3)
+    assert topology_cost.table(found, 4).endswith("| star, masked | 0.500 | 1.000 | 3.00 | 6.0 | 6.0 | 3.0 |")
 
 
 def test_the_shapes_have_the_sizes_of_the_real_models() -> None:

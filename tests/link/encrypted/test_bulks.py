@@ -13,7 +13,7 @@ import pytest
 from p2pfl.crypto.aead import AEGIS256, aes_available
 from p2pfl.errors import LinkTruncated, RemoteProtocolError
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.encrypted.channel import SealedBulk, SecureChannel
+from p2pfl.link.encrypted.channel import MAX_RECORDS, SealedBulk, SecureChannel
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.wire.frame import BULK, CHUNK, MAX_BULK, MAX_RECORD, MIN_BULK, FrameReader
@@ -213,6 +213,17 @@ async def test_bulks_are_sent_only_if_agreed_and_without_padding(padding: int, h
         near.send(packet := Packet(b"", (pattern(2_000_000),)))
         assert same((await inbox.received(1))[0], packet)
     assert bool(line.bulks) == is_sent
+
+
+async def test_a_bulk_behind_the_most_records_stays_below_one_mib() -> None:
+    async with linked(line := Line()) as (near, inbox):
+        near.send(Packet(b"speeds the link up", (pattern(10_000_000),)))
+        await inbox.received(1)
+        for _ in range(MAX_RECORDS - 2):
+            near.send(Packet(b"small", (pattern(1),)))
+        near.send(Packet(b"model", (pattern(2_000_000),)))  # its first record, and a bulk
+        await inbox.received(MAX_RECORDS)
+    assert (1 << 20) - 200 < max(line.bulks) < 1 << 20
 
 
 @pytest.mark.slow

@@ -108,19 +108,22 @@ class ArrayFunctions:
         layout: ArrayLayout,
         *,
         corrects: bool = False,
-        takes_floats: bool = False,
+        is_script: bool = False,
     ) -> None:
         """`corrects`: whether `fit` has a parameter `correction`, and applies it.
-        `takes_floats`: whether it may return any weight in place of its number of examples, as a script does.
+        `is_script`: whether it stands for a script with a `Group`, whose model may fill the memory. It then gets
+        `params` without a copy, to read, and hands over a new vector. Its weight need not be a number of examples.
 
         Raises ConfigError if `fit` has a required parameter that is not offered.
         """
         self.layout = layout
         self.evaluates = score is not None
         self.corrects = corrects
+        self.begun: Callable[[ArrayJob], None] = lambda job: None
+        """Is called before each training."""
         self.observed: Callable[[ArrayJob, ArrayResult], None] = lambda job, result: None
         """Is called after each training that has returned a result."""
-        self._takes_floats = takes_floats
+        self._is_script = is_script
         self._fit, self._score = fit, score
         offered = (*_OFFERED, _CORRECTION) if corrects else _OFFERED
         self._names = () if fit is None else taken("the training function", fit, offered)
@@ -130,7 +133,8 @@ class ArrayFunctions:
     async def train(self, job: ArrayJob) -> ArrayResult:
         """Train. Raises ComputeError if the function fails, and ConfigError if its result has the wrong form."""
         assert self._fit is not None, "only seats with a function train"
-        flat = await self._on_thread(job.params.copy)
+        self.begun(job)
+        flat = job.params if self._is_script else await self._on_thread(job.params.copy)
         offered = {"weights": self.layout.views(flat), "params": flat, _CORRECTION: job.correction, **job.of_round}
         try:
             found = await self._call(self._fit, job.seed, (), {name: offered[name] for name in self._names})
@@ -174,7 +178,7 @@ class ArrayFunctions:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _count_or_fraction(self, weight: Any) -> tuple[int, float]:
-        if not (self._takes_floats and isinstance(weight, float)):
+        if not (self._is_script and isinstance(weight, float)):
             return operator.index(weight), 0.0
         if weight.is_integer() and weight <= _LARGEST_COUNT:
             return int(weight), 0.0
@@ -184,7 +188,10 @@ class ArrayFunctions:
         """`flat`: the vector that the function could write to."""
         match found:
             case (trained, num_examples, told, *steps) if len(steps) <= 1:
-                self.layout.write(flat, trained)
+                if self._is_script:
+                    flat = trained
+                else:
+                    self.layout.write(flat, trained)
                 reported = told if isinstance(told, Mapping) else {"loss": told}
                 count, fraction = self._count_or_fraction(num_examples)
                 result = ArrayResult(flat, count, _finite(reported), *steps)._replace(fraction=fraction)

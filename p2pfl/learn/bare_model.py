@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.learn.memory import duplicate
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, hash_of_named
 from p2pfl.learn.state_entries import StateEntry, entries_of
@@ -19,6 +20,7 @@ from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.paths import normalisation_layers
 from p2pfl.modules.shards import whole_of
+from p2pfl.wire.arrays import tensor_over
 
 __all__ = ["BareModel", "first_of", "frozen_digest"]
 
@@ -40,7 +42,7 @@ class BareModel(Model):
     @classmethod
     def like(cls, first: FirstModel, wire: str) -> BareModel:
         """The model with this layout and these first weights. `wire`: the number format in which it is sent."""
-        layout, initial = Layout.packed(first.layout, first.trainable), torch.tensor(first.params)
+        layout, initial = Layout.packed(first.layout, first.trainable), duplicate(tensor_over(first.params))
         task = Task(_cannot_run)
         return cls(
             nn.Module(), layout, task, initial, False, [], [],

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from p2pfl.wire.memory import LARGE_BYTES, allocate
 
-__all__ = ["beside", "duplicate", "empty", "file_backed", "page_out", "shared_by"]
+__all__ = ["beside", "duplicate", "empty", "file_backed", "like", "page_out", "shared_by"]
 
 log = logging.getLogger("p2pfl.learn")
 
@@ -43,6 +43,13 @@ def shared_by(source: Callable[[int], Tensor], vector: Tensor) -> Tensor:
     """Marks the vector as lying in shared memory. `source(n)` allocates n more numbers there."""
     setattr(vector.untyped_storage(), _SOURCE, source)
     return vector
+
+
+def like(vector: Tensor) -> Tensor:
+    """A new tensor of this shape, type and device, with arbitrary content."""
+    if vector.is_cpu and vector.dtype == torch.float32:
+        return empty(*vector.shape)
+    return torch.empty_like(vector)
 
 
 def duplicate(vector: Tensor) -> Tensor:

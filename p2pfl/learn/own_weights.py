@@ -76,19 +76,28 @@ class OwnArrays:
         return has_trained
 
 
-def add_change(common: Floats, loaded: Floats, now: Floats, bits: int | None, *, is_trained: bool = True) -> Floats:
+def add_change(
+    common: Floats,
+    loaded: Floats,
+    now: Floats,
+    bits: int | None,
+    *,
+    is_trained: bool = True,
+    noise: np.random.Generator | None = None,
+) -> Floats:
     """The global weights, changed as the site has changed their 16-bit copy from `loaded` to `now`.
 
     `bits`: the significant bits of that copy, for a masked sum. Its changes are whole multiples of its last place, so
     a weighted total would show each site's. The sum cannot see that in the result, so the noise is added here; see
     sums/trees/rounding.py. `is_trained`: False takes a changed entry as it is, since the finer digits of the common one
-    could make a variance negative.
+    could make a variance negative. `noise`: a secret generator; None makes one.
     """
     change = np.asarray(now - loaded)
     changed = common + change if is_trained else now
     if bits is not None:
         widths = np.minimum(last_places(now, bits), np.abs(change))
-        changed = changed + widths * (np.random.default_rng().random(now.shape, np.float32) - np.float32(0.5))
+        noise = noise or np.random.default_rng()
+        changed = changed + widths * (noise.random(now.shape, np.float32) - np.float32(0.5))
     return np.where(change == 0, common, changed)
 
 

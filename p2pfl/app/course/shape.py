@@ -229,6 +229,12 @@ class CourseShape:
         return self.client_holdout > 0 or self.divides_tests or (self.scheme == "own" and self.pools_metrics)
 
     @property
+    def sends_every_start(self) -> bool:
+        """Whether a client gets the whole start of each training from a fixed server, so needs no first weights."""
+        is_served = self.is_built_in and self.flow == "server" and not self.settings.is_elected
+        return is_served and not self.ends_with_own_models and self.compression.plain
+
+    @property
     def corrects_gradients(self) -> bool:
         """Whether a term is added to every gradient."""
         return self.entry.corrects or entry_of(self.settings.personal).corrects

@@ -23,6 +23,7 @@ from p2pfl.app.host.joining.first_model import (
     first_of_contact,
     offer_model,
     stored_first,
+    with_own_weights,
 )  # fmt: skip
 from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.joining.offers import CourseText, contacts, fetch_course, later_state
@@ -192,10 +193,18 @@ class _ExternalModelHost(_Host):
             with_model = replace(course, layout=told.layout, frozen=told.frozen, meanings=told.meanings)
             await asyncio.to_thread(code.check, with_model)
 
+    @staticmethod
+    def _needs_no_download(config: Config[Any], seat: int, told: ModelLayout) -> bool:
+        """The first round brings the same weights. Withheld ones are compared with the site's own, and not sent."""
+        return config.shape.sends_every_start and seat in holders_of(config) and not told.withheld
+
     async def load(self, seated: Seated) -> Enrolled:
         course, seat, first = seated.course, seated.own.seat, self._first
         config = self.opener.own_part(course)
         self.policy.check(terms_of(config), self.site.before_reading(config, seat, course.columns))
+        if isinstance(first, ModelLayout) and self._needs_no_download(config, seat, first):
+            first = await with_own_weights(first, self._own_first) or first
         if isinstance(first, ModelLayout):
             first = await fetch_weights(self.node.peer(course.hub), first, self._own_first, is_hub=True)
+        del self._first  # the setup has its own copy
         return await self.opener.enrolled(seated, await self.opener.bare(config, seat, first, expected_by(course)))

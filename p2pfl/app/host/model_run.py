@@ -240,8 +240,10 @@ class ModelRun(SeatRun):
 
         fit, score, hooks = (None, None, False) if code is None else (code.fit, code.score, code.hooks)
         is_script = steering_of(self.node) is not None
-        functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks, takes_floats=is_script)
+        functions = ArrayFunctions(fit, score, setup.layout, corrects=hooks, is_script=is_script)
         functions.observed = self._soundness.watch.observe
+        if is_script:  # no training of a script spoils its start, so the round before need not stay in memory
+            functions.begun = lambda job: self._soundness.watch.offer(job.round, job.params, None)
         return OwnCompute(
             functions=functions,
             seat=seat,
@@ -312,6 +314,8 @@ class ModelRun(SeatRun):
         layout, more["verdict"] = setup.own_layout(len(params)), verdict
         report(self.kept, self.display, ran, layout, params.numpy(), train_flops=self._meter.flops, **more)
         self.kept.folder.adapter(setup.model.module)
+        if self.code is not None:
+            self.code.concluded(params.numpy())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -17,9 +17,9 @@ from p2pfl.app.topologies.means import MeanRecord
 from p2pfl.app.topologies.messages import LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.optimizer_hooks import OptimizerHooks
 from p2pfl.app.topologies.program import CourseProgram
-from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, Trainings
+from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, SiteUpdate, Trainings
 from p2pfl.app.topologies.vector import CourseVector
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, require
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import CallId, Position
@@ -36,19 +36,25 @@ from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.arrays import Floats
+from p2pfl.learn.first_model import FirstModel
 from p2pfl.modules.paths import normalisation_layers
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.steering import MadeMean
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.wire.memory import release_idle
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["CourseLoop"]
 
 _UNENDED = "unended-round"
 _ROUND_BYTES = 8
+_SEED_BYTES = 32
 
 
 class _SentUpdate(NamedTuple):
@@ -85,12 +91,14 @@ class CourseLoop:
         self._home = program.seat.home
         self._settings = settings
         self._has_only_masks = self._course.is_masked and self._course.shape.noise.plain
+        self._own_first: TreeBytes | None = None  # the script's weights, until the course has given it others
         self._round = -1  # the script's present one
         self._training: AskedTraining | None = None  # of that round; None if a restart only repeats it
         self._record = MeanRecord()  # of the script's last round
         self._lost_round: int | None = None  # until it is trained again
         self._trained: SiteModel | None = None  # this site's weights in that mean
         self._mixed: MadeMean | None = None  # the last mean of a site in gossip
+        self._concluded: Floats | None = None  # the course's final vector, unless it has ended before this start
         self._final: SiteModel | None = None
         self._has_averaged = False  # in the script's present round
         self._has_finished = False  # by a call of this script
@@ -124,7 +132,8 @@ class CourseLoop:
     async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
         own = self._course.rounds_for(self._settings.count)
         self.form = form
-        self.common = SiteModel(form.layout.joined(addend.content), 0)
+        self._own_first = form.layout.joined(addend.content)
+        self.common = SiteModel(self._own_first, 0)
         self._vector = await offload(form.layout.numel, CourseVector, form.layout, self.common.content, terms)
         self._trainings = Trainings(self._program, self._vector)
         await self._begin_checks(checks, terms.statistics)
@@ -138,7 +147,8 @@ class CourseLoop:
             score=None,
             check=self._vector.check,
             entered=lambda *_: None,
-            first=partial(self._vector.first, self.common.content, self._normalisation_layers()),
+            first=self._first_model,
+            concluded=self._note_concluded,
             hooks=self._model.module is not None,
         )
         self._seat.steering.on_lost = self._note_lost
@@ -151,9 +161,12 @@ class CourseLoop:
                 "course.weights to 'equal'"
             )
 
-    def _normalisation_layers(self) -> tuple[str, ...]:
-        """Only an algorithm that keeps them at the sites needs their names."""
-        return normalisation_layers(self._model.module) if self._course.shape.entry.finds_layers else ()
+    def _first_model(self) -> FirstModel:
+        """Raises ConfigError once the script's own weights are replaced, since later ones must not leave so."""
+        if self._own_first is None:
+            raise ConfigError("the hub asks for the first weights of your model, but it has trained; start it again")
+        finds_layers = self._course.shape.entry.finds_layers
+        return self._vector.first(self._own_first, normalisation_layers(self._model.module) if finds_layers else ())
 
     async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
         layout = self.form.layout
@@ -164,6 +177,9 @@ class CourseLoop:
         self._checks = checks
         self._statistics = statistics
         self._watch = MeanWatch(self._seat, checks)
+
+    def _note_concluded(self, params: Floats) -> None:
+        self._concluded = params
 
     def _note_lost(self, round: int) -> None:
         self._lost_round = round
@@ -179,7 +195,6 @@ class CourseLoop:
         if last is not None:
             self._end_round()
             self._report.end_half()
-        own_first = self.common
         with self._awaiting_model():
             await self._seat.until(self._has_news)
         self._training = None if self._program.shortage else self._trainings.due
@@ -189,7 +204,7 @@ class CourseLoop:
         if self._trained is not None and self._trained.rounds == number:
             self.common = self._trained  # as among peers, it trains further, so that no update enters two sums
         if last is None:
-            await self._check_first(own_first)
+            await self._check_first()
             if (repeated := await self._round_to_repeat()) is not None:
                 self._training = None
                 number = repeated
@@ -228,7 +243,11 @@ class CourseLoop:
 
     async def _final_model(self) -> SiteModel:
         if self._final is None:
-            self._final = await self._trainings.site_model(await self._seat.desk.final_model(), self._end)
+            if self._concluded is None:
+                weights = await self._seat.desk.final_model()
+            else:
+                weights = self._vector.layout.views(self._concluded)
+            self._final = await self._trainings.site_model(weights, self._end)
             shape = self._course.shape
             if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
                 self._tell_of_own_model()
@@ -245,12 +264,14 @@ class CourseLoop:
         cause = "agreeing on one would show what the masks hide" if self._course.is_masked else "course.finish is 'own'"
         self._program.note(f"each site ends with a model of its own, close to the others, since {cause}")
 
-    async def _check_first(self, own: SiteModel) -> None:
+    async def _check_first(self) -> None:
         """Only a site that gets the first round as it is can compare. A compressed model differs anyway."""
-        if self.common.rounds or not self._course.config().compress.plain:
+        own = self._own_first
+        self._own_first = None  # the course has begun, so nobody asks for them any more
+        if own is None or self.common.rounds or not self._course.config().compress.plain:
             return
-        if not await offload(self.form.layout.numel, self._vector.is_same_model, own.content, self.common.content):
-            buffers = FirstBuffers(self.form.layout, own.content, self._statistics)
+        if not await offload(self.form.layout.numel, self._vector.is_same_model, own, self.common.content):
+            buffers = FirstBuffers(self.form.layout, own, self._statistics)
             self._checks.note_replaced(buffers, self.common.content, is_resuming=False)
 
     async def _round_to_repeat(self) -> int | None:
@@ -290,6 +311,7 @@ class CourseLoop:
     def note_training(self, *, is_first: bool) -> None:
         if is_first:  # the wait for the others is no part of this script's pace
             self._report.timer.begin_work()
+        release_idle(but=1)  # they would lie beside the gradients and activations; the update needs one at once
         self._hooks.remove()
         if self._training is not None:
             self._hooks.begin(self._training, continues=self.common is self._trained)
@@ -361,17 +383,26 @@ class CourseLoop:
         if asked is None or self._seat.meeting.is_cut(self._round):
             return sent
         if self._settings.local:
-            await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), start.data)
+            pieces = (each.data for each in form.layout.pieces(start))
+            await self._home.disk.write(_UNENDED, self._round.to_bytes(_ROUND_BYTES), *pieces)
+        update = SiteUpdate(None)
         if weight and sent.mean_weight:
-            asked.check_scale(weight / sent.mean_weight)
-            write = partial(self._vector.write, is_masked=self._course.is_masked)
-            await offload(form.layout.numel, write, addend.content, asked.weights, weight / sent.mean_weight)
+            scale = weight / sent.mean_weight
+            asked.check_scale(scale)
+            make = partial(self._vector.update, addend.content, asked.received, scale, self._rounding_noise())
+            update = SiteUpdate(await offload(form.layout.numel, make), weight, steps)
             sent = sent._replace(sample=await self._checks.sample(addend, start))
-        if asked.answer.done():
+        if not asked.is_open:
             return sent
-        asked.answer.set_result((weight if sent.mean_weight else 0.0, steps))
+        asked.answer(update)
         self.node.notify_change()
         return sent._replace(is_taken=True)
+
+    def _rounding_noise(self) -> np.random.Generator | None:
+        """See `CourseVector.update`. The node's signer draws the secrets of the masks too."""
+        if not self._course.is_masked:
+            return None
+        return np.random.default_rng(int.from_bytes(signer_of(self.node).draw(_SEED_BYTES)))
 
     async def _model_after(self, sent: _SentUpdate) -> SiteModel:
         """Even after an early end, the script's last round ends with the final model."""
@@ -462,7 +493,7 @@ class CourseLoop:
         """Call it when the course is over. `break` could not wait for its final model."""
         if self._report.has_left_alone:  # it has been told
             return
-        if not np.array_equal((await self._final_model()).content, self.common.content):
+        if not self.form.layout.are_equal((await self._final_model()).content, self.common.content):
             self._program.warn(
                 "the script has left its loop without the run's final model; call group.finish() in place of break, "
                 "or load that model with p2pfl.load_run"

@@ -15,6 +15,7 @@ from p2pfl.learn.own_weights import add_change, check_shapes
 from p2pfl.modules.meanings import meanings_difference
 from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
+from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = ["CourseVector"]
@@ -44,21 +45,24 @@ class CourseVector:
         require(len(self.layout.entries) == len(leaves), "two leaves of the model have one name; use keys without dots")
         check_layout(self.layout.entries, len(self._trained))
 
-    def is_same_model(self, own: Vector, received: Vector) -> bool:
+    def is_same_model(self, own: TreeBytes, received: TreeBytes) -> bool:
         """Whether two flat trees differ by no more than the course itself can make them."""
-        for (_, one), (_, other) in zip(self._sent(own), self._sent(received), strict=True):
-            for chunk in chunks_of(one.size):
-                if not np.allclose(one.ravel()[chunk], other.ravel()[chunk], _MOST_ROUNDING, _MOST_ROUNDING_NEAR_ZERO):
+        for (leaf, ones), (_, others) in zip(self._sent(own), self._sent(received), strict=True):
+            for one, other in zip(_chunks(leaf, ones), _chunks(leaf, others), strict=True):
+                if not np.allclose(one, other, _MOST_ROUNDING, _MOST_ROUNDING_NEAR_ZERO):
                     return False
         return True
 
-    def first(self, content: Vector, normalising: tuple[str, ...]) -> FirstModel:
-        params = np.empty(self.layout.numel, np.float32)
-        self.layout.write(params, {leaf.name: values for leaf, values in self._sent(content)})
+    def first(self, content: TreeBytes, normalising: tuple[str, ...]) -> FirstModel:
+        params = _new_vector(self.layout.numel)
+        arrays = self.layout.views(params)
+        for leaf, entries in self._sent(content):
+            values = arrays[leaf.name].reshape(-1)
+            for chunk in chunks_of(len(entries)):
+                values[chunk] = values_of(entries[chunk], leaf.dtype)
         meanings = self._terms.meanings or {}
-        return FirstModel(
-            self.layout.entries, len(self._trained), self._terms.frozen, params, (), meanings, normalising
-        )
+        trained = len(self._trained)
+        return FirstModel(self.layout.entries, trained, self._terms.frozen, params, (), meanings, normalising)
 
     def check(self, course: CourseText) -> None:
         """Raise ConfigError if a course has another model."""
@@ -69,14 +73,18 @@ class CourseVector:
         difference = meanings_difference(self._terms.meanings or {}, course.meanings)
         require(not difference or course.terms.has_local_layers, difference)
 
-    def content(self, weights: Mapping[str, Floats]) -> Vector:
-        """The flat tree with these weights."""
+    def content(self, weights: Mapping[str, Floats]) -> TreeBytes:
+        """The leaves with these weights. Those in float32 are views of them, so nobody may write to either."""
         check_shapes({name: array.shape for name, array in weights.items()}, self.layout.shapes)
-        content = self._tree.blank()
-        for leaf, entries in self._tree.views(content):
-            constant = self._constants.get(leaf.name)
-            entries[:] = stored(weights[leaf.name].reshape(-1), leaf.dtype) if constant is None else constant
-        return content
+        leaves = []
+        for leaf in self._tree.leaves:
+            entries = self._constants.get(leaf.name)
+            if entries is None:
+                entries = _as_stored(weights[leaf.name].reshape(-1), leaf)
+            raw = entries.view(np.uint8)
+            raw.flags.writeable = False
+            leaves.append(raw)
+        return tuple(leaves)
 
     def check_update(self, content: TreeBytes) -> None:
         """Raises InvalidTree."""
@@ -88,25 +96,58 @@ class CourseVector:
                     "learning rate, or name it in local"
                 )
 
-    def write(self, content: TreeBytes, weights: Mapping[str, Floats], scale: float, *, is_masked: bool) -> None:
-        """Give the weights that a round began with the site's change, times `scale`."""
-        for leaf, values in self._sent(content):
-            array = weights[leaf.name]
-            is_trained = leaf.name in self._trained
-            new = values.astype(np.float32, copy=False)
-            if leaf.dtype in _HALF_BITS:
-                loaded = values_of(stored(array.reshape(-1), leaf.dtype), leaf.dtype).reshape(leaf.shape)
-                bits = _HALF_BITS[leaf.dtype] if is_masked else None
-                new = add_change(array, loaded.astype(np.float32), new, bits, is_trained=is_trained)
-            array[...] = array + scale * (new - array) if is_trained and scale != 1 else new
+    def update(self, content: TreeBytes, start: Floats, scale: float, noise: np.random.Generator | None) -> Floats:
+        """A new vector: the one that the round began with, plus the site's change times `scale`.
+
+        `noise`: blurs the changes of 16-bit leaves for a masked sum; see `add_change`. None for any other sum.
+        """
+        update = _new_vector(self.layout.numel)
+        olds = self.layout.views(start)
+        news = self.layout.views(update)
+        for leaf, entries in self._sent(content):
+            old = olds[leaf.name].reshape(-1)
+            new = news[leaf.name].reshape(-1)
+            for chunk in chunks_of(len(entries)):  # whole leaves would need several temporary copies of themselves
+                new[chunk] = self._changed(leaf, old[chunk], entries[chunk], scale, noise)
+        return update
+
+    def _changed(
+        self, leaf: TensorSpec, old: Floats, entries: Vector, scale: float, noise: np.random.Generator | None
+    ) -> Floats:
+        is_trained = leaf.name in self._trained
+        new = values_of(entries, leaf.dtype).astype(np.float32, copy=False)
+        if leaf.dtype in _HALF_BITS:
+            loaded = values_of(stored(old, leaf.dtype), leaf.dtype).astype(np.float32, copy=False)
+            bits = None if noise is None else _HALF_BITS[leaf.dtype]
+            new = add_change(old, loaded, new, bits, is_trained=is_trained, noise=noise)
+        if is_trained and scale != 1:
+            return old + scale * (new - old)
+        return new
 
     def _sent(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
-        for leaf, entries in self._tree.views(content):
-            if leaf.name not in self._constants:
-                yield leaf, values_of(entries, leaf.dtype).reshape(leaf.shape)
+        """The leaves that are no constants, with their stored entries."""
+        return ((leaf, entries) for leaf, entries in self._tree.views(content) if leaf.name not in self._constants)
+
+
+def _new_vector(numel: int) -> Floats:
+    return np.frombuffer(allocate(numel * np.dtype(np.float32).itemsize), np.float32)
+
+
+def _as_stored(values: Floats, leaf: TensorSpec) -> Vector:
+    if leaf.dtype == "f32":
+        return values
+    kind = stored(values[:0], leaf.dtype).dtype
+    entries = np.frombuffer(allocate(leaf.nbytes), kind)
+    for chunk in chunks_of(len(values)):
+        entries[chunk] = stored(values[chunk], leaf.dtype)
+    return entries
+
+
+def _chunks(leaf: TensorSpec, entries: Vector) -> Iterator[Vector]:
+    return (values_of(entries[chunk], leaf.dtype) for chunk in chunks_of(len(entries)))
 
 
 def _fits(leaf: TensorSpec, entries: Vector) -> bool:
-    values = values_of(entries, leaf.dtype)
     limit = _LARGEST_REAL if leaf.dtype in FLOATS else _LARGEST_WHOLE
-    return values.size > 0 and -limit <= float(values.min()) and float(values.max()) <= limit
+    within = (-limit <= float(each.min()) and float(each.max()) <= limit for each in _chunks(leaf, entries))
+    return entries.size > 0 and all(within)

@@ -106,11 +106,11 @@ class ChangeSampler(ChangeMeter):
         self._batches = {batch[0]: batch for batch in batches}
         self._last: tuple[weakref.ref[Vector], _Runs] | None = None
 
-    def sample(self, new: TreeBytes, old: Vector) -> ChangeSample:
+    def sample(self, new: TreeBytes, old: TreeBytes) -> ChangeSample:
         """Of a change since the global model `old`."""
         return self._sample(self._runs_of_global(old), self._runs(new))
 
-    def sample_of_mean(self, new: Vector, old: Vector) -> ChangeSample:
+    def sample_of_mean(self, new: TreeBytes, old: TreeBytes) -> ChangeSample:
         """Of the change from one global model to the next."""
         return self._sample(self._runs_of_global(old), self._runs_of_global(new))
 
@@ -140,11 +140,12 @@ class ChangeSampler(ChangeMeter):
     def _runs(self, content: TreeBytes) -> _Runs:
         return {at: _runs_of([self._entries(content, each) for each in batch]) for at, batch in self._batches.items()}
 
-    def _runs_of_global(self, content: Vector) -> _Runs:
+    def _runs_of_global(self, content: TreeBytes) -> _Runs:
         """A global model never changes, and is in three samples. So the last one's runs are kept."""
         last = self._last
-        if last is None or last[0]() is not content:
-            last = self._last = weakref.ref(content), self._runs(content)
+        mark = content[0] if isinstance(content, tuple) else content  # a tuple can have no weak reference
+        if last is None or last[0]() is not mark:
+            last = self._last = weakref.ref(mark), self._runs(content)
         return last[1]
 
 

@@ -17,9 +17,8 @@ from p2pfl.group.calls.samples import ChangeSample, ChangeSampler
 from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.sums.outliers import Norms, WeightedChange, excess_of, excess_of_mean, jump_of
 from p2pfl.sums.trees.fragments import FRAGMENTS
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
-from p2pfl.sums.vectors import Vector
 
 __all__ = ["AccidentCheck", "JudgedMean", "OwnSample"]
 
@@ -37,8 +36,8 @@ class JudgedMean(NamedTuple):
     """A round's mean, which has led from one global model to the next."""
 
     round: int
-    before: Vector
-    after: Vector
+    before: TreeBytes
+    after: TreeBytes
     members: int
     total_weight: float
     fragment: int | None = None
@@ -54,7 +53,7 @@ class AccidentCheck:
         self._scale = scale
         self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
 
-    def own_sample(self, own: TreeAddend, start: Vector, fragment: int | None) -> OwnSample:
+    def own_sample(self, own: TreeAddend, start: TreeBytes, fragment: int | None) -> OwnSample:
         meter = self._meters[fragment]
         sample = meter.sample(own.content, start)
         return OwnSample(WeightedChange(own.weight, meter.estimated_norms(sample, own.content, start)), sample)

@@ -14,9 +14,8 @@ from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
-from p2pfl.sums.vectors import Vector
 
 __all__ = ["GlobalModel", "LoopBackend", "RoundMean", "require_same_layout"]
 
@@ -25,8 +24,8 @@ class GlobalModel(Protocol):
     """The model that a member goes on from. In gossip, each member has its own."""
 
     @property
-    def content(self) -> Vector:
-        """Its bytes, in the layout of the loop's `form`."""
+    def content(self) -> TreeBytes:
+        """Its bytes, in the layout of the loop's `form`. They may be shared, so nobody writes to them."""
 
     @property
     def rounds(self) -> int: ...

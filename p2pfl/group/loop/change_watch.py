@@ -11,7 +11,7 @@ from p2pfl.errors import UserError
 from p2pfl.group.loop.models import SharedModel, memory_of
 from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
-from p2pfl.sums.trees.layout import CHUNK
+from p2pfl.sums.trees.layout import CHUNK, TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 from p2pfl.text import joined
@@ -74,8 +74,8 @@ class ChangeWatch:
         self._model = model
         self._watches_loads = is_active
         self._has_overlap = has_overlap
-        self._loaded: tuple[FlatTree[Any], Vector] | None = None
-        self._found: tuple[Vector, Any] | None = None  # see `holder_of`
+        self._loaded: tuple[FlatTree[Any], TreeBytes] | None = None
+        self._found: tuple[TreeBytes, Any] | None = None  # see `holder_of`
         self._checksums: FrozenChecksums | None = None
         self._frozen_numel = 0
 
@@ -84,7 +84,7 @@ class ChangeWatch:
         """The entries that the comparisons read."""
         return self._frozen_numel + (0 if self._loaded is None else self._loaded[0].layout.numel)
 
-    def note_load(self, form: FlatTree[Any], content: Vector) -> None:
+    def note_load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         self._found = None
         if self._watches_loads:
             self._loaded = form, content
@@ -93,7 +93,7 @@ class ChangeWatch:
         """Record that the model is meant to differ from what was loaded last."""
         self._loaded = None
 
-    def holder_of(self, content: Vector) -> Any:
+    def holder_of(self, content: TreeBytes) -> Any:
         """The model's tree if `dropped` has just found these very numbers in it; otherwise None."""
         return self._found[1] if self._found is not None and self._found[0] is content else None
 
@@ -110,7 +110,7 @@ class ChangeWatch:
         self._watches_loads = False
         return ChangeDropped(name, round, is_after_mean, self._has_overlap)
 
-    def _compare(self, form: FlatTree[Any], content: Vector) -> str:
+    def _compare(self, form: FlatTree[Any], content: TreeBytes) -> str:
         """Returns the name of the first change, if there is one."""
         try:
             tree = self._model.tree()

@@ -56,7 +56,7 @@ class FirstBuffers:
         leaves = list(self._whole_layout.views(first))
         return [leaves[at][0].name for at, mean in self._means.items() if np.array_equal(leaves[at][1], mean)]
 
-    def replaced_by(self, common: Vector) -> list[str]:
+    def replaced_by(self, common: TreeBytes) -> list[str]:
         """The buffers that this member has filled, and that the group has otherwise. Running statistics always move."""
         running = set(named_statistics(self._whole_layout))
         leaves = list(self._whole_layout.views(common))

@@ -17,9 +17,9 @@ from p2pfl.modules.load_watch import LoadWatch
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.stateful import is_nnx
 from p2pfl.sums.trees.flat import FlatTree, write_leaf
-from p2pfl.sums.trees.layout import TreeLayout, named_statistics
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, named_statistics
 from p2pfl.sums.trees.walk import walk
-from p2pfl.sums.vectors import Vector, vector_hash
+from p2pfl.sums.vectors import vector_hash
 from p2pfl.wire.arrays import bytes_of, can_hold, is_torch
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class SharedModel(Protocol):
     def meanings(self) -> dict[str, str]:
         """See `meanings_of`."""
 
-    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
+    def load(self, form: FlatTree[Any], content: TreeBytes, held: Any = None) -> None:
         """Give the model these numbers. `form`: that of `tree`.
 
         `held`: the result of `tree` if that has them already, and the script has not run since; otherwise None.
@@ -170,7 +170,7 @@ class _Module:
 
         return meanings_of(self.module, personal_tensors(self._personal))
 
-    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
+    def load(self, form: FlatTree[Any], content: TreeBytes, held: Any = None) -> None:
         """It passes over a tensor that the script has removed or resized. The next mean names that."""
         from p2pfl.modules.shards import local_shape  # noqa: PLC0415 - needs torch
 
@@ -214,7 +214,7 @@ class _Tree:
     def meanings(self) -> dict[str, str]:
         return {}
 
-    def load(self, form: FlatTree[Any], content: Vector, held: Any = None) -> None:
+    def load(self, form: FlatTree[Any], content: TreeBytes, held: Any = None) -> None:
         with self.watch.loading(dict(walk(self._given)[0])):
             if held is None or held is not self._given:
                 loaded = form.rebuilt_in(self._given, content)

@@ -46,7 +46,7 @@ from p2pfl.offload import offload
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeLayout, named_statistics, values_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, named_statistics, values_of
 from p2pfl.sums.trees.numbers import converted, for_true_mean, widened
 from p2pfl.sums.trees.values import TreeAddend, check_values, has_infinity
 from p2pfl.sums.vectors import Vector
@@ -88,7 +88,7 @@ class LastResult(NamedTuple):
 
     form: FlatTree[Any]
     """Has the containers and types of the call's tree."""
-    content: Vector
+    content: TreeBytes
     contributors: tuple[str, ...]
     is_counted: bool
     fractions: Sequence[tuple[int, float]] = ()

@@ -38,7 +38,7 @@ from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
 from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.trees.layout import TreeBytes
 
 __all__ = ["GroupRound", "GroupRounds"]
 
@@ -388,10 +388,10 @@ class GroupRounds(Generic[ModelT]):
     def _frozen_digest(self) -> str:
         return frozen_digest(self._model.frozen().items())
 
-    def _put(self, content: Vector) -> None:
+    def _put(self, content: TreeBytes) -> None:
         self._script.load(self._backend.form, content)
 
-    def _global_model(self) -> tuple[FlatTree[Any], Vector]:
+    def _global_model(self) -> tuple[FlatTree[Any], TreeBytes]:
         """This rank's share of the last global model. With `overlap`, the callbacks put it into checkpoints."""
         return self._backend.form, self._taken.content
 

@@ -16,7 +16,7 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.node.events import Trouble
 from p2pfl.offload import offload
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.vectors import Vector
+from p2pfl.sums.trees.layout import TreeBytes
 
 __all__ = ["ScriptState"]
 
@@ -47,7 +47,7 @@ class ScriptState:
         self._round: _OpenRound | None = None
         self._dropped: ChangeDropped | None = None  # when the loop was left
 
-    def load(self, form: FlatTree[Any], content: Vector) -> None:
+    def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         """Give the model these numbers."""
         self.model.load(form, content, self._changes.holder_of(content))
         self._changes.note_load(form, content)

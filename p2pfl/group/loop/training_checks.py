@@ -21,7 +21,6 @@ from p2pfl.offload import offload
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.trees.values import TreeAddend
-from p2pfl.sums.vectors import Vector
 from p2pfl.text import some
 
 __all__ = ["TrainingChecks"]
@@ -47,12 +46,12 @@ class TrainingChecks:
         self._scale = scale
         self._accidents = AccidentCheck(self._layout, statistics, scale)
 
-    def note_replaced(self, own: FirstBuffers, start: Vector, *, is_resuming: bool) -> None:
+    def note_replaced(self, own: FirstBuffers, start: TreeBytes, *, is_resuming: bool) -> None:
         """Warn that the run begins from other weights than the script has, and name the buffers among them."""
         buffers = [] if is_resuming else own.replaced_by(start)
         self._node.emit(WeightsDiscarded(is_resuming, some(buffers)))
 
-    async def check_update(self, own: TreeBytes, start: Vector, round: int, *, relies_on_masks: bool) -> None:
+    async def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, relies_on_masks: bool) -> None:
         """Look at the trained model before it leaves."""
         self._variances.note_own(own)
         if not self._has_told_of_zero and self._is_unchanged(own, start):
@@ -61,12 +60,12 @@ class TrainingChecks:
         if relies_on_masks:
             await self._disclosures.check_rows(self._node, self._layout, own, start)
 
-    def check_model(self, content: Vector) -> None:
+    def check_model(self, content: TreeBytes) -> None:
         """Look at the model that a round has given."""
         if (warning := self._variances.warning(content)) is not None:
             self._node.emit(warning)
 
-    async def sample(self, own: TreeAddend, start: Vector, fragment: int | None = None) -> OwnSample:
+    async def sample(self, own: TreeAddend, start: TreeBytes, fragment: int | None = None) -> OwnSample:
         """Keep enough of an update for `find_outlier`, since the mean will overwrite it."""
         return await offload(self._layout.numel, partial(self._accidents.own_sample, own, start, fragment))
 
@@ -76,7 +75,7 @@ class TrainingChecks:
         await self._scale.save()
         return warning
 
-    def _is_unchanged(self, own: TreeBytes, start: Vector) -> bool:
+    def _is_unchanged(self, own: TreeBytes, start: TreeBytes) -> bool:
         """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
         trained = [at for at in range(len(self._layout.leaves)) if at not in self._statistics]
         pairs = ((self._layout.entries(own, at), self._layout.entries(start, at)) for at in trained)

@@ -22,6 +22,7 @@ from p2pfl.group.ranks.voice import SiteVoice, seen_through
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
 from p2pfl.privacy.record_guard import ONE_PROCESS
+from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
@@ -134,7 +135,7 @@ class RankEntry:
     async def call(self, asked: TreeCall[TreeT]) -> TreeT:
         call = f"{asked.operation} with name={asked.name!r}" if asked.name else asked.operation
         tree = SplitTree(self._ranks, lambda: asked.tree)
-        result: Vector | None = None
+        result: TreeBytes | None = None
 
         async def speak(speaker: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
             nonlocal result

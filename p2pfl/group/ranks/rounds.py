@@ -20,6 +20,7 @@ from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice
 from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
@@ -43,8 +44,8 @@ class RankRounds(GroupRounds[ModelT]):
         self._speaker: ProcessEntry[Any]
         self._tree: SplitTree  # the model as it was read last
         self._frozen = ""
-        self._wanted: Vector | None = None  # the speaker's loop has put it into the model, during the present call
-        self._given_out: Vector | None = None  # the speaker's common state, of which all have their shares
+        self._wanted: TreeBytes | None = None  # the speaker's loop has put it into the model, during the present call
+        self._given_out: TreeBytes | None = None  # the speaker's common state, of which all have their shares
         self._share: tuple[FlatTree[Any], Vector] | None = None
         self._share_rounds = 0
         self._copies = voice.copies()
@@ -170,7 +171,7 @@ class RankRounds(GroupRounds[ModelT]):
         self._wanted = None
         return result
 
-    async def _scattered(self, call: str, content: Vector | None) -> tuple[FlatTree[Any], Vector]:
+    async def _scattered(self, call: str, content: TreeBytes | None) -> tuple[FlatTree[Any], Vector]:
         return self._tree.form, await asyncio.to_thread(self._tree.scatter, call, content)
 
     # -- on the speaker ----------------------------------------------------------------------------------------------
@@ -188,7 +189,7 @@ class RankRounds(GroupRounds[ModelT]):
     def _frozen_digest(self) -> str:
         return self._frozen
 
-    def _put(self, content: Vector) -> None:
+    def _put(self, content: TreeBytes) -> None:
         self._wanted = content
 
 

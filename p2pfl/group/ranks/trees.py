@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree, UserError
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import bytes_of, to_torch
 from p2pfl.wire.tensor import TensorSpec
@@ -95,10 +95,10 @@ class SplitTree:
         """Free the copy of the whole."""
         self._content = None
 
-    def scatter(self, call: str, result: Vector | None) -> Vector:
+    def scatter(self, call: str, result: TreeBytes | None) -> Vector:
         """This rank's share of the speaker's result, as the content for `form`. All ranks call it."""
         if not self._shards:
-            own = self._layout.blank() if result is None else result
+            own = self._layout.blank() if result is None else self._layout.joined(result)
             self._ranks.broadcast(_as_tensor(own))
             return own
         own = self.form.layout.blank()

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from p2pfl.errors import ImpossibleValue, LinkClosed, LinkError, RemoteError, RemoteProtocolError
 from p2pfl.journal.entries import JournalEntry
+from p2pfl.learn.memory import like
 from p2pfl.learn.params import is_finite
 from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
@@ -414,5 +415,6 @@ def _mean_of(means: Iterable[_Mean]) -> _Mean | None:
             rows = total.rows + each.rows
             rows = min(rows, MOST_WEIGHT if isinstance(rows, float) else MOST_ROWS)  # a message holds no more
             share = each.rows / rows if rows else each.members / members
-            total = _Mean(torch.lerp(total.vector, each.vector, share), min(members, MAX_COUNT), rows)
+            vector = torch.lerp(total.vector, each.vector, share, out=like(each.vector))
+            total = _Mean(vector, min(members, MAX_COUNT), rows)
     return total

@@ -35,6 +35,7 @@ class FinalModel:
         patterns = CommonSettings(settings).private
         private = private_of(model, settings.name, patterns) if patterns else frozenset()
         self._shared = Pieces(model.layout, {entry.name for entry in model.layout.entries} - private)
+        self._shares_all = not private  # then the vectors are passed on as they are, since a copy is a whole model
         parts = Payload(model, params=self._shared.numel)
         self.agreeing = Agreeing(context, parts, lambda: gossip.neighbors) if settings.finish == "agree" else None
 
@@ -59,11 +60,11 @@ class FinalModel:
         """The part of a model that nodes agree on."""
         if isinstance(self._gossip, Stepping):
             params = self._gossip.statistics.hidden(params)
-        return self._shared.take(params)
+        return params if self._shares_all else self._shared.take(params)
 
     def _whole(self, params: Tensor, shared: Tensor) -> Tensor:
         """Our model with these shared tensors. It keeps the running statistics that stay local."""
-        whole = self._shared.put(params, shared)
+        whole = shared if self._shares_all else self._shared.put(params, shared)
         if isinstance(self._gossip, Stepping):
             return self._gossip.statistics.restored(whole, params)
         return whole

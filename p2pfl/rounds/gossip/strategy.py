@@ -25,6 +25,7 @@ from torch import Tensor
 
 from p2pfl.errors import CourseError
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.memory import like, page_out
 from p2pfl.learn.training.train import FitResult
 from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
@@ -269,6 +270,8 @@ class Stepping(Gossiping, ABC):
     async def _run_round(self, node: Node, round: int) -> None:
         node.emit(RoundStarted(round + 1, 1))
         steps, before = self._steps, self.params
+        if round == 1:  # a script has read the first weights until now, to judge the mean of round 0
+            page_out(self._learner.model.initial)
         fitted = None
         if not self._learner.is_unseen:
             fitted = await self._training.attempt(node, round, steps.fit(self._learner.allowing(1), before, round))
@@ -372,8 +375,10 @@ def averaged(shared: Tensor, own: float, row: Mapping[int, float], heard: Mappin
     weighted = [(heard[seat], row[seat]) for seat in sorted(row)]
     weighted.insert(0 if own > 0 else len(weighted), (shared, own))  # the sum of the weights so far must never be zero
     (mixed, total), *rest = weighted
-    ours: Tensor | None = None  # memory that we may write to
+    if not rest:
+        return shared.clone()
+    ours = like(shared)
     for vector, weight in rest:
         total += weight
-        mixed = ours = torch.lerp(mixed, vector, weight / total, out=ours)
-    return shared.clone() if ours is None else ours
+        mixed = torch.lerp(mixed, vector, weight / total, out=ours)
+    return ours

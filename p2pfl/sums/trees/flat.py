@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 import numpy as np
 
 from p2pfl.errors import ConfigError, InvalidTree
-from p2pfl.sums.trees.layout import TreeLayout
+from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.walk import Rebuild, walk
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.arrays import UnfitArrayError, bytes_of, can_hold, is_sharded, is_torch, spec_of, to_torch
@@ -117,11 +117,11 @@ class FlatTree(Generic[TreeT]):
             likes[number] = partial(_fraction, likes[number], value)
         return replace(self, _likes=likes)
 
-    def rebuilt(self, content: Vector) -> TreeT:
+    def rebuilt(self, content: TreeBytes) -> TreeT:
         """A new tree with these numbers, and with the containers, types and devices of the first one."""
         return self.assembled(self.separated(content))
 
-    def separated(self, content: Vector) -> list[Vector]:
+    def separated(self, content: TreeBytes) -> list[Vector]:
         """The first half of `rebuilt`, which any thread may do: a copy of each leaf's bytes.
 
         Neighbours share a block of a few megabytes, since malloc would keep their freed memory for each thread. So a
@@ -142,7 +142,7 @@ class FlatTree(Generic[TreeT]):
         tree: TreeT = self._rebuild([like(raw) for like, raw in zip(self._likes, leaves, strict=True)])
         return tree
 
-    def rebuilt_in(self, target: Any, content: Vector) -> TreeT:
+    def rebuilt_in(self, target: Any, content: TreeBytes) -> TreeT:
         """As `rebuilt`, but with the tensors and arrays of `target`, which get the numbers and so save room."""
         olds: defaultdict[str, deque[Any]] = defaultdict(deque)  # keys with dots can give two leaves one name
         for name, leaf in walk(target)[0]:

@@ -111,7 +111,24 @@ class TreeLayout:
         """The `vector_hash` of the flat array."""
         if not isinstance(content, tuple):
             return vector_hash(content)
-        return chunks_hash(part for raw in content for part in (raw, np.zeros(-len(raw) % ALIGNED, np.uint8)))
+        return chunks_hash(self.pieces(content))
+
+    def pieces(self, content: TreeBytes) -> Iterator[Vector]:
+        """The bytes of the flat array in their order, without a copy."""
+        if not isinstance(content, tuple):
+            yield content
+            return
+        for raw in content:
+            yield raw
+            yield np.zeros(-len(raw) % ALIGNED, np.uint8)
+
+    def are_equal(self, one: TreeBytes, other: TreeBytes) -> bool:
+        """Whether two trees have the same bytes."""
+        for (_, ones), (_, others) in zip(self.views(one), self.views(other), strict=True):
+            chunks = ((ones[chunk], others[chunk]) for chunk in chunks_of(len(ones)))
+            if any(a.tobytes() != b.tobytes() for a, b in chunks):
+                return False
+        return True
 
     def views(self, content: TreeBytes) -> Iterator[tuple[TensorSpec, Vector]]:
         """Each leaf with its entries, as they are stored; see `values_of`."""

@@ -171,6 +171,7 @@ NEEDS = {
     "robust.byzantine": {"course.robust.rule": "trimmed-mean"},
     "robust.before": {"course.robust.rule": "median"},
     "robust.radius": {"course.robust.rule": "centered-clipping"},
+    "broadcast": {"course.concurrency": 3, "course.goal": 2},
     "discount_b": {"course.discount": "hinge"},
     "swa_every": {"course.swa_start": 0.1},
     "gossip privacy": {"topology.family": "full"},

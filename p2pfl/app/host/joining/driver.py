@@ -18,6 +18,7 @@ from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.site.rules import Breach
 from p2pfl.errors import CourseError, PolicyError, require
+from p2pfl.learn.arrays import Floats
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.training.per_seat import HostTrain, as_options
 from p2pfl.node.own_roles import SeatRoles
@@ -45,6 +46,8 @@ class OwnCode:
     """The import path of `fit`, if it has one."""
     roles: SeatRoles | None = None
     """Makes the roles that the program adds to the course."""
+    concluded: Callable[[Floats], None] = lambda params: None
+    """Gets the final model once it is saved, on another thread. Nobody writes to it."""
     is_launched: bool = False
     """Whether `p2pfl launch` has filled all seats, so that each counts as a known host."""
 

@@ -37,6 +37,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 __all__ = [
     "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "fetch_layout", "fetch_weights",
     "first_of_client", "first_of_contact", "has_first", "offer_model", "store_first", "stored_first",
+    "with_own_weights",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
@@ -155,6 +156,7 @@ async def offer_model(
         raise
     finally:
         done = True
+        given.cache_clear()  # the role stays, and would keep a whole model
 
 
 async def first_of_client(
@@ -231,8 +233,8 @@ async def fetch_weights(
     """
     layout = ArrayLayout(told.layout)
     if told.withheld:
-        params = None if own is None else await asyncio.to_thread(_relaid, own, layout, told.withheld)
-        if params is None:
+        params = None if own is None else await asyncio.to_thread(_relaid, own, layout)
+        if params is None or await asyncio.to_thread(vector_hash, params) != told.withheld:
             raise ConfigError(
                 "the course starts from existing weights that each host needs, and those of your model differ; load "
                 "the hub's file of model.start into your model before p2pfl.join"
@@ -244,6 +246,17 @@ async def fetch_weights(
         if await asyncio.to_thread(lambda: np.isfinite((params.min(), params.max())).all()):
             return told.with_weights(params)
     raise CourseError(f"the first weights of {peer.label} are not finite, or do not fit their layout")
+
+
+async def with_own_weights(told: ModelLayout, own: Callable[[], FirstModel] | None) -> FirstModel | None:
+    """The course's model with this site's own weights, for roles that never read them. None if it has none to give."""
+    if own is None:
+        return None
+    try:
+        params = await asyncio.to_thread(_relaid, own, ArrayLayout(told.layout))
+    except ConfigError:  # its script has trained since it began
+        return None
+    return None if params is None else told.with_weights(params)
 
 
 async def store_first(journal: Journal, first: FirstModel) -> None:
@@ -273,12 +286,15 @@ def _schema(numel: int) -> Schema:
     return (TensorSpec(MODEL, "f32", (numel,)),)
 
 
-def _relaid(own: Callable[[], FirstModel], layout: ArrayLayout, digest: str) -> Floats | None:
-    """This site's first weights in the course's layout, if they have this hash."""
-    first, params = own(), np.empty(layout.numel, np.float32)
+def _relaid(own: Callable[[], FirstModel], layout: ArrayLayout) -> Floats | None:
+    """This site's first weights in the course's layout; None if they have other shapes."""
+    first = own()
+    if first.layout == layout.entries:
+        return first.params
+    params = np.empty(layout.numel, np.float32)
     arrays = ArrayLayout(first.layout).views(first.params)
     with suppress(ConfigError, ValueError):  # other shapes
         names = arrays if arrays.keys() == layout.shapes.keys() else layout.shapes  # they may begin differently
         layout.write(params, dict(zip(names, arrays.values(), strict=True)))
-        return params if vector_hash(params) == digest else None
+        return params
     return None

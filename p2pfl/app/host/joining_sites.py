@@ -41,6 +41,7 @@ from p2pfl.data.specs import is_table
 from p2pfl.errors import CourseError
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.rounds.secure_settings import PRIVACY
+from p2pfl.rounds.steering import steering_of
 
 __all__ = ["joining_site"]
 
@@ -193,16 +194,19 @@ class _ExternalModelHost(_Host):
             with_model = replace(course, layout=told.layout, frozen=told.frozen, meanings=told.meanings)
             await asyncio.to_thread(code.check, with_model)
 
-    @staticmethod
-    def _needs_no_download(config: Config[Any], seat: int, told: ModelLayout) -> bool:
-        """The first round brings the same weights. Withheld ones are compared with the site's own, and not sent."""
-        return config.shape.sends_every_start and seat in holders_of(config) and not told.withheld
+    def _needs_no_download(self, config: Config[Any], told: ModelLayout) -> bool:
+        """Whether the first round brings the same weights. Withheld ones must be compared with the site's own.
+
+        `p2pfl.join` keeps the weights that it was asked for, which would cost it more than the download.
+        """
+        is_script = steering_of(self.node) is not None
+        return is_script and config.shape.sends_every_start and not told.withheld
 
     async def load(self, seated: Seated) -> Enrolled:
         course, seat, first = seated.course, seated.own.seat, self._first
         config = self.opener.own_part(course)
         self.policy.check(terms_of(config), self.site.before_reading(config, seat, course.columns))
-        if isinstance(first, ModelLayout) and self._needs_no_download(config, seat, first):
+        if isinstance(first, ModelLayout) and self._needs_no_download(config, first):
             first = await with_own_weights(first, self._own_first) or first
         if isinstance(first, ModelLayout):
             first = await fetch_weights(self.node.peer(course.hub), first, self._own_first, is_hub=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.own_weights import add_change, check_shapes
 from p2pfl.modules.meanings import meanings_difference
-from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, chunks_of, stored, values_of
+from p2pfl.sums.trees.layout import CHUNK, FLOATS, TreeBytes, TreeLayout, chunks_of, stored, values_of
 from p2pfl.sums.vectors import Vector
 from p2pfl.wire.memory import allocate
 from p2pfl.wire.tensor import TensorSpec
@@ -74,17 +74,9 @@ class CourseVector:
         require(not difference or course.terms.has_local_layers, difference)
 
     def content(self, weights: Mapping[str, Floats]) -> TreeBytes:
-        """The leaves with these weights. Those in float32 are views of them, so nobody may write to either."""
+        """The leaves with these weights. They share their memory, so nobody may write to either."""
         check_shapes({name: array.shape for name, array in weights.items()}, self.layout.shapes)
-        leaves = []
-        for leaf in self._tree.leaves:
-            entries = self._constants.get(leaf.name)
-            if entries is None:
-                entries = _as_stored(weights[leaf.name].reshape(-1), leaf)
-            raw = entries.view(np.uint8)
-            raw.flags.writeable = False
-            leaves.append(raw)
-        return tuple(leaves)
+        return _SharedLeaves(self._tree, weights, self._constants)
 
     def check_update(self, content: TreeBytes) -> None:
         """Raises InvalidTree."""
@@ -129,6 +121,39 @@ class CourseVector:
         return ((leaf, entries) for leaf, entries in self._tree.views(content) if leaf.name not in self._constants)
 
 
+class _SharedLeaves(Sequence[Vector]):
+    """The bytes of each leaf of a course's model. It keeps no second copy of the model.
+
+    A leaf in float32 is a view. A large one of another type is converted whenever it is read, about thrice in a round.
+    """
+
+    def __init__(self, tree: TreeLayout, weights: Mapping[str, Floats], constants: Mapping[str, Vector]) -> None:
+        self._leaves = tree.leaves
+        self._weights = weights
+        self._ready = {name: _read_only(entries) for name, entries in constants.items()}
+        for leaf in tree.leaves:
+            if leaf.name not in constants and (leaf.dtype == "f32" or leaf.nbytes < CHUNK):
+                self._ready[leaf.name] = self._converted(leaf)
+
+    def __len__(self) -> int:
+        return len(self._leaves)
+
+    def __getitem__(self, number: int) -> Vector:  # type: ignore[override]  # nobody takes slices
+        leaf = self._leaves[number]
+        if leaf.name in self._ready:
+            return self._ready[leaf.name]
+        return self._converted(leaf)
+
+    def _converted(self, leaf: TensorSpec) -> Vector:
+        return _read_only(_as_stored(self._weights[leaf.name].reshape(-1), leaf))
+
+
+def _read_only(entries: Vector) -> Vector:
+    raw = entries.view(np.uint8)
+    raw.flags.writeable = False
+    return raw
+
+
 def _new_vector(numel: int) -> Floats:
     return np.frombuffer(allocate(numel * np.dtype(np.float32).itemsize), np.float32)
 
@@ -137,7 +162,7 @@ def _as_stored(values: Floats, leaf: TensorSpec) -> Vector:
     if leaf.dtype == "f32":
         return values
     kind = stored(values[:0], leaf.dtype).dtype
-    entries = np.frombuffer(allocate(leaf.nbytes), kind)
+    entries = np.frombuffer(allocate(leaf.nbytes, is_brief=True), kind)
     for chunk in chunks_of(len(values)):
         entries[chunk] = stored(values[chunk], leaf.dtype)
     return entries

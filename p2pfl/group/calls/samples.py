@@ -104,7 +104,7 @@ class ChangeSampler(ChangeMeter):
             alike[layout.leaves[at].dtype, span.stop - span.start, at in self._buffers].append(at)
         batches = (each[start : start + _BATCH] for each in alike.values() for start in range(0, len(each), _BATCH))
         self._batches = {batch[0]: batch for batch in batches}
-        self._last: tuple[weakref.ref[Vector], _Runs] | None = None
+        self._last: tuple[weakref.ref[TreeBytes], _Runs] | None = None
 
     def sample(self, new: TreeBytes, old: TreeBytes) -> ChangeSample:
         """Of a change since the global model `old`."""
@@ -143,9 +143,8 @@ class ChangeSampler(ChangeMeter):
     def _runs_of_global(self, content: TreeBytes) -> _Runs:
         """A global model never changes, and is in three samples. So the last one's runs are kept."""
         last = self._last
-        mark = content[0] if isinstance(content, tuple) else content  # a tuple can have no weak reference
-        if last is None or last[0]() is not mark:
-            last = self._last = weakref.ref(mark), self._runs(content)
+        if last is None or last[0]() is not content:
+            last = self._last = weakref.ref(content), self._runs(content)
         return last[1]
 
 

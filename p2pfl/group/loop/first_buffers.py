@@ -59,10 +59,10 @@ class FirstBuffers:
     def replaced_by(self, common: TreeBytes) -> list[str]:
         """The buffers that this member has filled, and that the group has otherwise. Running statistics always move."""
         running = set(named_statistics(self._whole_layout))
-        leaves = list(self._whole_layout.views(common))
         found = []
         for number in self._numbers:
-            leaf, theirs = leaves[number]
+            leaf = self._whole_layout.leaves[number]
+            theirs = self._whole_layout.entries(common, number)
             own = self._entries[number]
             is_running = number in running or leaf.name.endswith("num_batches_tracked")
             if not (is_running or np.array_equal(own, theirs) or is_blank(values_of(own, leaf.dtype))):

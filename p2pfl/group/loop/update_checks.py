@@ -33,5 +33,7 @@ class VarianceCheck:
         return VarianceNegative(joined(names)) if names else None
 
     def _values(self, content: TreeBytes, names: Collection[str]) -> NamedValues:
-        views = self._layout.views(content) if names else ()
-        return ((leaf.name, values_of(entries, leaf.dtype)) for leaf, entries in views if leaf.name in names)
+        """Only the named leaves are read, since reading one may convert it."""
+        layout = self._layout
+        named = ((at, leaf) for at, leaf in enumerate(layout.leaves) if leaf.name in names) if names else ()
+        return ((leaf.name, values_of(layout.entries(content, at), leaf.dtype)) for at, leaf in named)

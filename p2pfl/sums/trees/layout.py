@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from itertools import accumulate
@@ -23,7 +23,7 @@ __all__ = [
     "ALIGNED", "CHUNK", "FLOATS", "TreeBytes", "TreeLayout", "chunks_of", "named_statistics", "stored", "values_of",
 ]  # fmt: skip
 
-TreeBytes = Vector | tuple[Vector, ...]
+TreeBytes = Vector | Sequence[Vector]
 """A flat array, or the bytes of each leaf."""
 CHUNK = 1 << 16
 """Entries that are worked on at once, so that they stay in the cache."""
@@ -100,7 +100,7 @@ class TreeLayout:
 
     def joined(self, content: TreeBytes) -> Vector:
         """The flat array itself, or a new one with these leaves."""
-        if not isinstance(content, tuple):
+        if isinstance(content, np.ndarray):
             return content
         flat = self.blank()
         for raw, (_, entries) in zip(content, self.views(flat), strict=True):
@@ -109,13 +109,13 @@ class TreeLayout:
 
     def hash(self, content: TreeBytes) -> str:
         """The `vector_hash` of the flat array."""
-        if not isinstance(content, tuple):
+        if isinstance(content, np.ndarray):
             return vector_hash(content)
         return chunks_hash(self.pieces(content))
 
     def pieces(self, content: TreeBytes) -> Iterator[Vector]:
         """The bytes of the flat array in their order, without a copy."""
-        if not isinstance(content, tuple):
+        if isinstance(content, np.ndarray):
             yield content
             return
         for raw in content:
@@ -136,7 +136,7 @@ class TreeLayout:
 
     def entries(self, content: TreeBytes, number: int) -> Vector:
         """Those of one leaf in `views`."""
-        raw = content[number] if isinstance(content, tuple) else content[self._places[number]]
+        raw = content[self._places[number]] if isinstance(content, np.ndarray) else content[number]
         return raw.view(self._types[number])
 
     def difference(self, theirs: TreeLayout, where: str = "at the others") -> str:

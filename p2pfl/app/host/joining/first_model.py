@@ -249,13 +249,10 @@ async def fetch_weights(
 
 
 async def with_own_weights(told: ModelLayout, own: Callable[[], FirstModel] | None) -> FirstModel | None:
-    """The course's model with this site's own weights, for roles that never read them. None if it has none to give."""
+    """The course's model with this site's own weights, for roles that never read them. None at an edge server."""
     if own is None:
         return None
-    try:
-        params = await asyncio.to_thread(_relaid, own, ArrayLayout(told.layout))
-    except ConfigError:  # its script has trained since it began
-        return None
+    params = await asyncio.to_thread(_relaid, own, ArrayLayout(told.layout))
     return None if params is None else told.with_weights(params)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Self
 
 from p2pfl.app.course.building.script_tables import chosen_tables, with_sites
+from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.host.options import NodeOptions, Preset
 from p2pfl.app.host.service.network_access import by_ip_address, offer
 from p2pfl.app.host.service.process import NextProgram, NodeProcess, run_program
@@ -26,7 +27,7 @@ from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.app.topologies.record import RunHome, homes_in
 from p2pfl.app.topologies.seat import ScriptSeat, at_home
 from p2pfl.app.topologies.server_runs import Lobby, ServerRuns
-from p2pfl.errors import CourseError, require
+from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.group.places.variables import COURSE_TABLES
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.status.words import number
@@ -72,6 +73,8 @@ def coordinator_command(arguments: list[str], preset: Preset) -> int:
     require(bool(given.listen or given.peers or given.relay), "--listen is missing; give one such as 0.0.0.0:7700")
     course = ScriptCourse(with_sites(chosen_tables(given.course, settings), None), masked=not given.unmasked)
     runs = ServerRuns(given.runs / (given.run or given.course.stem), course, is_fresh=given.fresh)
+    if not homes_in(runs.folder) and (refusal := why_not_script(course.config())):  # it would wait for ever
+        raise ConfigError(refusal)
     shared = {each.name for each in fields(NodeOptions)} & {each.name for each in fields(given)}
     options = NodeOptions(**{name: getattr(given, name) for name in shared})
     words = ["--course", given.course.name, *_course_words(arguments), *["--unmasked"] * given.unmasked]

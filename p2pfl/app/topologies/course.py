@@ -15,6 +15,7 @@ from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import agreed_settings
+from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
@@ -174,6 +175,8 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
     except ConfigError as error:
         reason = str(error)
     _working(tables)  # a mistake that --unmasked would not mend comes first
+    if refusal := why_not_script(tables):
+        raise ConfigError(refusal)
     readers = "the server" if shape.flow == "server" else "the neighbours"
     raise ConfigError(
         f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked, "

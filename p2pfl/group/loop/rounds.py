@@ -115,7 +115,10 @@ class GroupRounds(Generic[ModelT]):
         return self._settings.count
 
     def __iter__(self) -> None:
-        raise UserError("this group was entered by `async with`; write `async for round in group.rounds(...)`")
+        raise UserError(
+            "these rounds are asynchronous; after `async with`, write `async for round in group.rounds(...)`, and "
+            "after `with`, use the group that its `as` gives"
+        )
 
     def __aiter__(self) -> AsyncIterator[GroupRound[ModelT]]:
         iterator = _Iterator(self, self._task)

@@ -214,3 +214,11 @@ def test_the_server_cannot_make_a_site_send_its_normalisation_layers():
 
     with pytest.raises(ConfigError, match="other normalisation layers"):
         p2pfl.simulate(script, nodes=3, settings={"course.name": "fedbn"})
+
+
+def test_a_server_without_a_run_refuses_a_second_model_instead_of_waiting(tmp_path, capsys):
+    file = tmp_path / "job.toml"
+    file.write_text('model.name = "script"\ntopology = {family = "star", n = 4}\ncourse.name = "ditto"\n')
+    options = ["--course", str(file), "--listen", "127.0.0.1:0", "--runs", str(tmp_path / "runs")]
+    assert main(["node", *options]) == 2
+    assert "second model" in capsys.readouterr().err

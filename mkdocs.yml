@@ -26,6 +26,7 @@ nav:
       - Simulate a run: how-to/simulation.md
       - Peers, a server or gossip: how-to/topologies.md
       - Run on real hosts: how-to/hosts.md
+      - A consortium with a server: how-to/consortium.md
       - See the curves: how-to/curves.md
       - Export the model: how-to/get-the-model.md
   - p2pfl trains for you:

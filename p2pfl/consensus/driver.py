@@ -127,6 +127,7 @@ class ConsensusDriver:
         self._view = MemberView(self._machine)
         self._asks: dict[asyncio.Task[Any], SendRequest] = {}  # those whose answers may lose their use
         self._alarm: asyncio.TimerHandle | None = None
+        self._wanted_at: tuple[int, int] | None = None  # see `_want_members`
         self._former: dict[str, Ask] = {}  # by id; see `learn_from_former`
 
     async def run(self, node: Node) -> None:
@@ -155,8 +156,16 @@ class ConsensusDriver:
     def _keeps_running(self) -> bool:
         if not self._is_adjourned:
             self._drive()
-            self._node.want(self._view.other_seats)
+            self._want_members()
         return not self._is_adjourned
+
+    def _want_members(self) -> None:
+        """Have all members dialled. That takes time for each, so it is repeated only if the outcome may differ."""
+        node = self._node
+        state = node.relations, node.dialler.revisions
+        if state != self._wanted_at or node.members.is_shared:
+            self._wanted_at = state
+            node.want(self._view.other_seats)
 
     async def begun(self) -> None:
         """Wait until `run` has begun. Before that, this role does not know its node."""
@@ -272,7 +281,7 @@ class ConsensusDriver:
         if not self._begun.is_set():
             return []
         self._look()
-        return [self._node.peer(member.id) for member in self._machine.members]
+        return self._view.peers(self._node)
 
     async def asker(self, peer: Peer) -> int:
         """The seat of a member that sends a request, once `run` has begun. Raises RemoteProtocolError for others."""

@@ -145,6 +145,7 @@ class Founding:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(vote_at if is_early else None):
                         await node.change(looked)
+                await self.hosts.rest()
 
     async def until_listed(self, unlisted: str = "") -> None:
         """Wait until this node has found itself in the list. It gives no vote meanwhile. `unlisted`: see `win`."""
@@ -155,6 +156,7 @@ class Founding:
                 looked = node.changes
                 self._tell_hosts()
                 await node.change(looked)
+                await self.hosts.rest()
 
     def retire(self) -> None:
         """Leave the vote, because this node joins a run. Cancel `win` first."""

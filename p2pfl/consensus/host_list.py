@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
@@ -11,6 +12,9 @@ from p2pfl.node.peer import Peer
 
 __all__ = ["HostList"]
 
+_FEW_HOSTS = 8  # up to so many, a look at all is cheap, and a rest would only delay the start
+_REST_SECONDS = 0.002  # for each further host; far more than its share of a look
+
 
 class HostList:
     """Tells hosts apart by their identities, so the spelling of an address does not matter. The node must dial them."""
@@ -19,6 +23,15 @@ class HostList:
         self.node = node
         self.addresses = tuple(dict.fromkeys(addresses))
         self._found_at: set[str] = set()
+
+    async def rest(self) -> None:
+        """Let changes pile up before the next look at all hosts.
+
+        Each host causes several changes at this node while it links and votes. With a look after each, the start of a
+        group would take time in the cube of its size. The rest grows with the list, so looks take a fixed share of it.
+        """
+        if len(self.addresses) > _FEW_HOSTS:
+            await asyncio.sleep((len(self.addresses) - _FEW_HOSTS) * _REST_SECONDS)
 
     def found_at(self, address: str) -> None:
         """Note that a peer has reached this node at an address. Behind some routers, a node cannot dial itself."""

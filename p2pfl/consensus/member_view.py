@@ -8,6 +8,7 @@ from typing import NamedTuple
 from p2pfl.consensus.actions import Claim
 from p2pfl.consensus.consensus import Consensus
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seated
 
 __all__ = ["MemberView", "SeenMembers"]
@@ -31,6 +32,16 @@ class MemberView:
         self._machine = machine
         self._looked = -1  # the node's count of changes at the last look
         self._former_voters: Collection[Claim] = ()
+        self._peers: list[Peer] = []
+        self._peers_of: tuple[int, list[Claim]] = (-1, [])  # the node's relations and the members at that time
+
+    def peers(self, node: Node) -> list[Peer]:
+        """The peers of the machine's linked members. Several waits ask for them after each change at the node."""
+        members = self._machine.members
+        if self._peers_of != (node.relations, members):
+            self._peers_of = node.relations, members
+            self._peers = [node.peer(member.id) for member in members]
+        return list(self._peers)
 
     def recall(self, voters: Collection[Claim]) -> None:
         """Count these voters as known, even while nobody claims their seats."""

@@ -70,12 +70,15 @@ class Dialler:
         self._owners: dict[str, str] = {}
         self.answered: dict[str, str] = {}
         """The peer id that was proven at each address that the user gave, if a peer answered there."""
+        self._answered_at: dict[str, set[str]] = {}  # by id, so that naming a peer needs no search of all addresses
         self.own: set[str] = set()
         """The wanted addresses that lead to this node itself."""
         self.twins: set[str] = set()
         """Those at which another process has this node's identity."""
         self.elsewhere: set[str] = set()
         """The wanted addresses at which the latest dial has found a node of other runs."""
+        self.revisions = 0
+        """Grows with each change after which a peer must be wanted again to be dialled."""
         self._suspended: Collection[str] = ()
         self._pauses: dict[asyncio.Timeout, None] = {}  # see `hurry`
 
@@ -115,8 +118,16 @@ class Dialler:
 
     def listed_address(self, peer_id: str) -> str:
         """The user's first address at which this peer has answered; empty if there is none."""
-        given = (address for address, heard in self._addresses.items() if not heard)
-        return next((address for address in given if self.answered.get(address) == peer_id), "")
+        found = self._answered_at.get(peer_id, ())
+        given = [each for each in found if self.answered[each] == peer_id and self._addresses.get(each) is False]
+        if len(given) > 1:
+            return next(address for address in self._addresses if address in given)
+        return given[0] if given else ""
+
+    def _note_answer(self, address: str, peer_id: str) -> None:
+        self.answered[address] = peer_id
+        self._answered_at.setdefault(peer_id, set()).add(address)
+        self._node.notify_change()  # a peer that was linked before causes no other event
 
     def remembered_address(self, peer_id: str) -> str:
         """An address that this peer had before this node was restarted; empty if there is none."""
@@ -138,8 +149,7 @@ class Dialler:
         """Try once to learn who answers at one of the user's addresses, even if another peer has answered before."""
         link, _ = await self.race([address], None, heard=False)
         if link is not None:
-            self.answered[address] = link.remote
-            self._node.notify_change()
+            self._note_answer(address, link.remote)
 
     def _report(self, errors: dict[str, P2pflError]) -> None:
         for address, error in errors.items():
@@ -196,6 +206,7 @@ class Dialler:
         if paused is self._paused:
             return
         self._paused = paused
+        self.revisions += 1
         for task in self._tasks.values():
             task.cancel()
         self._tasks = {}
@@ -205,6 +216,7 @@ class Dialler:
     def drop(self, peer_id: str) -> None:
         """Stop dialling a peer, until it is wanted again."""
         if (task := self._tasks.pop(peer_id, None)) is not None:
+            self.revisions += 1
             task.cancel()
 
     @property
@@ -224,6 +236,7 @@ class Dialler:
         """Dial none of these addresses and peers, even if they are wanted, until a call without them."""
         resumed = [address for address in self._suspended if address in self._addresses and address not in keys]
         self._suspended = keys
+        self.revisions += 1
         for key in keys:
             self.drop(key)
         for address in resumed:
@@ -273,8 +286,7 @@ class Dialler:
             self._report(errors)
             peer_id, turn = link.remote, 0
             if given:
-                self.answered[choice[0]] = peer_id
-                self._node.notify_change()  # a peer that was linked before causes no other event
+                self._note_answer(choice[0], peer_id)
             if not self._node.peer(peer_id).connected:
                 await asyncio.sleep(backoff.next())  # the link was rejected after all
 

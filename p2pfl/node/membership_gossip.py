@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["Gossip"]
 
 _COMPARE_SECONDS = 2.0  # from a change of the table until its hash is sent, and from a hash until it is compared
+_COLLECT_SECONDS = 0.2  # among many peers, for the records of third nodes; long enough for a start of all at once
 
 
 class Gossip:
@@ -36,6 +37,7 @@ class Gossip:
         self._informed: dict[Peer, str] = {}  # those that have other informants, with the hash that each was last sent
         self._hashes_due: dict[Peer, str] = {}
         self._is_comparing = False
+        self._collected: dict[str, Peer | None] = {}  # the ids of the records that wait to be passed on, with sources
 
     def choose_informants(self) -> None:
         """Ask only a few peers for the records of third nodes from now on. For a node that links to all others."""
@@ -97,9 +99,28 @@ class Gossip:
         if self._informants is None and not self._informed:
             self._pass_on(ids, [peer for peer in node.peers if peer is not source])
             return
-        self._pass_on(ids, [peer for peer in (*self._eager, *(self._informants or ())) if peer is not source])
+        if self._informants is not None and self._informants.spares_any:
+            self._collect(ids, source)
+        else:
+            self._pass_on(ids, [peer for peer in self._partners if peer is not source])
         if node.id in ids:
             self._pass_on((node.id,), [peer for peer in node.peers if peer is not source])
+
+    @property
+    def _partners(self) -> list[Peer]:
+        """The peers with which this node swaps the records of third nodes."""
+        return [*self._eager, *(self._informants or ())]
+
+    def _collect(self, ids: Collection[str], source: Peer | None) -> None:
+        """Pass records on a little later, in one message. When many nodes start or end, each would need its own."""
+        if not self._collected:
+            asyncio.get_running_loop().call_later(_COLLECT_SECONDS, self._pass_on_collected)
+        self._collected |= dict.fromkeys(ids, source)
+
+    def _pass_on_collected(self) -> None:
+        collected, self._collected = self._collected, {}
+        for peer in self._partners:
+            self._pass_on([peer_id for peer_id, source in collected.items() if source is not peer], (peer,))
 
     def _compare_soon(self) -> None:
         if not self._is_comparing:

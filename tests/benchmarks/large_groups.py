@@ -5,14 +5,24 @@ send in the second round, and its virtual seconds. All peers have 100 Mbit/s and
 
 `group`: the members of a `Group` start together, join, and make a masked mean by slices. They are tasks of one process
 on virtual time, with real signatures. It prints the work of all together, and the peak memory of the process.
+
+`peers` and `star`: `p2pfl.simulate` runs a function that makes three masked rounds of a tiny numpy model. It prints the
+CPU time of all members together for each phase, and the peak memory of the process.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
+import numpy as np
+
+import p2pfl
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
@@ -21,6 +31,9 @@ from p2pfl.node.node import Node
 from p2pfl.sim.report import Round
 from tests.benchmarks.large_steps import NUMBERS, joining_and_step
 from tests.benchmarks.simulation.processes import peak_bytes
+
+_ROUNDS = 3
+TOPOLOGIES = {"peers": {}, "star": {"topology.family": "star"}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +75,37 @@ def load(peers: int) -> Load:
     return Load(sent, second.virtual_seconds - first.virtual_seconds)
 
 
+class Phases(NamedTuple):
+    """The work of all members together. A phase ends once the last member has left it."""
+
+    start: float
+    round: float
+    """The mean of all rounds."""
+    end: float
+
+
+def script_phases(members: int, topology: str, read: Callable[[], float] = time.process_time) -> Phases:
+    """`read`: gives the work of this process so far."""
+    readings: dict[str, float] = {}
+
+    def script() -> None:
+        model = {"w": np.zeros(4, np.float32)}
+        with p2pfl.Group() as group:
+            for round in group.rounds(model, _ROUNDS):
+                if round.number == 1:
+                    readings["started"] = read()
+                model["w"] += 1
+                round.average()
+                readings["averaged"] = read()
+                assert len(group.contributors) == members, "an update is missing"
+        assert np.allclose(model["w"], _ROUNDS, atol=0.01), "the model is wrong"
+
+    began = read()
+    p2pfl.simulate(script, nodes=members, settings=TOPOLOGIES[topology])
+    started, averaged = readings["started"], readings["averaged"]
+    return Phases(started - began, (averaged - started) / _ROUNDS, read() - averaged)
+
+
 def print_rounds(sizes: list[int]) -> None:
     print("| peers | busiest, kB | median, kB | busiest / median | all, MB | seconds |")
     for peers in sizes:
@@ -81,12 +125,22 @@ def print_group(sizes: list[int]) -> None:
         print(f"| {members} | {' | '.join(cells)} | {peak_bytes() / 1e6:.0f} |", flush=True)
 
 
+def print_script(topology: str, sizes: list[int]) -> None:
+    script_phases(3, topology)  # so that imports count for no size
+    print("| members | start, CPU s | a round, CPU s | end, CPU s | peak MB |")
+    for members in sorted(sizes):  # since the peak is that of all sizes so far
+        cells = " | ".join(f"{seconds:.1f}" for seconds in script_phases(members, topology))
+        print(f"| {members} | {cells} | {peak_bytes() / 1e6:.0f} |", flush=True)
+
+
 def main() -> None:
+    studies = {"rounds": print_rounds, "group": print_group}
+    studies |= {topology: partial(print_script, topology) for topology in TOPOLOGIES}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("study", nargs="?", choices=["rounds", "group"], default="rounds")
+    parser.add_argument("study", nargs="?", choices=studies, default="rounds")
     parser.add_argument("--peers", type=int, nargs="+", default=[8, 32, 128])
     options = parser.parse_args()
-    {"rounds": print_rounds, "group": print_group}[options.study](options.peers)
+    studies[options.study](options.peers)
 
 
 if __name__ == "__main__":

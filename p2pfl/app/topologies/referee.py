@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
+from functools import cached_property
 
 from p2pfl.app.topologies.means import MeanBook
 from p2pfl.app.topologies.meeting import ScriptMeeting
@@ -39,6 +40,11 @@ class LoopReferee:
     def founders(self) -> int:
         """The number of sites without which a run does not begin."""
         return self._course.shape.settings.min_clients or len(self._course.sites)
+
+    @cached_property
+    def _servers(self) -> dict[int, int]:
+        """The seat that makes the means of each site."""
+        return {seat: self._means.server_of(seat) for seat in self._course.sites}
 
     def decide(self) -> None:
         """Give the verdicts that are due. Call it after each `Whereabouts.look`."""
@@ -130,9 +136,11 @@ class LoopReferee:
         if not self._course.has_server or self._meeting.is_over or self._meeting.is_cut(self._means.rounds):
             return None
         reports = {seat: each.told for seat, each in self._places.present.items()}
+        if not reports:  # as at each site, where counting all seats after each change would be in vain
+            return None
         left = {seat for seat, told in reports.items() if told.exit is not None and told.exit.is_settled}
         idle = {seat for seat, told in reports.items() if told.abstains and told.awaits_model}
-        able = Counter(self._means.server_of(seat) for seat in set(self._course.sites) - left - idle)
+        able = Counter(self._servers[seat] for seat in self._servers.keys() - left - idle)
         fewest = FEWEST_MASKED if self._course.is_masked else 1
         demanded = max([self._course.shape.settings.min_clients, *(told.all_sites for told in reports.values())])
         if max(able.values(), default=0) >= fewest and able.total() >= demanded:

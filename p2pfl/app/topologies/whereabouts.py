@@ -118,8 +118,9 @@ class Whereabouts:
         self._last |= self.present
         if was_alone:  # the outage was probably here, so the sites' time to return begins only now
             self._missing_since = {}
+        now = self._clock()
         missing = (seat for seat in self._course.sites if seat not in self.present)
-        self._missing_since = {seat: self._missing_since.get(seat, self._clock()) for seat in missing}
+        self._missing_since = {seat: self._missing_since.get(seat, now) for seat in missing}
         if self.present and not self._course.has_server:  # their pauses between two attempts may be long by now
             self._node.want(self._missing_since)
 

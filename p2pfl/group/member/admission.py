@@ -15,7 +15,7 @@ from p2pfl.group.calls.commits import FOUNDER
 from p2pfl.group.member.runs import GroupSeat, KeptRun
 from p2pfl.group.status.notices import OlderRelease
 from p2pfl.node.peer import Peer
-from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.node.waits.deadlines import change_by
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -111,6 +111,7 @@ class Admitter:
                     if record is not None and record.seat is not None and _is_older(record.run):
                         self._report_older(peer)
             await node.change()
+            await self._hosts.rest()
 
     def _report_older(self, peer: Peer) -> None:
         if peer.id not in self._older:
@@ -152,7 +153,10 @@ class Admitter:
     async def _found(self, founding: Founding) -> None:
         """Vote for a founder, but not while a run that lives could admit this node."""
         clock = asyncio.get_running_loop().time
-        await wait_while(self._node, lambda: not self._knows_all_hosts(), SETTLE_SECONDS)
+        settled = clock() + SETTLE_SECONDS
+        while not self._knows_all_hosts() and clock() < settled:
+            await change_by(self._node, self._node.changes, settled)
+            await self._hosts.rest()
         if self._peers_in_runs():
             self._leader_seen = clock()
         with self._node.waiting("the leader of the group to admit this node"):
@@ -189,6 +193,7 @@ class Admitter:
                     if (seat := await self._ask(peer)) is not None:
                         return seat
             await change_by(node, looked, asyncio.get_running_loop().time() + _RETRY_SECONDS)
+            await self._hosts.rest()
 
     async def _ask(self, peer: Peer) -> GroupSeat | None:
         async with asyncio.timeout(_ANSWER_SECONDS):

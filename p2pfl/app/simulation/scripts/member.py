@@ -7,7 +7,7 @@ import math
 import random
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -252,7 +252,9 @@ class SimulatedEntry(GroupEntry):
     async def open(self) -> None:
         self._stack.enter_context(self._start.holding(self))
         with outside_of_script():
-            node = await self._stack.enter_async_context(self._start.new_node())
+            running = self._start.new_node()
+            node = await running.__aenter__()
+            self._stack.push_async_exit(partial(_stop_node, running))
             self._options = replace(self._options, node=node)
             await super().open()
 
@@ -296,6 +298,12 @@ class SimulatedEntry(GroupEntry):
             counted = [known_name(each, self.node.members) for each in self.contributors]
             start.tell(GroupRecord.note_mean, self._run, self.step, counted)
         return result
+
+
+async def _stop_node(running: AbstractAsyncContextManager[object], *error: Any) -> bool | None:
+    """A node closes each link in a task. As a task of the script, each would swap the state of the process."""
+    with outside_of_script():
+        return await running.__aexit__(*error)
 
 
 class SimulatedRounds(GroupRounds[TreeT]):

@@ -105,3 +105,23 @@ async def test_a_host_that_is_long_gone_is_not_dialled_until_the_group_needs_it(
     await steps.among(0, 1, 3)
     for number in (0, 1, 3):
         await hosts.kill(number)
+
+
+async def test_a_member_is_wanted_again_although_no_link_has_changed():
+    async def program(group, number):
+        await group.sum(1)
+        await asyncio.sleep(5)
+        node = group.node
+        other = node.peers[0].id
+        node.dialler.suspend({other})
+        node.notify_change()
+        await asyncio.sleep(1)
+        node.dialler.suspend(())
+        was_wanted = other in node.dialler.wanted
+        node.notify_change()
+        await asyncio.sleep(1)
+        is_wanted = other in node.dialler.wanted
+        await group.sum(1)
+        return was_wanted, is_wanted
+
+    assert await Hosts(3).run(program) == [(False, True)] * 3

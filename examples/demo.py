@@ -40,15 +40,17 @@ async def main(home: Path) -> dict[str, str]:
 
 async def peer(home: Path, hosts: list[str], index: int, said: set[str]) -> str:
     """Run one process. `said`: the warnings that any peer has given."""
+    name = f"peer {index}"
     command = [sys.executable, "-m", "p2pfl.node", str(SCRIPT), "--network-key", "network.key", "--peers", *hosts]
     command += ["--listen", hosts[index], "--folder", f"state-{index}"]  # on real hosts, the defaults do
+    command += ["--name", name]  # or warnings would call this peer by its address
     variables = {**os.environ, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
     # In its own session, so that Ctrl-C reaches only this process, which then ends the others.
     process = await asyncio.create_subprocess_exec(
         *command, cwd=home, env=variables, stdout=PIPE, stderr=STDOUT, start_new_session=True
     )
     try:
-        return await follow(process, f"peer {index}", said)
+        return await follow(process, name, said)
     finally:
         with suppress(ProcessLookupError):
             process.kill()

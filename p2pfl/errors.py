@@ -58,8 +58,8 @@ from typing import Literal
 
 from p2pfl.text import plain, printable
 
-LinkFault = Literal["goodbye", "truncated", "silent", "refused", "timeout", "no_route", "other"]
-"""The way in which a link ended, or a dial failed."""
+LinkFault = Literal["goodbye", "closed", "truncated", "silent", "refused", "timeout", "no_route", "other"]
+"""The way in which a link ended, or a dial failed. "goodbye": the peer has closed it. "closed": this node has."""
 DiskFault = Literal["full", "failing", ""]
 """The state of a disk that has caused an error; empty if the error has another cause."""
 _SQLITE_IOERR = 10

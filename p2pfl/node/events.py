@@ -31,12 +31,14 @@ __all__ = [
     "AggregationFailed", "BudgetSpent", "Bystander", "Cause", "ClockWrong", "CourseEnded", "Event", "EventStream",
     "HandlerFailed", "Listening", "MessageIgnored", "Note", "Observer", "Observers", "PeerJoined", "PeerLost",
     "PeerMisbehaved", "PeerNamed", "PeerRefused", "PeerUnreached", "RoundAnswered", "RoundAsked", "RoundEnded",
-    "RoundStarted", "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting",
+    "RoundStarted", "SeatEvent", "Trouble", "UpdateMissing", "WaitKind", "Waiting", "end_of_round",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
 WaitKind = Literal["end", "unfinished", "too_few", "models", "other"]
 """The kind of a wait; see `Node.waiting`."""
+
+_OWN_PART = 1  # the `participants` of a node that sees only its own part of a round, however many others train
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +122,14 @@ class PeerLost(Event):
     """The kind of `reason`."""
 
     def __str__(self) -> str:
-        return f"{self.peer[:10]} is gone: {self.reason}"
+        """An orderly end must not read like a failure, so only a broken link says that the peer is gone."""
+        peer = self.peer[:10]
+        if self.fault == "closed":
+            return f"this node has closed its link to {peer}"
+        if self.fault == "goodbye":
+            _, _, cause = self.reason.partition(": ")  # the peer's own words follow "it said goodbye"
+            return f"{peer} has left: {cause}" if cause else f"{peer} has left"
+        return f"{peer} is gone: {self.reason}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +268,10 @@ class RoundStarted(Event):
     participants: int
 
     def __str__(self) -> str:
-        return f"round {self.round} started with {self.participants}"
+        line = f"round {self.round} has started at this node"
+        if self.participants == _OWN_PART:
+            return line
+        return f"{line}, with {self.participants} participants"
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,7 +284,20 @@ class RoundEnded(Event):
 
     def __str__(self) -> str:
         shown = "  ".join(f"{plain(name)} {value:.4f}" for name, value in self.metrics.items())
-        return f"round {self.round} ended with {self.participants}  {shown}".rstrip()
+        return f"{end_of_round(self)}  {shown}".rstrip()
+
+
+def end_of_round(event: RoundEnded, *, is_server: bool = False) -> str:
+    """The line of a round's end, without its metrics.
+
+    It speaks only of this node, since gossip counts a neighbourhood, and the root of a hierarchy its edge servers.
+    """
+    line = f"round {event.round} has ended at this node"
+    if event.participants != _OWN_PART:
+        return f"{line}, with {event.participants} updates"
+    if is_server:
+        return f"{line}, with 1 update"
+    return line
 
 
 @dataclass(frozen=True, slots=True)

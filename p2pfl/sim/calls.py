@@ -113,7 +113,7 @@ class SleeperCalls:
             with self.node.waiting("clients to say goodbye"), suppress(TimeoutError):
                 async with asyncio.timeout(GOODBYE_SECONDS):
                     await self._ended.wait()
-        unanswered = LinkClosed("said goodbye, but got no answer")
+        unanswered = LinkClosed("said goodbye, but got no answer", fault="closed")
         for link in self.links.values():
             link.abort(unanswered)
         self.node.count_traffic(summed(link.statistics for link in self.links.values()))

@@ -86,7 +86,7 @@ def test_errors_quote_peers_in_plain_text() -> None:
 def test_events_quote_peers_in_plain_text() -> None:
     assert str(PeerLost("alice", HOSTILE)) == f"alice is gone: {HARMLESS}"
     assert UpdateMissing.because(1, HOSTILE, ValueError(HOSTILE)).peer == HARMLESS
-    assert str(RoundEnded(1, 2, {"[bold]f1\n": 0.5})) == "round 1 ended with 2  (bold)f1  0.5000"
+    assert str(RoundEnded(1, 2, {"[bold]f1\n": 0.5})).endswith("2 updates  (bold)f1  0.5000")
 
 
 def test_examples() -> None:

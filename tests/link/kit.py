@@ -199,8 +199,9 @@ async def check_close_sends_what_is_queued(connect: Connect) -> None:
         pair.near.send(bulk)
         pair.near.send(Packet(b"control"))
         await pair.near.close()
-        assert isinstance(await near.closed(), LinkClosed)
-        assert isinstance(await far.closed(), LinkClosed)
+        ends = [await near.closed(), await far.closed()]
+        assert all(isinstance(end, LinkClosed) for end in ends)
+        assert [end.fault for end in ends] == ["closed", "goodbye"]  # so the log can tell who has left
         assert {p.head for p in far.packets} == {b"bulk", b"control"}
         await pair.near.close()
         await pair.far.close()

@@ -19,14 +19,18 @@ PEER = "0123456789abcdef"
 SENTENCES = {
     events.Listening(("a:1", "b:2")): "listening on a:1, b:2",
     events.PeerJoined(PEER): "0123456789 joined",
-    events.PeerLost(PEER, "it said goodbye"): "0123456789 is gone: it said goodbye",
+    events.PeerLost(PEER, "it was cut", fault="truncated"): "0123456789 is gone: it was cut",
+    events.PeerLost(PEER, "it said goodbye: the node stops", fault="goodbye"): "0123456789 has left: the node stops",
+    events.PeerLost(PEER, "the other end said goodbye", fault="goodbye"): "0123456789 has left",
+    events.PeerLost(PEER, "said goodbye", fault="closed"): "this node has closed its link to 0123456789",
     events.PeerUnreached("a:1", "refused", 1.25): "no link to a:1: refused (next try in 1.2 s)",
     events.PeerRefused("1.2.3.4", "garbage"): "turned 1.2.3.4 away: garbage",
     events.PeerRefused(f"relay:{PEER}/{PEER[::-1]}", "no"): "turned fedcba9876 through 0123456789 away: no",
     events.PeerMisbehaved(PEER, "lies"): "0123456789 broke the protocol: lies",
     events.HandlerFailed(PEER, "Train", "ValueError: no"): "Train of 0123456789 failed here: ValueError: no",
     events.Waiting("rain", 12.3): "waiting for rain (12 s)",
-    events.RoundStarted(3, 5): "round 3 started with 5",
+    events.RoundStarted(3, 5): "round 3 has started at this node, with 5 participants",
+    events.RoundStarted(3, 1): "round 3 has started at this node",
     events.UpdateMissing(3, "bob", "it is late", "late"): "round 3 goes on without bob: it is late",
     events.CourseEnded(9, "all done"): "the course ended after round 9: all done",
 }
@@ -68,8 +72,8 @@ def test_an_error_says_why_an_update_is_missing(error: Exception, cause: events.
 
 
 def test_metrics_are_shown() -> None:
-    assert str(RoundEnded(1, 2, {"loss": 0.5})) == "round 1 ended with 2  loss 0.5000"
-    assert str(RoundEnded(1, 2)) == "round 1 ended with 2"
+    assert str(RoundEnded(1, 2, {"loss": 0.5})) == "round 1 has ended at this node, with 2 updates  loss 0.5000"
+    assert str(RoundEnded(1, 1)) == "round 1 has ended at this node"  # a site that knows nothing of the others
 
 
 def nobody(_: object) -> None:

@@ -224,7 +224,7 @@ class MemoryLink:
                     while self._error is None:
                         await self._woken()
         finally:
-            self.abort(LinkClosed(f"said goodbye to {shown_id(self.remote)}, which did not answer"))
+            self.abort(LinkClosed(f"said goodbye to {shown_id(self.remote)}, which did not answer", fault="closed"))
 
     def abort(self, error: LinkError) -> None:
         """End the link at once; see Link. The other end gets LinkRefused if `error` is one, or else LinkTruncated."""
@@ -345,7 +345,7 @@ class MemoryLink:
                 self.abort(error)
         else:
             if isinstance(item, LinkClosed) and not self._closing:
-                self.say_goodbye(LinkClosed("the other end answered the goodbye"))
+                self.say_goodbye(LinkClosed("the other end answered the goodbye", fault="closed"))
             self._end(item)
 
     def _end(self, error: LinkError) -> None:

@@ -105,7 +105,7 @@ async def test_faults_are_nobodys_and_it_reads_well() -> None:
     assert [str(entry) for entry in history.entries] == [
         "    0.000 s            FAULT: the links between seats 0 and 1 break",
         "    2.500 s  seat   1  seat 0 is gone: seat 0 ended the link",
-        "    2.500 s  seat   1  round 1 ended with 2",
+        "    2.500 s  seat   1  round 1 has ended at this node, with 2 updates",
         "    0.000 s            over: the links between seats 0 and 1 break",
     ]
     assert len(history) == 4 and repr(history) == "<History of 2 seats, 4 entries>"

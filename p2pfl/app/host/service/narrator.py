@@ -196,9 +196,10 @@ class Narrator(events.Observer):
                 pass
             case events.PeerLost(peer) if self._node.peer(peer).has_left:
                 self._goodbyes.append(f"{called(peer, members) or peer[:10]} has left")
-            case events.RoundEnded(round, participants, metrics):
+            case events.RoundEnded(round, _, metrics):
                 self._ended = round
-                self._round(round, "", metrics, "" if only_counts else f"round {round} ended with {participants}")
+                line = events.end_of_round(event, is_server=self._facts().view == "server")
+                self._round(round, "", metrics, "" if only_counts else line)
             case events.RoundAsked(round) if self._ended != round - 1:  # else the end of the round gives its line
                 self._round(round, "training for ", {})
             case QuestionAnswered(round):

@@ -12,6 +12,7 @@ from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import CourseError, LinkTruncated
+from p2pfl.host.status.status import Viewpoint
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.ways import way
 from p2pfl.node import events
@@ -26,14 +27,14 @@ ID = "abcdefghijklmnop"
 
 @asynccontextmanager
 async def linked(
-    name: str = "", *, verbose: bool = False, endless: bool = False, of_tables: bool = False
+    name: str = "", *, verbose: bool = False, endless: bool = False, of_tables: bool = False, view: Viewpoint = "none"
 ) -> AsyncIterator[tuple[Node, Node, list[str]]]:
     """A narrated node in a course of three rounds, its peer in seat 2, and its log."""
     network, log = MemoryNetwork(), list[str]()
     hub = Node(transport=network.transport("hub"), listen="hub", name="hub", settings=QUIET)
     display = Display(as_json=False, total=0, verbose=verbose)
     course = {"name": "glm" if of_tables else "fedavg", "rounds": ENDLESS if endless else 3}
-    facts = CourseFacts(tables={"course": course}, rounds=3)
+    facts = CourseFacts(tables={"course": course}, rounds=3, view=view)
     hub.observe(narrator := Narrator(hub, display, lambda: facts, ["old:1"]))
     peer = Node(transport=network.transport(ID), peers="hub", name=name, settings=QUIET)
     async with hub, peer, narrator.telling():
@@ -98,8 +99,16 @@ async def test_goodbyes_at_the_end_are_only_logged(capsys: pytest.CaptureFixture
         await peer.stop()
         hub.emit(events.RoundEnded(3, 1, {"loss": 0.5}))
         hub.emit(ended := events.CourseEnded(3, "done"))
-    assert lines(capsys) == ["round 3 ended with 1  loss 0.5000", str(ended)]
-    assert any("is gone" in line for line in log)
+    assert lines(capsys) == ["round 3 has ended at this node  loss 0.5000", str(ended)]
+    assert any("has left" in line for line in log) and not any("is gone" in line for line in log)
+
+
+@pytest.mark.parametrize(("view", "count"), [("server", ", with 1 update"), ("client", ""), ("gossip", "")])
+async def test_only_a_server_counts_one_update(view: Viewpoint, count: str, capsys: pytest.CaptureFixture[str]) -> None:
+    async with linked(view=view) as (hub, _, _):
+        lines(capsys)
+        hub.emit(events.RoundEnded(1, 1))
+        assert lines(capsys) == [f"round 1 has ended at this node{count}"]
 
 
 @pytest.mark.parametrize(

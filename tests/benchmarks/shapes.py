@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 _WEIGHT = 0.02  # the deviation with which transformers begin
 _STEP = 1e-3  # about what ten steps of Adam at 3e-4 move a weight
+_HALF_STEP = 3e-2  # bfloat16 would round a smaller step of a weight near 1 away, so no mean could be checked
 _BATCHES = 20  # that a counter of batches gains in a round
 _OFFSETS = 1 << 16  # so many that two members hardly ever take the same step
 _BLOCK = 250_007  # a longer tensor repeats its step, to save memory; a prime, so that no block of a program lines up
@@ -99,7 +100,8 @@ class RandomSteps:
         self._counters = [tensor for tensor in tensors if not tensor.is_floating_point()]
         self._seat = seat
         self._members = members
-        self._noise = _STEP * torch.randn(_BLOCK + _OFFSETS, generator=torch.Generator().manual_seed(1))
+        step = _HALF_STEP if self._floats[0].dtype == torch.bfloat16 else _STEP
+        self._noise = step * torch.randn(_BLOCK + _OFFSETS, generator=torch.Generator().manual_seed(1))
         self._draw = random.Random(0)
         self._first: Tensor | None = None
         self._offsets: list[list[list[int]]] = []  # by step, tensor and member

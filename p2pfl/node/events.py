@@ -127,8 +127,7 @@ class PeerLost(Event):
         if self.fault == "closed":
             return f"this node has closed its link to {peer}"
         if self.fault == "goodbye":
-            _, _, cause = self.reason.partition(": ")  # the peer's own words follow "it said goodbye"
-            return f"{peer} has left: {cause}" if cause else f"{peer} has left"
+            return f"{peer} has left ({self.reason})"
         return f"{peer} is gone: {self.reason}"
 
 

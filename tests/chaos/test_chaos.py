@@ -224,7 +224,7 @@ async def test_signals_end_a_node_within_seconds_even_if_nobody_answers(nodes: C
     async with asyncio.timeout(STOP_SECONDS):
         polite.send_signal(signal.SIGTERM)
         assert await polite.end() == 0
-        await hub.row("event", "has left: the node stops", since=since)
+        await hub.row("event", "has left (it said goodbye", since=since)
     hub.send_signal(signal.SIGSTOP)  # nobody says goodbye to the others: they would wait for that
     try:
         async with asyncio.timeout(STOP_SECONDS):

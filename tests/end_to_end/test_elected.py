@@ -188,7 +188,7 @@ async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
         await sites.running[1].row("event", event="HostsUnverified")
         await sites.kill(0)
         sites.running[3].interrupt()
-        assert await sites.running[3].end() == 0 and await sites.running[1].row("event", "has left: the node stops")
+        assert await sites.running[3].end() == 0 and await sites.running[1].row("event", "has left (it said goodbye")
         await start(4, "join", await invitation(2))
         await (await start(3, "join")).row("resumed")
         await sites.end()

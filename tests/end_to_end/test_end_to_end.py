@@ -213,7 +213,7 @@ async def test_an_interrupted_client_says_goodbye_even_in_the_midst_of_training(
         async with asyncio.timeout(5):
             polite.interrupt()
             assert await polite.end() == 0
-        await hub.row("event", f"{identity} has left: the node stops")
+        await hub.row("event", f"{identity} has left (it said goodbye")
         async with asyncio.timeout(3):
             hasty.interrupt()
             while hasty.alive:  # it is busy saying goodbye when it is told again

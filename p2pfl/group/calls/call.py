@@ -1,4 +1,8 @@
-"""One call of a member, and its value as the vector of a masked sum."""
+"""One call of a member, and its value as the vector of a masked sum.
+
+A `GroupCall` lasts until its program has the outcome. It may enter several sessions, since a sum that fails is tried
+again. Each session gets a `CallVector` of its own, so whatever must stay the same over the attempts lies in the call.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class OutlierTest:
     norms: Norms = NO_NORMS
     peak: Norms = NO_NORMS
     others: Norms = NO_NORMS
-    """Their typical norms in the last attempt."""
+    """The typical norms of the other members in the last attempt."""
     passed: set[bytes] = field(default_factory=set)
     """The digests of the sets of members among which it has stayed."""
 
@@ -78,15 +82,19 @@ class GroupCall:
     is_used: bool = False
     """Whether its member has helped to reveal a sum with such a value before, so that it must not add it."""
     is_ambiguous: bool = False
+    """Whether the script makes this unnamed call from several lines in turn."""
     has_ended: bool = False
+    """For `join`: whether the program has left this loop in order before its restart."""
     has_abandoned: bool = False
-    """For these three, see `CallStatus`."""
+    """For `join`: whether it had to end the loop instead, because too few members were left."""
     origin: str = ""
-    """See StepResult."""
+    """Stands for the line of the script that makes the call; see `SourceLine.origin`."""
     shortage: Shortage | None = None
     """The reason why too few members can make it, once that is known."""
     terms: LoopTerms | None = None
+    """For `rounds`: the terms of the loop that it opens."""
     finish: LoopEnd | None = None
+    """For `finish`: the end of the loop that it asks for."""
     made_at: int = 0
     """The version of the newest result when the call began."""
     given_at: int | None = None
@@ -96,6 +104,7 @@ class GroupCall:
     blurs: dict[bytes, bytes] = field(default_factory=dict, repr=False)
     """The secrets that blur its extents, by the digest of the members."""
     outcome: StepResult | P2pflError | None = None
+    """The program waits until this is set; see `GroupCaller._end`."""
     next_round: int | None = None
     """The answer to `join`; see RunRound."""
     dominates: bool = False
@@ -106,9 +115,11 @@ class GroupCall:
     """Whether its program has gone on, and may change a tree that it has only lent."""
     outlier_test: OutlierTest = field(default_factory=OutlierTest)
     is_withdrawn: bool = False
+    """Whether its member has taken the value back, and only waits for the others' mean."""
     excess: Excess | None = None
     """The excess that has made its value an outlier, if any."""
     verdict: CallVerdict | None = None
+    """The leader's finding, if the members' calls differ."""
     refused_for: CallId | None = None
     """The call that the others make in its place."""
 
@@ -125,11 +136,15 @@ class GroupCall:
         self.layout = layout
 
     def is_in(self, result: StepResult, seat: int | None) -> bool:
-        """Whether a result has this call's value, and not one that its member has given before."""
+        """Whether a result has this call's value, and not one that its member has given before.
+
+        A step builds on one version of the state, and its result has the next.
+        """
         return self.given_at == result.version - 1 and seat in result.seats
 
     @property
     def is_spent(self) -> bool:
+        """Whether the call has no value any more, or never had one."""
         return self._addend is None
 
     @property
@@ -140,7 +155,11 @@ class GroupCall:
         return self._addend
 
     def check_unchanged(self) -> None:
-        """Raise AggregationAborted if the value may have changed while it was read."""
+        """Raise AggregationAborted if the value may have changed while it was read.
+
+        A tuple is no copy, but the memory of the script's own tensors; see `FlatTree.borrowed`. After a cancelled call
+        the script may train on, and a handler that is still reading would send a mixture of two models.
+        """
         if self.is_closed and isinstance(self.addend.content, tuple):
             raise AggregationAborted(_WITHDRAWN)
 
@@ -157,7 +176,10 @@ class GroupCall:
 
 @dataclass(slots=True, eq=False)
 class CallVector:
-    """The value of a call in one session; see SecretVector."""
+    """The value of a call in one session; see SecretVector.
+
+    The session asks for its `measurement`, then with `outliers="skip"` for its `excess`, and last for its `encoding`.
+    """
 
     node: Node
     call: GroupCall
@@ -169,15 +191,19 @@ class CallVector:
     warns: bool
     """Whether to report a weight that dominates."""
     cover: float | None = None
+    """The others' weight without the heaviest, as the leader has sent it with the ranges; see sums/cover.py."""
     _measured: Measurement | None = None
     _scope: bytes = b""  # of that measurement, like the next one
     _other_members: int = 0
     _rounding: bytes = b""  # drawn once: the masks cancel between two roundings, and their difference shows the value
 
     async def measurement(self, members: Collection[str]) -> Measurement:
+        """This member's blurred part in the ranges of a sum among these members."""
         self._check_bits(len(members))
         hosts = self.client.hosts
         scope = digest_of(members if hosts is None else hosts.blur_scope(members))
+        # A further attempt among the same members has the same blur, or the leader could average it out. Among other
+        # members it has a new one, or the difference of two totals would be the part of the member that is lost.
         secret = self.call.blurs.setdefault(scope, self._secret())
         lasting = self.lasting_secret + scope
         norms = self.call.outlier_test.norms
@@ -186,6 +212,7 @@ class CallVector:
             self._measured = await on_thread_if(self.sum.is_long, measuring)
         self._scope = scope
         self._other_members = len(members) - 1
+        # The call may have been cancelled while the thread was reading.
         self.call.check_unchanged()
         return self._measured
 
@@ -206,10 +233,15 @@ class CallVector:
         return excess_of(own, others, self._other_members, test.peak)
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
+        """The pass that writes this member's words for these ranges. Raises AggregationAborted to stay out."""
         encoding = self.sum.encoding
         addend = self.call.addend
-        if (own := self._measured) is None:
+        own = self._measured
+        if own is None:
             raise AggregationAborted("the ranges of the sum were found without this member")
+
+        # The ranges are the first news of the others' values and weights. This is the last moment at which a member can
+        # stay out because of them, since its masked vector leaves next.
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
@@ -218,13 +250,17 @@ class CallVector:
         if self.call.id.is_opening:
             self.call.unequal = encoding.unequal_leaves(unpacked)
         self._note_share(_most_share(own, float(unpacked[0])))
-        self._rounding = self._rounding or self._secret()
+
+        if not self._rounding:
+            self._rounding = self._secret()
+        # Ranges that are too small for the value are answered with noise. A refusal would tell a leader that forges
+        # them one bit of this member's extents in each attempt.
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
-        again = partial(
-            self._pass, encoding.size(ranges=ranges), unpacked_ranges(fitting) if noise else unpacked, self._rounding
-        )
-        words, steps, *_ = again()
-        return EncodingPass(words, self._checked(steps), again, noise)
+        size = encoding.size(ranges=ranges)
+        usable = unpacked_ranges(fitting) if noise else unpacked
+        again = partial(self._pass, size, usable, self._rounding)
+        first = again()
+        return EncodingPass(first.words, self._checked(first.steps), again, noise)
 
     def _pass(self, size: int, ranges: Doubles, secret: bytes) -> EncodingPass:
         encoding = self.sum.encoding
@@ -232,6 +268,7 @@ class CallVector:
         return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, ranges, secret))
 
     def _checked(self, steps: Iterable[int | None]) -> Iterator[int | None]:
+        """The same steps, which fail at their end if the script has taken its tensors back between two of them."""
         yield from steps
         self.call.check_unchanged()
 
@@ -240,7 +277,10 @@ class CallVector:
 
     @contextmanager
     def _ending_call(self) -> Iterator[None]:
-        """Give an error to the caller, and not to the leader."""
+        """Give an error to the caller, and not to the leader, to whom its text could show the value or the weight.
+
+        The program wakes when the AggregationAborted passes through `CallAdder._watched`, which notifies.
+        """
         try:
             yield
         except (InvalidTree, PolicyError) as error:
@@ -248,7 +288,11 @@ class CallVector:
             raise AggregationAborted(_WITHDRAWN) from None
 
     def _check_bits(self, members: int) -> None:
-        if self.sum.encoding.has_narrow_leaves and (refusal := too_few_bits("bits", self.call.id.bits, members)):
+        """End the call if the total of so many members does not fit into its `bits`; see `_ending_call`."""
+        if not self.sum.encoding.has_narrow_leaves:
+            return
+        refusal = too_few_bits("bits", self.call.id.bits, members)
+        if refusal:
             self.call.outcome = ConfigError(refusal)
             raise AggregationAborted(_WITHDRAWN)
 
@@ -263,5 +307,6 @@ class CallVector:
 def _most_share(own: Measurement, blurred_total: float) -> float:
     """The largest share of the weight that a member may have. Each other one has at most doubled its weight."""
     weight = float(own.extents[0])
-    others = blurred_total * _LEAST_UNPACKED - weight * float(np.ravel(own.factors)[0])
-    return weight / (weight + max(others, 0) / 2)
+    own_blurred = weight * float(np.ravel(own.factors)[0])
+    others_blurred = blurred_total * _LEAST_UNPACKED - own_blurred
+    return weight / (weight + max(others_blurred, 0) / 2)

@@ -1,4 +1,16 @@
-"""A member's side of the steps. It tells the leader of its call, and ends the call with a result."""
+"""A member's side of the steps. It tells the leader of its call, and ends the call with a result.
+
+A call passes through four stages:
+
+1. Open. The program enters `calling`, and waits in `Program._outcome`.
+2. Reported. The task `report` sends the call's status to the leader, and again whenever that changes.
+3. Added. The leader asks for the value, and the handlers in adder.py give it.
+4. Ended. No message of the leader brings the result. The group commits a new state, and `settle` finds the result in
+   it. Only a call that enters no step is ended by one of the leader's requests at the end of this file.
+
+The program, `report` and the handlers run in different tasks. They share the open call, and wake each other with
+`Node.notify_change`.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +72,7 @@ __all__ = ["GroupCaller"]
 
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _NO_VERSION = -1  # no result follows it, since their versions begin with 1
-_RETRY_SECONDS = 0.5
+_RETRY_SECONDS = 0.5  # after a report that has failed; without a pause, `report` would repeat it in a busy loop
 _SHORT_WORK_SECONDS = 0.02  # less than a usual round trip, and enough for a script's thread to make its next call
 
 
@@ -93,7 +105,7 @@ class GroupCaller(CallAdder):
         self.seen_version = 0
         """The version of the newest result when the last call ended."""
         self._reported: object = None  # the last status, with the leader and the link that it was sent to
-        self._is_noted = False  # by another node that led, and knew no later result
+        self._is_noted = False  # whether another node has led, answered a report, and known no later result
 
     @property
     def is_heard(self) -> bool:
@@ -115,8 +127,19 @@ class GroupCaller(CallAdder):
     @contextmanager
     def calling(self, call: GroupCall) -> Iterator[None]:
         """Keep a call open. If it is cancelled, a value that is in a sum already stays there."""
-        call.ticket = call.ticket or random_name(self._node.transport, 8)
-        call.basis = call.basis or call.ticket
+        self._open(call)
+        try:
+            yield
+        finally:
+            self._close(call)
+
+    def _open(self, call: GroupCall) -> None:
+        """Make this the open call. It has its outcome at once if the state already decides it."""
+        if not call.ticket:
+            call.ticket = random_name(self._node.transport, 8)
+        if not call.basis:
+            call.basis = call.ticket
+        # A state that came before this call is noted without it. Otherwise a miss would get this call as its reason.
         self._note_state()
         self._call = call
         self._has_called = True
@@ -126,36 +149,63 @@ class GroupCaller(CallAdder):
         self.is_absent = False
         call.is_used = self._pledges.is_used(call.basis)
         self.settle()
-        self._node.notify_change()
-        try:
-            yield
-        finally:
-            self._call = None
-            call.is_closed = True
-            if call.id.operation != "finish":
-                self.timer.begin_work()
-                self._misses.note_end(call)
-            self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError | RemoteProtocolError)
-            self._note_end(call)
-            self._node.notify_change()
+        self._node.notify_change()  # wakes `report`
+
+    def _close(self, call: GroupCall) -> None:
+        """Let go of a call when its program goes on: with the result, with an error, or because it was cancelled."""
+        self._call = None
+        call.is_closed = True
+        # `finish` adds no value. It comes amid the work for the next call, whose time therefore runs on.
+        if call.id.operation != "finish":
+            self.timer.begin_work()
+            self._misses.note_end(call)
+        # These errors lie with this member, and no next call is to be expected soon. The others must not wait for one.
+        self.is_absent = isinstance(call.outcome, InvalidTree | PolicyError | JournalError | RemoteProtocolError)
+        self._note_end(call)
+        self._node.notify_change()  # wakes `report`
 
     def settle(self) -> None:
+        """Take note of the committed state, and end the open call if that state has its outcome.
+
+        A handler may run after a commit and before `report` has woken. So each one that acts on the open call comes
+        here first, and never acts on a call that has its result already.
+        """
         state = self._commits.state
-        self._note_fork()
-        self._note_state()
-        pledge = self._pledge
-        if pledge is not None and pledge.step != state.sums:
-            nonce = pledge.client.session.nonce
-            if nonce == self._answered or state.loss_of([nonce]) is not None:
-                self._leave()  # frees the masked sum, which no leader needs any more
-        if (call := self._open_call) is None:
+        self._note_fork()  # it corrects `given_at`, from which the outcome follows
+        self._note_state()  # it keeps results of the member's round, which the outcome may be
+        self._leave_settled_session()
+        call = self._open_call
+        if call is None:
             return
         if not call.sessions:
+            # Before a restart, this member may have masked a value from the same basis. Once the group is past that
+            # step, the sum may have been revealed. For a call that has entered a session itself, `_loss` decides.
             call.is_used |= self._pledges.is_spent(call.basis, state.sums)
-        if (
-            outcome := self._forgery() or self.history.outcome(call, state) or self._loss(call) or self._kept(call)
-        ) is not None:
+        outcome = self._outcome_of(call)
+        if outcome is not None:
             self._end(call, outcome)
+
+    def _leave_settled_session(self) -> None:
+        """Free the masked sum once its result or its loss is committed. Until then, a next leader may need it."""
+        state = self._commits.state
+        pledge = self._pledge
+        if pledge is None or pledge.step == state.sums:
+            return
+        nonce = pledge.client.session.nonce
+        if nonce == self._answered or state.loss_of([nonce]) is not None:
+            self._leave()
+
+    def _outcome_of(self, call: GroupCall) -> Outcome | None:
+        """The outcome that the committed state gives to the open call; None if the call has to wait."""
+        # A forgery comes first, because the program must get no result from such a state.
+        if (forgery := self._forgery()) is not None:
+            return forgery
+        # A result comes before a loss, because a sum that succeeds spends the value too.
+        if (outcome := self.history.outcome(call, self._commits.state)) is not None:
+            return outcome
+        if (loss := self._loss(call)) is not None:
+            return loss
+        return self._kept(call)
 
     def _note_fork(self) -> None:
         """A value that was given in a replaced past is in no result of the new one, even if the versions fit."""
@@ -166,6 +216,7 @@ class GroupCaller(CallAdder):
         self._stamp = stamp_of(state.lineage, state.version)
 
     def _forgery(self) -> RemoteProtocolError | None:
+        """The error for a state that contradicts a model which the program has got; see given_models.py."""
         if not self.history.models.contradict(self._commits.state):
             return None
         return RemoteProtocolError(
@@ -177,11 +228,17 @@ class GroupCaller(CallAdder):
     def _loss(self, call: GroupCall) -> Outcome | None:
         """The end of a call whose value can enter no further sum, since a leader may have unmasked one with it."""
         state = self._commits.state
-        if (loss := state.loss_of(call.sessions)) is not None:
-            return InvalidTree(plain(loss.reason)) if loss.is_invalid else _lost(state.step, plain(loss.reason))
+        loss = state.loss_of(call.sessions)
+        if loss is not None:  # the group has committed that the sum is lost, and why
+            if loss.is_invalid:
+                return InvalidTree(plain(loss.reason))
+            return _lost(state.step, plain(loss.reason))
+        # The value is spent as soon as this member helps to reveal its sum. But while that step is the group's next
+        # one, this leader or the next can still commit its result.
         is_being_revealed = self._pledges.revealed_step == state.sums
         if call.given_at is None or is_being_revealed or not self._pledges.is_spent(call.basis, state.sums):
             return None
+        # The value can no longer be added. If the others have made the call since, their result serves.
         result = state.results.get(call.id.key)
         if result is not None and result.version > call.given_at:
             return self.history.stored(call, state)
@@ -197,7 +254,11 @@ class GroupCaller(CallAdder):
     def _note_state(self) -> None:
         """Keep what a late call needs of a new state, and tell the user if it was made without this member."""
         state = self._commits.state
-        if state.version == self._noted or self._consensus.committed is None or not self._commits.is_current:
+        if state.version == self._noted:
+            return
+        # Until `Commits.catch_up` has adopted a committed round, the state may be the empty one of a process that has
+        # just started. All earlier means of the run would then count as missed.
+        if self._consensus.committed is None or not self._commits.is_current:
             return
         self.history.keep_own_round(state, self.position)
         self._misses.look(self._standing, self._open_call)
@@ -205,6 +266,7 @@ class GroupCaller(CallAdder):
 
     @property
     def _standing(self) -> ScriptStanding:
+        """The script's part in the group, from which `MissWatch` finds the reason for a miss."""
         state = self._commits.state
         has_left_loop = state.tally is not None and self.position.stage > state.tally.stage
         if self.steps.is_leaving or has_left_loop or self.is_absent:
@@ -217,17 +279,21 @@ class GroupCaller(CallAdder):
 
     def give_up_call(self, shortage: Shortage = "left") -> None:
         """End the open call, because too few members are there for it."""
-        if (call := self._open_call) is None:
+        call = self._open_call
+        if call is None:
             return
         call.shortage = shortage
         common = self._commits.state.common(call.id.position.stage)
         if call.has_ended and common is not None:
+            # The program had left this loop in order before its restart. It needs only the model, and gets no error.
             self._end(call, common)
         else:
             self._end(call, self.history.too_few(call, self._commits.state))
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
+        """Give a call its outcome. This is the write that ends the program's wait in `Program._outcome`."""
         call.outcome = outcome
+        # `report` may run before the program wakes. It then reports work, which must not have the age of the last one.
         if call.id.operation != "finish":
             self.timer.begin_work()
         self.seen_version = self._commits.state.newest_version
@@ -235,26 +301,38 @@ class GroupCaller(CallAdder):
 
     @property
     def _phase(self) -> Phase:
+        """The phase by which the leader decides whether to add this member's value, or to wait for it; see `Phase`."""
         state = self._commits.state
-        if (call := self._open_call) is not None:
+        call = self._open_call
+        if call is not None:
             return self.history.phase(call, state)
+        # A program that has ended makes no further call, whichever results it has seen.
         if self.steps.is_leaving or self.has_made_last_call:
             return "leaving"
+        # Before the first call, `seen_version` says nothing. The process keeps up as long as the group has committed no
+        # result since it entered. Once there is one, the last rule makes it "away".
         if not self._has_called and not self.is_absent:
             if not self._has_entered:
                 return "catching up"
             if self.history.entered == state.newest_version:
                 return "working" if self.position.is_in_loop else "catching up"
-        is_waited_for = self._call is not None or (self.seen_version == state.newest_version and not self.is_absent)
-        return "working" if is_waited_for else "away"
+        if self._call is not None:  # the call has its outcome, and its program is about to go on
+            return "working"
+        # A member that has missed the newest result works on an outdated one, so its next value is not worth a wait.
+        if self.seen_version == state.newest_version and not self.is_absent:
+            return "working"
+        return "away"
 
     @property
     def _status(self) -> CallStatus:
         state = self._commits.state
         history = self.history
-        has_newest = self._call is not None and self._call.outcome is state.newest  # its program is about to get it
+        # The history hears of a result only when the program gets it. A report in between must not say that this member
+        # has fallen behind, since those that follow set the group's course.
+        has_newest = self._call is not None and self._call.outcome is state.newest
         follows = history.follows(state) or (has_newest and state.newest_version > history.entered)
-        if (call := self._open_call) is None:
+        call = self._open_call
+        if call is None:
             return CallStatus(self._phase, state.version, self.position, follows)
         return CallStatus(
             self._phase,
@@ -278,43 +356,53 @@ class GroupCaller(CallAdder):
     # -- reports -----------------------------------------------------------------------------------------------------
 
     async def report(self) -> None:
-        """Keep the leader informed, until this is cancelled."""
+        """Adopt each committed state, and keep the leader informed, until this is cancelled."""
         try:
             while True:
+                # This is read before the first wait, so that a change during any of them leads to another pass.
                 looked = self._node.changes
                 await self._commits.catch_up(self._node)
                 self.departures.look()
+                # The leader heeds only reports for its present state. These must not show a call that this state ends.
                 self.settle()
                 await self._let_short_work_end()
                 await self._report_news()
+                # The next pass follows a commit or an election (`ConsensusDriver._drive`), a change of the call
+                # (`_open`, `_end`, `_close`) or of the position (`Program.move_to`, `Program.taking_place`), a change
+                # of the links (`Node.linked_to`, `Node.lost`), or `_report_again`.
                 await self._node.change(looked)
         finally:
-            self._leave()
+            self._leave()  # erases the secrets of an open session
 
     async def _let_short_work_end(self) -> None:
-        """Only one report is under way at a time, so that of short work would hold up the report of the next call.
+        """Delay a report of work for a moment, in case the program makes its next call at once.
 
+        Only one report is under way at a time, so that of short work would hold up that of the call by a round trip.
         A member that has missed the newest result reports at once, since the leader does not wait for it until then.
         """
         newest = self._commits.state.newest
         is_awaited = self._has_called and newest is not None and self._node.seat in newest.seats
         seconds = _SHORT_WORK_SECONDS - self.timer.seconds(is_calling=False)
         if is_awaited and seconds > 0:
+            # `_open` ends this wait when it sets the next call, and `GroupMember.take_leave` when it sets `is_leaving`.
             await wait_while(self._node, lambda: self._phase == "working", seconds)
 
     async def _report_news(self) -> None:
+        """Send a report, unless the present leader has got the same one."""
         lead = self._consensus.leadership
         leader = None if lead is None else self._peer_at(lead.seat)
         if lead is None or leader is None:
             self._reported = None
             return
         status = self._status
+        # A new term or a new link is news too: the leader drops reports of earlier terms, and may have restarted.
         news = (lead, leader.active, status, self._commits.state.stamp_name, self.timer.timings, self.fewest)
         if self._reported != news:
-            self._reported = news
+            self._reported = news  # before the wait, so that it does not undo a `_report_again` during that
             await self._tell(leader, self._report_of(status, lead.term))
 
     def _peer_at(self, seat: int) -> Peer | None:
+        """The linked member in this seat, or the stand-in for this node, which reports to itself while it leads."""
         return self.steps.maker.own if seat == self._node.seat else self._node.at(seat)
 
     def _report_of(self, status: CallStatus, term: int) -> ReportStatus:
@@ -333,15 +421,20 @@ class GroupCaller(CallAdder):
             patience=self.steps.sent_patience,
             stamp=self._commits.state.stamp_name,
         )
-        if (call := self._open_call) is None:
+        call = self._open_call
+        if call is None:
             return report
-        if call.id.key not in self._commits.state.results:
+        if call.id.key not in self._commits.state.results:  # otherwise the leader reads the layout from that result
             report = replace(report, layout=call.layout.encoded)
         return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish, origin=call.origin)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
+        """Deliver a report, and learn from the answer whether this member `is_heard`."""
         try:
-            noted = await (self.steps.note(report, leader) if leader is self.steps.maker.own else leader.ask(report))
+            if leader is self.steps.maker.own:
+                noted = await self.steps.note(report, leader)
+            else:
+                noted = await leader.ask(report)
         except (LinkError, RemoteError):
             await asyncio.sleep(_RETRY_SECONDS)
             self._report_again()
@@ -349,25 +442,32 @@ class GroupCaller(CallAdder):
         self.steps.hear_patience(noted.patience)
         if noted.stamp is not None and is_replaced(self._commits.state.lineage, Stamp(noted.version, noted.stamp)):
             return  # the program must not begin with a model of another past; the longer past replaces the other one
+        # A leader with a later version has a result that this member must fetch before its program begins.
         if not self._is_noted and leader is not self.steps.maker.own and noted.version <= report.status.version:
             self._is_noted = True
-            self._node.notify_change()
+            self._node.notify_change()  # ends the wait in `GroupMember._hear_group`
 
     def _report_again(self) -> None:
+        """Make `report` send the status once more, although it has not changed."""
         self._reported = None
         self._node.notify_change()
 
     @AskLoop.handler
     async def tell_of_loop(self, request: AskLoop, peer: Peer) -> LoopAnswer:
+        """Tell a member that has left a loop early whether this one wants further rounds."""
         await self._consensus.asker(peer)
+        # This script may be about to leave at the same line. `Program.end_loop` then moves the position on.
         await wait_while(self._node, lambda: self.position.stage == request.stage, _BREAK_SECONDS)
+        # A loop that has ended for lack of members is unfinished, so its member wants rounds too.
         return LoopAnswer(self.position.stage == request.stage or self.history.shortage is not None)
 
     # -- requests of the leader --------------------------------------------------------------------------------------
 
     @EndCall.handler
     async def end_call(self, request: EndCall, peer: Peer) -> StateVersion:
-        if (call := await self._named_call(peer, request.ticket)) is not None:
+        """End a call that enters no step. The leader gives only the reason, and this member finds the outcome."""
+        call = await self._named_call(peer, request.ticket)
+        if call is not None:
             match request.reason:
                 case "passed":
                     self._end(call, self.history.stored(call, self._commits.state))
@@ -381,16 +481,21 @@ class GroupCaller(CallAdder):
 
     @JudgeCall.handler
     async def hear_verdict(self, request: JudgeCall, peer: Peer) -> StateVersion:
-        if (call := await self._named_call(peer, request.ticket)) is not None:
+        """Take the leader's finding that the members' calls differ. The call stays open; see comparison.py."""
+        call = await self._named_call(peer, request.ticket)
+        if call is not None:
             if request.verdict == "types":
                 if self.history.may_widen(call, self._commits.state):
                     call.convert(widened(call.layout))
             elif call.id.is_in_round and (call.id.is_pooling or request.verdict == "others"):
+                # "others" only warns. The verdicts that keep a value out are taken for pooled calls alone, so a site
+                # whose script differs still stays in the mean of the model.
                 call.verdict = request.verdict
         return StateVersion(self._commits.state.version)
 
     @SitOut.handler
     async def leave_mean(self, request: SitOut, peer: Peer) -> StateVersion:
+        """Withdraw a value that the leader has found to be an outlier. With masks, each member judges itself."""
         call = await self._named_call(peer, request.ticket)
         if call is not None and call.id.skips_outliers and not self._commits.is_masked:
             self.sit_out(call, request.excess)
@@ -398,6 +503,7 @@ class GroupCaller(CallAdder):
 
     @OutlierInMean.handler
     async def hear_of_outlier(self, news: OutlierInMean, peer: Peer) -> StateVersion:
+        """Warn of an outlier that the leader has seen. With masks it sees none, and `LoopCalls._check_mean` warns."""
         await self._consensus.obey(peer)
         before = self._commits.state.common(self.position.stage)
         if before is not None and not self._commits.is_masked:
@@ -406,14 +512,13 @@ class GroupCaller(CallAdder):
 
     @RunRound.handler
     async def run_round(self, request: RunRound, peer: Peer) -> StateVersion:
+        """End a call of `join` with the global model, and the round with which the program goes on."""
         call = await self._named_call(peer, request.ticket)
         state = self._commits.state
-        common = None if call is None or call.id.operation != "join" else state.common(call.id.position.stage)
-        if (
-            call is not None
-            and common is not None
-            and request.round in (None, max(0, common.rounds - 1), common.rounds)
-        ):
+        if call is None or call.id.operation != "join":
+            return StateVersion(state.version)
+        common = state.common(call.id.position.stage)
+        if common is not None and _may_go_on_with(request.round, common):
             call.next_round = request.round
             if request.round is not None:
                 self.history.note_join(state)
@@ -422,36 +527,61 @@ class GroupCaller(CallAdder):
 
     @RefuseTree.handler
     async def refuse(self, request: RefuseTree, peer: Peer) -> StateVersion:
-        if (call := await self._named_call(peer, request.ticket)) is not None:
+        """End a call in whose place the others make another one."""
+        call = await self._named_call(peer, request.ticket)
+        if call is not None:
             call.refused_for = request.call
-            cause = f"this member calls {call.id}, and the others call {plain(str(request.call))}"
-            has_same_name = call.id.name == request.call.name or call.id.operation == "round.average"
-            if call.id.operation == request.call.operation and has_same_name:
-                cause = call.layout.difference(TreeLayout.parse(request.layout))
-                cause = cause or call.id.other_settings(request.call) or "this member has skipped a call"
-            elif (call.id.operation, request.call.operation) == ("rounds", "buffers"):
-                cause = TreeLayout(()).difference(TreeLayout.parse(request.layout))
+            cause = _difference(call, request)
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)
 
     @GiveUpSums.handler
     async def give_up(self, request: GiveUpSums, peer: Peer) -> StateVersion:
+        """End a call without masks whose values cannot be added. Only a commit gives up a masked sum; see `_loss`."""
         await self._consensus.obey(peer)
-        if not self._commits.is_masked and (call := self._open_call) is not None and call.ticket in request.sessions:
+        call = self._open_call
+        if not self._commits.is_masked and call is not None and call.ticket in request.sessions:
             self._end(call, InvalidTree(plain(request.reason[:MAX_REASON])))
         self._report_again()
         return StateVersion(self._commits.state.version)
 
     async def _named_call(self, peer: Peer, ticket: str) -> GroupCall | None:
-        """The open call, if it has this ticket. The leader has dropped its report, so it gets another."""
+        """The open call, if it has this ticket; a late request may be meant for an earlier one.
+
+        Raises unless the peer leads.
+        """
         await self._consensus.obey(peer)
+        # `StepMaker.dismiss` drops a member's report before it asks, so the leader needs another in any case.
         self._report_again()
         self.settle()
         call = self._open_call
-        return call if call is not None and call.ticket == ticket else None
+        if call is None or call.ticket != ticket:
+            return None
+        return call
+
+
+def _may_go_on_with(round: int | None, common: StepResult) -> bool:
+    """Whether a leader with this global model can have given that answer to `join`; see `LoopEntry`.
+
+    The loop is over, or the others are still in the round whose mean is committed, or they are in the next one.
+    """
+    return round in (None, max(0, common.rounds - 1), common.rounds)
+
+
+def _difference(call: GroupCall, others: RefuseTree) -> str:
+    """Words for the difference between this member's call and the one that the others make."""
+    has_same_name = call.id.name == others.call.name or call.id.operation == "round.average"  # its name is a setting
+    if call.id.operation == others.call.operation and has_same_name:
+        in_tensors = call.layout.difference(TreeLayout.parse(others.layout))
+        return in_tensors or call.id.other_settings(others.call) or "this member has skipped a call"
+    if call.id.operation == "rounds" and others.call.operation == "buffers":
+        # The others first average their buffers, and this member's model has none.
+        return TreeLayout(()).difference(TreeLayout.parse(others.layout))
+    return f"this member calls {call.id}, and the others call {plain(str(others.call))}"
 
 
 def _needed(call: GroupCall) -> InvalidTree:
+    """The error for an outlier without which the others cannot make a mean."""
     cause = "its training began with a model that an outlier has spoilt; look at its last warning"
     if call.excess is not None:
         cause = own_excess_words(call.excess)

@@ -1,4 +1,8 @@
-"""`Group`: equal peers that average and add in secret, and go on when one of them dies."""
+"""`Group`: equal peers that average and add in secret, and go on when one of them dies.
+
+This file has what a script can ask for, and checks its arguments. The work is done by a `GroupStay`, which `_entry_for`
+chooses. Among peers, a call then passes through loop/program.py to calls/caller.py, and a loop is in loop/rounds.py.
+"""
 
 from __future__ import annotations
 
@@ -146,9 +150,10 @@ class Group:
             ),
         )
         self._waits = wait
+        # The stay is kept after the `with`, so that a script can still read its last result and its history.
         self._entry: GroupStay | None = None
-        self._noise = noise
-        self._is_open = False
+        self._noise = noise  # the last one that was given, here or to `rounds`
+        self._is_open = False  # whether calls are allowed
 
     # -- calls -------------------------------------------------------------------------------------------------------
 
@@ -227,10 +232,15 @@ class Group:
         return await self._call(TreeCall("sum", tree, 1, name, calling_line()))
 
     async def _call(self, asked: TreeCall[TreeT]) -> TreeT:
+        """Check the arguments of a call, and make it.
+
+        Each public method finds the script's line itself, since `calling_line` looks exactly one frame above it.
+        """
         entry = self._open_entry()
         weight = checked_weight(asked.weight)
         name = checked_name("name", asked.name)
-        return await entry.call(asked._replace(weight=weight, name=name, bits=entry.checked_bits(asked.bits)))
+        bits = entry.checked_bits(asked.bits)
+        return await entry.call(asked._replace(weight=weight, name=name, bits=bits))
 
     # -- what a member knows -----------------------------------------------------------------------------------------
 
@@ -312,13 +322,18 @@ class Group:
     async def __aenter__(self) -> Self:
         if self._entry is not None:
             raise UserError("a group can be entered only once; create a new Group for each start")
-        self._entry = entry = await _entry_for(self._options)
+        entry = await _entry_for(self._options)
+        self._entry = entry
         node = self._options.node
         try:
             await entry.open()
-            if self._waits and (node is None or not node.is_port_pending):
+            # A web application accepts no link until its start is over. If that start enters the group, a wait for
+            # the others would hold it up, so the first call waits instead.
+            is_port_pending = node is not None and node.is_port_pending
+            if self._waits and not is_port_pending:
                 await entry.ready()
         except BaseException as error:
+            # Python calls no `__aexit__` after a failed entry, so whatever was opened is closed here.
             self._entry = None
             await entry.close(type(error))
             raise
@@ -328,17 +343,19 @@ class Group:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._entered().is_forked:  # the member goes on in the parent
+        # A forked child may run out of the `with` too. The member goes on in the parent, so the child closes nothing.
+        if self._entered().is_forked:
             abandon(self)
             return
         self._is_open = False
         if self._noise is not None:
-            self._noise.budget.leave_run()
+            self._noise.budget.leave_run()  # the script may train on, and no call will charge those steps
         await self._entered().close(kind)
 
     def __enter__(self) -> BlockingGroup:
         if self._options.node is not None:
             raise UserError("a node of your own runs in your event loop; enter its group with `async with`")
+        # The node gets a thread of its own, so that it answers its peers while the script trains.
         host = simulated_host()
         thread = LoopThread() if host is None else host.thread()
         try:
@@ -352,6 +369,7 @@ class Group:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        # A forked child has no copy of the node's thread, so it cannot leave this check to `__aexit__`.
         if self._entered().is_forked:
             abandon(self)
             return
@@ -361,38 +379,44 @@ class Group:
             self._thread.stop()
 
     def _entered(self) -> GroupStay:
+        """The stay, also after it has ended."""
         if self._entry is None:
             raise UserError("the group has not been entered; use it within `with Group(...) as group:`")
         return self._entry
 
     def _open_entry(self) -> GroupStay:
+        """The stay, while it can make calls."""
         entry = self._entered()
         if not self._is_open:
             raise UserError("the group has been left; call it within `with Group(...) as group:`")
         return entry
 
     def __repr__(self) -> str:
-        return (
-            f"<Group of {len(self.members)} members at step {self.step}>" if self._is_open else "<Group, not entered>"
-        )
+        if not self._is_open:
+            return "<Group, not entered>"
+        return f"<Group of {len(self.members)} members at step {self.step}>"
 
 
 async def _entry_for(options: GroupOptions) -> GroupStay:
-    """A group on a node of the user's own belongs to that process alone."""
-    if (host := simulated_host()) is not None:
+    """Choose the stay for the place in which the script runs: a simulation, a course or peers, and one rank or more."""
+    # A simulation comes first, since it replaces the addresses, keys and folder, and must touch none of the real ones.
+    host = simulated_host()
+    if host is not None:
         return host.entry(options)
-    options = placed(options)
+    options = placed(options)  # a command or a variable may name a course, so this precedes the choice
     entry = _course_entry(options) if options.has_course else GroupEntry(options)
+    # A group on a node of the user's own belongs to that process alone, even within a job of several ranks.
     if options.node is None and has_other_ranks():
         from p2pfl.group.ranks.entry import RankEntry, ranks_of  # noqa: PLC0415 - most members are one process
 
-        if (ranks := await ranks_of(options)) is not None:
+        ranks = await ranks_of(options)
+        if ranks is not None:
             return RankEntry(options, ranks, entry)
     return entry
 
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
-    """Courses are built on the core, which therefore loads their back end by its name, as a plug-in."""
+    """The stay in a course. Courses are built on the core, which therefore loads it by its name, as a plug-in."""
     entry: ProcessEntry[Any] = import_module("p2pfl.app.topologies.entry").CourseEntry(options)
     return entry
 

@@ -1,4 +1,14 @@
-"""The calls that a loop of rounds makes to its group. They see the model only as flat bytes."""
+"""The calls that a loop of rounds makes to its group. They see the model only as flat bytes.
+
+    buffers        before a new loop whose model has buffers; see first_buffers.py
+    rounds         gets the global model, which in a new loop is one member's first weights
+    join           gets the round with which to go on, at the start and after missed rounds
+    round.average  adds this member's model to the mean of a round
+    finish         ends the loop for all members
+
+Each of them waits in `Program.ask`. The global model is not kept here, but read from the committed state. So `common`
+may be another one after any wait, also while the script trains.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +93,7 @@ class LoopCalls:
 
     @property
     def _facts(self) -> Loop:
+        """The committed facts of this loop, which may stem from another member or from before a restart."""
         loop = self.common.loop
         assert loop is not None, "a common state has a loop"
         return loop
@@ -100,6 +111,7 @@ class LoopCalls:
 
     @property
     def _is_over(self) -> bool:
+        """Whether no further mean will be made: too few members are left, or the last one is committed."""
         return self._history.shortage is not None or self.common.rounds >= self._end
 
     def is_present(self, number: int) -> bool:
@@ -122,47 +134,72 @@ class LoopCalls:
     async def opening(self, model: SharedModel) -> AsyncIterator[None]:
         await self.program.await_background()
         with self.program.turn():
-            model.is_former = self.program.resumes_former_loop
+            model.is_former = self.program.resumes_former_loop  # it looks at the next stage, so it precedes the move
             self.stage = self.program.begin_loop(self._settings.count)
             yield
             self._tell_what_is_shared(len(model.frozen()))
 
     async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
         """Get the global model, which a new loop takes from the lowest seat."""
+        # With the terms in its name, only members with the same terms make the same call.
         name = hashlib.blake2b(msgspec.json.encode(terms), digest_size=12).hexdigest()
         identity = CallId("rounds", form.layout.digest, name, Position(self.stage))
+
+        # The first weights have no mask, so the buffers in them are first replaced by their masked mean.
         first = FirstBuffers(form.layout, addend.content, terms.statistics)
         await first.agree(self.program, self.stage)
-        has_begun = self._member.state.common(self.stage) is not None  # then no leader gets this member's weights
-        call = GroupCall(identity, form.layout, None if has_begun else TreeAddend(first.content, 1.0), terms=terms)
+
+        # If the loop has begun, the call holds no value, and so no leader can get this member's weights.
+        has_begun = self._member.state.common(self.stage) is not None
+        offered = None if has_begun else TreeAddend(first.content, 1.0)
+        call = GroupCall(identity, form.layout, offered, terms=terms)
         own = await offload(form.layout.numel, form.layout.hash, first.content)
         try:
             common = await self.program.ask(call, form)
         finally:
+            # Once a leader has fetched the weights, they are shown, even if the call fails afterwards.
             if first.exposure is not None and call.given_at is not None and self._member.commits.is_masked:
                 self.node.emit(first.exposure)
         self.form = form
+
+        await self._begin_checks(checks, first)
+        self._history.begin_loop(self._outdated_finish(common))
+        await self._tell_of_replaced(own, common, first)
+
+    async def _begin_checks(self, checks: TrainingChecks, first: FirstBuffers) -> None:
+        """Set up the checks of updates and means. They need the committed facts, so the loop must be open."""
+        layout = self.form.layout
         statistics = self._facts.terms.statistics
-        checking = partial(VarianceCheck, form.layout, first.content, statistics, self._settings.bits)
-        variances = await offload(form.layout.numel, checking, overshoots=self._settings.momentum > 0)
-        self._meter = ChangeMeter(form.layout, statistics)
+        checking = partial(VarianceCheck, layout, first.content, statistics, self._settings.bits)
+        variances = await offload(layout.numel, checking, overshoots=self._settings.momentum > 0)
+        self._meter = ChangeMeter(layout, statistics)
         run = self._member.site.run
         self._scale = OutlierScale(run.journal_of_pledges(""), f"{self._facts.origin} {self.stage}")
         run.report_damage()
         self._checks = checks
         checks.begin(statistics, variances, self._scale)
+
+    def _outdated_finish(self, common: StepResult) -> LoopEnd | None:
+        """A committed `finish` that does not hold for this script, since it or the group goes on beyond that.
+
+        A larger `count` continues a finished run.
+        """
         finish = self._facts.finish
-        is_outdated = finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds)
-        self._history.begin_loop(finish if is_outdated else None)
-        await self._tell_of_replaced(own, common, first)
+        if finish is not None and (self._settings.count > finish.count or common.rounds > finish.rounds):
+            return finish
+        return None
 
     async def _tell_of_replaced(self, own: str, common: StepResult, first: FirstBuffers) -> None:
-        """`own`: the hash of the weights that this member has offered."""
+        """Warn if the run begins from other weights than the script's. `own`: the hash of those that it has offered."""
+        # A script loses nothing if it has the weights with which the loop began, or has loaded the global model itself.
         is_discarded = own != self._facts.first and own != await hash_of(common.content)
-        if is_discarded and await self._member.site.run.note_discarded(self.stage):
-            is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
-            self._checks.note_replaced(first, common.content, is_resuming=is_resuming)
-        if averaged := first.averaged_in(common.content):
+        if is_discarded:
+            is_news = await self._member.site.run.note_discarded(self.stage)
+            if is_news:
+                is_resuming = common.rounds > 0 and not self._member.is_new and self._former_end is None
+                self._checks.note_replaced(first, common.content, is_resuming=is_resuming)
+        averaged = first.averaged_in(common.content)
+        if averaged:
             self.node.emit(BuffersAveraged(joined(averaged)))
             await self._member.site.run.note_discarded(self.stage)  # a restart needs no second warning
 
@@ -179,7 +216,8 @@ class LoopCalls:
         self.node.emit(ModelShared(layout.numel - buffers, buffers, frozen_tensors, size))
 
     async def round_after(self, last: int | None) -> int | None:
-        if (number := await self._number_after(last)) is not None:
+        number = await self._number_after(last)
+        if number is not None:
             self.begin_round(number, is_repeated=False)
         return number
 
@@ -187,23 +225,36 @@ class LoopCalls:
         """The next round, if any. A member that has had the group's last one goes on; any other asks the leader."""
         if self._is_over:
             return None
+        # The group is one round further if the mean of `last` is its latest. It is still in that round if this member's
+        # call has failed or was cancelled. In both cases the member knows where the others are.
         if last is not None and self.common.rounds - last in (0, 1):
             return self.common.rounds
+        return await self._join()
+
+    async def _join(self) -> int | None:
+        """Ask the leader for the next round; None if the loop is over. `GroupCaller.run_round` takes the answer.
+
+        The state does not tell it: the others may have left the loop, or need this member for a call after their mean.
+        """
         identity = CallId("join", position=Position(self.stage))
         call = GroupCall(identity, has_ended=self._has_ended_before, has_abandoned=self._has_abandoned_before)
         try:
             with self.program.turn():
-                self.program.move_to(self.stage)
+                self.program.move_to(self.stage)  # it is in no round now, so `LoopEntry` goes by the others' rounds
                 await self.program.ask(call)
         except TooFewMembers:
             self._history.abandon_loop(call.shortage or "left")
+        # The others may have a larger count than this script.
         if call.next_round is None or call.next_round >= self._settings.count:
             return None
         return call.next_round
 
     def begin_round(self, number: int, *, is_repeated: bool) -> None:
-        """`is_repeated`: whether the model still has the training of this round, whose mean was lost."""
-        self._lost_means = self._lost_means + 1 if is_repeated else 0
+        """Move the program to a round. `is_repeated`: whether the model still has its training, whose mean was lost."""
+        if is_repeated:
+            self._lost_means += 1
+        else:
+            self._lost_means = 0
         self.program.move_to(self.stage, number)
 
     def note_loaded(self, model: GlobalModel) -> None:
@@ -223,7 +274,7 @@ class LoopCalls:
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
         call = await self.mean_call(read, weight, is_overlapped=False)
-        means_before = self._own_means
+        means_before = self._own_means  # for a member that is cut off during the wait; see below
         common = await self.mean(call)
         if common is None or call.given_at is None:
             return RoundMean(common, is_counted=False)
@@ -242,33 +293,43 @@ class LoopCalls:
         self._is_training_dropped = True
 
     async def mean_call(self, read: Callable[[], FlatTree[Any]], weight: float, *, is_overlapped: bool) -> GroupCall:
-        """The call for this round's mean. Raises InvalidTree."""
+        """The call for this round's mean, with a value that is read and checked. Raises InvalidTree."""
         position = self.program.position
         skips = self._settings.outliers == "skip"
-        form, addend = await copy_tree(read, 0 if skips else weight)  # an outlier's numbers are checked below
+        # The weight 0 turns off the check of the numbers. With "skip", invalid ones make the member sit out and raise
+        # nothing, so `_prepare_outlier_test` checks them instead.
+        form, addend = await copy_tree(read, 0 if skips else weight)
         require_same_layout(form.layout, self.form.layout)
-        # The basis keeps the same update out of a second sum, also after a restart.
-        basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
         name = SKIP if skips else ""
         call = GroupCall(
             CallId("round.average", form.layout.digest, name, position, 0, self._settings.bits, is_overlapped),
             form.layout,
             addend._replace(weight=weight),
-            basis=hashlib.blake2b(basis.encode(), digest_size=8).hexdigest(),
+            basis=self._basis_at(position),
             is_watching=not weight,
         )
         self._own_sample = None
-        is_dropped, self._is_training_dropped = self._is_training_dropped, False
+        is_dropped = self._is_training_dropped
+        self._is_training_dropped = False
         if weight and is_dropped:
             call.withdraw()
         elif weight and skips:
             await self._prepare_outlier_test(call)
-        if not call.is_watching:
+        if not call.is_watching:  # either branch above may have withdrawn the value
             await self._check_update(call)
         return call
 
+    def _basis_at(self, position: Position) -> str:
+        """The name that keeps a round's update out of a second sum, also after a restart; see sums/masked/pledges.py.
+
+        After a lost mean, the member trains further under the same round number. That update is another one, so the
+        number of lost means is part of the name. A restart loses this training, and that number with it.
+        """
+        basis = f"{self._facts.origin} {position.stage} {position.round} {self._lost_means}"
+        return hashlib.blake2b(basis.encode(), digest_size=8).hexdigest()
+
     async def _prepare_outlier_test(self, call: GroupCall) -> None:
-        """A member whose numbers cannot be added needs no test to sit out."""
+        """Measure the change that `CallVector.excess` judges. A member whose numbers cannot be added sits out now."""
         numel = call.layout.numel
         with suppress(InvalidTree):
             await offload(numel, check_values, call.layout, call.addend)
@@ -279,6 +340,7 @@ class LoopCalls:
         self._member.caller.sit_out(call, Excess("numbers"))
 
     async def _check_update(self, call: GroupCall) -> None:
+        """Show the trained model to the checks. The sample is taken now, since the sum frees the value."""
         start = self.common.content
         is_masked = self._member.commits.is_masked
         await self._checks.check_update(call.addend.content, start, call.id.position.round, relies_on_masks=is_masked)
@@ -287,8 +349,9 @@ class LoopCalls:
 
     async def mean(self, call: GroupCall) -> StepResult | None:
         """The global model after a round's mean; None if that is lost. Call it within the program's turn."""
-        before = self.common  # the loop keeps it for as long anyway
-        own, self._own_sample = self._own_sample, None
+        before = self.common  # this costs no memory, since the loop keeps that model for as long anyway
+        own = self._own_sample
+        self._own_sample = None
         try:
             common = await self.program.ask(call, self.form)
         except SumLost:
@@ -296,47 +359,61 @@ class LoopCalls:
             self._history.lose_mean()
             return None
         except TooFewMembers:
+            # The script gets no error. Its loop ends with the last global model, and `close` warns.
             self._history.abandon_loop(call.shortage or "left")
             return self.common
         self._lost_means = 0
         is_counted = call.is_in(common, self.node.seat)
         if is_counted:  # otherwise the last attempt may have had an outlier
             self._scale.for_skipping.note(call.outlier_test.others)
-        if self._member.commits.is_masked and common.rounds == before.rounds + 1 == call.id.position.round + 1:
+        # The check compares the models before and after this round's mean. A member that is late lacks one of them.
+        round = call.id.position.round
+        if self._member.commits.is_masked and before.rounds == round and common.rounds == round + 1:
             await self._check_mean(call, before, common, own if is_counted else None)
         return common
 
     async def _check_mean(self, call: GroupCall, before: StepResult, after: StepResult, own: OwnSample | None) -> None:
+        """Warn if a masked mean seems to have an outlier. `own`: a sample of this member's change, if that is in it."""
         weight = self._member.commits.total_weight(after)
         members = len(after.seats)
         mean = JudgedMean(before.rounds, before.content, after.content, members, weight, _fragment_of(call), after)
-        if (warning := await self._checks.find_outlier(mean, own if weight else None)) is not None:
+        # A member that has fetched the result does not know the total weight, and so cannot subtract its own part.
+        warning = await self._checks.find_outlier(mean, own if weight else None)
+        if warning is not None:
             warning = replace(warning, is_skipping=call.id.skips_outliers)
             self._member.caller.episodes.warn_of_mean(warning, call.id.position, before)
 
     async def finish(self, rounds: int | None) -> None:
-        await self.program.await_background()
-        last = LoopEnd(self.common.rounds if rounds is None else rounds, self._settings.count)
+        await self.program.await_background()  # a travelling mean has the program's turn
+        if rounds is None:
+            rounds = self.common.rounds
+        last = LoopEnd(rounds, self._settings.count)
         with self.program.turn():
             await self.program.ask(GroupCall(CallId("finish", position=Position(self.stage)), finish=last))
 
     def close(self, *, was_entered: bool) -> None:
         if not was_entered:
+            # The script may try this loop again, and must then get the stage in which the others have it.
             self.program.move_to(self.stage - 1)
             return
         end = LoopEnd(self.common.rounds, self._settings.count)
-        if (shortage := self._history.shortage) is not None:
+        # `_is_over` holds for each of the first three endings, so it means `finish` only after the other two.
+        shortage = self._history.shortage
+        if shortage is not None:
             self.node.emit(RoundsAbandoned(end.rounds, end.count, *SHORTAGE_WORDS[shortage]))
             self.program.end_loop(self.stage, end, shortage)
         elif end.rounds >= end.count:
             self.program.end_loop(self.stage, end, "count")
+        elif self._is_over:
+            self.program.end_loop(self.stage, end, "finish")
         else:
-            self.program.end_loop(self.stage, end, "finish" if self._is_over else "break")
+            self.program.end_loop(self.stage, end, "break")
 
     # -- before a restart --------------------------------------------------------------------------------------------
 
     @property
     def _former_end(self) -> LoopEnd | None:
+        """The point at which the program left this loop, if it had come to its end before this start."""
         program_end = self._member.program_end
         return None if program_end is None else program_end.loops.get(self.stage)
 
@@ -354,7 +431,7 @@ class LoopCalls:
 
     @property
     def _number(self) -> int:
-        """That of this loop in the script, from 1."""
+        """The number of this loop in the script, from 1. Loops have the odd stages."""
         return (self.stage + 1) // 2
 
     @property
@@ -362,7 +439,10 @@ class LoopCalls:
         return any(each.call.position.stage > self.stage for each in self._member.state.loops)
 
     def _tell_late_start(self) -> None:
-        """A member that has crashed, or has a larger count, expects the rounds before. Any other may mean a new run."""
+        """Say that the run is under way, in case the user has meant to begin a new one.
+
+        A member that has crashed, or has a larger count, expects the rounds before, and is not told.
+        """
         ended = self._former_end
         is_expected = not self._member.is_new and (ended is None or self._settings.count > ended.count)
         if self.common.rounds and not is_expected:
@@ -373,9 +453,11 @@ class LoopCalls:
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         if self.common.rounds and self._history.shortage is None and not self._has_later_loop:
             run = str(self._member.site.run)
-            run = run if self._number == 1 else f"loop {self._number} of {run}"
+            if self._number != 1:
+                run = f"loop {self._number} of {run}"
             self.node.emit(RunFinished(run, self.common.rounds, self._settings.count, is_in_place).as_told())
 
 
 def _fragment_of(call: GroupCall) -> int | None:
+    """The number of the fragment that a round's mean adds; None for the whole model."""
     return call.id.position.round % FRAGMENTS if call.id.is_overlapped else None

@@ -1,4 +1,9 @@
-"""A member's program, as the group sees it: one call after the other, each with its identity."""
+"""A member's program, as the group sees it: one call after the other, each with its identity.
+
+The members never exchange their scripts. They meet in a step because each counts its own way through the script in a
+`Position`, and names each call by a `CallId`. This file does that counting, and turns results back into pytrees.
+`GroupCaller` takes each call from here to the leader.
+"""
 
 from __future__ import annotations
 
@@ -87,12 +92,22 @@ class LastResult(NamedTuple):
     """The result of a program's last call."""
 
     form: FlatTree[Any]
-    """Has the containers and types of the call's tree."""
+    """The containers and types of the call's tree."""
     content: TreeBytes
     contributors: tuple[str, ...]
     is_counted: bool
     fractions: Sequence[tuple[int, float]] = ()
     """See `FlatTree.with_fractions`."""
+
+
+class _PreparedCall(NamedTuple, Generic[TreeT]):
+    """A script's call that is ready to be opened, with all that is needed to hand its result back."""
+
+    call: GroupCall
+    form: FlatTree[TreeT]
+    names: dict[int, str]
+    """The names of its single numbers in `group.history`, by their leaves."""
+    variances: VarianceCheck | None
 
 
 class ReadOnce(Generic[TreeT]):
@@ -119,7 +134,7 @@ class Program:
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
-        self._background: set[asyncio.Task[Any]] = set()  # until it ends
+        self._background: set[asyncio.Task[Any]] = set()  # the calls beside the training, each until it ends
         self._differences: dict[Hashable, int] = {}  # the last round of each finding that calls differ
         self._node = member.node
         self._names = NumberNames(member.node)
@@ -132,13 +147,14 @@ class Program:
         self._ambiguous: set[str] = set()  # keys
         self._start_norms: dict[str, float] = {}  # by key, until the first mean
         self._variances: dict[str, VarianceCheck] = {}  # by the digests of layouts
-        self._is_expected = not member.is_new and not member.has_finished  # to get results from before its start
+        # A member that has crashed expects results from before its start. Any other is told that the run had begun.
+        self._is_expected = not member.is_new and not member.has_finished
         self._forgotten = member.state.forgotten
         self._has_told_of_forgetting = False
 
     @property
     def position(self) -> Position:
-        """That of the next call."""
+        """The position of the open call, or else of the next one."""
         return self._caller.position
 
     @property
@@ -155,10 +171,10 @@ class Program:
         self._caller.position = Position(stage, round)
         self._repeats.clear()
         self._names.begin_round()
-        self._node.notify_change()
+        self._node.notify_change()  # wakes `GroupCaller.report`, since the position is part of the status
 
     def move_to_mean(self) -> Position:
-        """Go on to the mean of this round. Returns its position."""
+        """Go on to the mean of this round, which has a fixed place; see MEAN_PLACE. Returns its position."""
         mean = replace(self.position, place=MEAN_PLACE)
         self._caller.round_calls.note_move(self.position, mean, self._repeats[""])
         self._caller.position = mean
@@ -180,11 +196,15 @@ class Program:
         return stage
 
     def begin_round(self) -> None:
+        """Record that the script gets its round now. With overlap, `move_to` follows only after the mean before."""
         self.history.begin_round()
         self._caller.round_calls.begin_round()
 
     def end_loop(self, stage: int, end: LoopEnd, ending: LoopEnding) -> None:
-        """A loop that too few members were left in has not ended for good, so a restart continues it."""
+        """Go on to the stage after a loop.
+
+        A loop that too few members were left in has not ended for good, so a restart continues it.
+        """
         self.move_to(stage + 1)
         if ending not in SHORTAGE_WORDS:
             self.ended_loops[stage] = end
@@ -192,28 +212,20 @@ class Program:
         self.member.tell_counts(stage)
 
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
-        """`read`: copies the call's tree, or raises InvalidTree."""
-        operation, _, weight, name, line, bits = asked
+        """Make a script's call of `start_from`, `average` or `sum`, and return its result as a pytree.
+
+        The call takes its turn and its place, is prepared, and waits for its outcome. It then returns the group's
+        result or, if the sites' scripts differ, its own value. `read`: copies the call's tree, or raises InvalidTree.
+        """
         if self._background:
             read = read_at_once(read)
             await self.await_background()
+        # The end of the background moves the position to the next round, so it is read only now.
         is_in_round = self.position.round != NO_ROUND
-        with self.turn(), self._counted(name) if is_in_round else self._counted_start(operation, name) as repeat:
-            form, addend = await copy_tree(read, weight)
-            weight = await self.noise.before_call(operation, asked.tree, weight)
-            addend = addend._replace(weight=weight)
-            identity = CallId(operation, form.layout.digest, name, self.position, repeat, bits)
-            call = GroupCall(identity, form.layout, addend, is_watching=not weight)
-            names = self._names.names_in(identity, form.layout)
-            variances = await self._watch_variances(call)
-            if identity.is_pooling and self.member.commits.is_masked:
-                self._disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, weight)
-            del addend  # the call frees it as soon as it can
-            self._choose_types(call)
-            if is_in_round:
-                call.origin, call.is_ambiguous = self._caller.round_calls.note(call.id, line)
-            else:
-                call.is_ambiguous = not name and self._is_ambiguous(identity, (line.file, line.origin))
+        counted = self._counted(asked.name) if is_in_round else self._counted_start(asked.operation, asked.name)
+        # The turn comes first, so that a second call at the same time is refused before it takes a place.
+        with self.turn(), counted as repeat:
+            call, form, names, variances = await self._prepare(asked, read, repeat, is_in_round=is_in_round)
             try:
                 with self._caller.calling(call):
                     result = await self._outcome(call)
@@ -221,39 +233,83 @@ class Program:
                         self._node.emit(warning)
                     if call.verdict != "own" or call.given_at is not None:
                         return await self._tree(result, call, form, names)
+                    # The others' result may be another quantity, so the script does not get it. It is noted all the
+                    # same, or this member would count as one that has fallen behind.
                     self.history.note(call, result, self.member.state)
-            except (InvalidTree, SumLost, TooFewMembers):  # a metric that the others lack must not end a training
-                do_differ = any(self.position.round - round <= 1 for round in self._differences.values())
-                if not (is_in_round and do_differ and identity.is_pooling) or call.is_spent:
+            except (InvalidTree, SumLost, TooFewMembers):
+                if not (is_in_round and self._may_return_own_value(call)):
                     raise
-            tree = self._own_tree(call, form, line)
-        if call.refused_for is not None and name not in ("", call.refused_for.name):
-            self._caller.position = identity.position  # it may be a further call, so that the next one is the others'
+            tree = self._own_tree(call, form, asked.line)
+        # If the others make a call of another name here, this one may be an extra call of this script. It gives its
+        # place back, so that the next one can meet theirs. That has to follow the block, whose end takes the place.
+        if call.refused_for is not None and asked.name not in ("", call.refused_for.name):
+            self._caller.position = call.id.position
         return tree
 
+    async def _prepare(
+        self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]], repeat: int, *, is_in_round: bool
+    ) -> _PreparedCall[TreeT]:
+        """Copy and check the tree of a call, and give the call its identity. Nothing is sent yet."""
+        form, addend = await copy_tree(read, asked.weight)
+        # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
+        weight = await self.noise.before_call(asked.operation, asked.tree, asked.weight)
+        addend = addend._replace(weight=weight)
+        identity = CallId(asked.operation, form.layout.digest, asked.name, self.position, repeat, asked.bits)
+        call = GroupCall(identity, form.layout, addend, is_watching=not weight)
+        names = self._names.names_in(identity, form.layout)
+        variances = await self._watch_variances(call)
+        if identity.is_pooling and self.member.commits.is_masked:
+            self._disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, weight)
+        del addend  # only the call holds the copy, so that it can free it as soon as its sum is being revealed
+        self._choose_types(call)
+        if is_in_round:
+            call.origin, call.is_ambiguous = self._caller.round_calls.note(call.id, asked.line)
+        elif not asked.name:
+            call.is_ambiguous = self._is_ambiguous(identity, (asked.line.file, asked.line.origin))
+        return _PreparedCall(call, form, names, variances)
+
+    def _may_return_own_value(self, call: GroupCall) -> bool:
+        """Whether a failed call of a round returns its own value: a metric that the others lack must end no training.
+
+        That holds only while the scripts are known to differ, which was found in this round or in the one before.
+        """
+        do_differ = any(self.position.round - round <= 1 for round in self._differences.values())
+        return do_differ and call.id.is_pooling and not call.is_spent
+
     def _choose_types(self, call: GroupCall) -> None:
-        """A call that has a result, as from `start_from` or from before a restart, goes on with the types of that."""
+        """Choose the types in which the single numbers of a pooled call travel; see sums/trees/numbers.py.
+
+        The types are part of the call's key. So a call that has a result, as from `start_from` or from before a
+        restart, goes on with the types of that result.
+        """
         state = self.member.state
         known = state.results.get(call.id.key)
         if not call.id.is_pooling or (known is not None and known.call.position.round == call.id.position.round):
             return
         if call.id.is_mean:
             call.convert(for_true_mean(call.layout, is_distinct=not call.id.is_in_round))
+        # Before a restart, the members may have made this call with doubles. Under its own types it would pass for a
+        # new call, and a second sum of the same values among other members would show those of the missing ones.
         if self.history.repeated(call.id, state) is None and self.history.repeated(call.widened, state) is not None:
             call.convert(widened(call.layout))
 
     async def _tree(self, result: StepResult, call: GroupCall, form: FlatTree[TreeT], names: dict[int, str]) -> TreeT:
+        """The result as a pytree, with the containers of the call's own and the types that the script has passed."""
         layout = form.layout if result.call.layout == form.layout.digest else TreeLayout.parse(result.layout)
         content, fractions = converted(result.content, layout, form.layout)
         form = form.with_fractions(fractions)
         leaves = await offload(layout.numel, form.separated, content)
-        await self._compare_with_start(call.id, layout, result)  # no wait follows, so a cancelled call has got nothing
-        self.last = self._hand_over(call, form, result)._replace(content=content, fractions=fractions)
+        await self._compare_with_start(call.id, layout, result)
+        # No wait follows from here on. So a result is recorded as given only if the script gets it, and never for a
+        # call that is cancelled.
+        last = self._hand_over(call, form, result)
+        self.last = last._replace(content=content, fractions=fractions)
         self.recorder.note_numbers(result, layout, names)
         return form.assembled(leaves)
 
     def _own_tree(self, call: GroupCall, form: FlatTree[TreeT], line: SourceLine) -> TreeT:
-        self._caller.is_absent = False
+        """The call's own value in place of a result, with a warning."""
+        self._caller.is_absent = False  # the call's error may have set it, but this script goes on
         refusal = "" if call.refused_for is None else f" ({call.outcome})"
         self._tell_of_difference("own", f"{call.id} in line {line.callers[0]} of {line.file}{refusal}")
         content, _ = converted(call.addend.content, call.layout, form.layout)
@@ -288,11 +344,15 @@ class Program:
         return task
 
     async def await_background(self) -> None:
+        """Wait for the mean that travels with overlap. It ends with its call, or by `TravellingMean.cancel`."""
         if self._background:
             await asyncio.wait(self._background)
 
     async def ask(self, call: GroupCall, form: FlatTree[Any] | None = None) -> StepResult:
-        """Make a call whose result the caller reads by itself. Call it within `turn`."""
+        """Make one of a loop's own calls, whose result the caller reads by itself. Call it within `turn`.
+
+        `form`: that of the model, if the result is one that the script gets, and that `group.latest` then shows.
+        """
         with self._caller.calling(call):
             result = await self._outcome(call)
             if form is not None:
@@ -302,7 +362,10 @@ class Program:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """A member makes one call at a time. If its tree is invalid, the others do not wait for it, and hear why."""
+        """The block of one call. A member makes one at a time, since its status has room for only one.
+
+        If the call fails by this member's fault, the others hear why. If its tree is invalid, they stop waiting for it.
+        """
         if self._is_calling:
             raise UserError(SECOND_CALL)
         self._is_calling = True
@@ -312,6 +375,7 @@ class Program:
         try:
             yield
         except InvalidTree:
+            # The tree may have been refused before its call was opened, and then `GroupCaller` does not know of it.
             self._caller.is_absent = True
             self._node.notify_change()
             self._excuse("tree")
@@ -331,26 +395,33 @@ class Program:
         member = self.member
         if member.is_new or not self.history.has_other_model:
             return
-        if member.state.common(self.position.stage + 1) is not None:  # so calls before that loop get stored results
+        # The later hosts first repeat their calls before the loop. With this member past them, they get stored results.
+        if member.state.common(self.position.stage + 1) is not None:
             self.move_to(self.position.stage + 1)
         awaited = member.commits.consensus.seats.keys() - self._caller.departures.left
 
         def is_any_awaited() -> bool:
-            awaited.difference_update(member.ids)
+            awaited.difference_update(member.ids)  # a host that has come once is not awaited again after it has ended
             return bool(awaited) and member.state.newest_version == self.history.entered and not member.has_finished
 
         with self._node.waiting("the other hosts to restart; this one then ends, since the run has another model"):
+            # The last host ends this wait when it is linked (`Node.linked_to`) and has its seat (`Gossip.reseated`). So
+            # does a new result (`Commits.catch_up`), which shows that the others go on without this member.
             await wait_while(self._node, is_any_awaited, _RESTART_SECONDS)
+            # That host has yet to get the state. `Node.lost` ends this wait when the last of the others has left.
             await wait_while(self._node, lambda: len(member.ids) > 1, SETTLE_SECONDS)
 
     def _excuse(self, reason: Excuse) -> None:
-        """A failure within a step stays secret: it can show this member's weight, and an overflow is nobody's fault."""
+        """Tell the others why this member stays out.
+
+        A failure within a step stays secret: it can show this member's weight, and an overflow is nobody's fault.
+        """
         if not self._was_in_step:
             self.member.attendance.excuse(reason)
 
     @contextmanager
     def taking_place(self, *, is_mean: bool = True) -> Iterator[None]:
-        """A call takes its place in the round even if it fails, since the others have made theirs."""
+        """The block of a call in a round. It takes its place even if it fails, since the others have made theirs."""
         position = self.move_to_mean() if is_mean else self.position
         try:
             yield
@@ -364,12 +435,14 @@ class Program:
 
     @contextmanager
     def _counted(self, name: str) -> Iterator[int]:
+        """The block of a pooled call in a round. It gives `CallId.repeat`, and counts even a call that fails."""
         self._repeats[name] += 1
         with self.taking_place(is_mean=False):
             yield self._repeats[name] - 1
 
     @contextmanager
     def _counted_start(self, operation: Operation, name: str) -> Iterator[int]:
+        """The block of a call outside of rounds. It gives `CallId.repeat`, for which only successful starts count."""
         if operation == "start_from":
             yield self._repeats[name]
             self._repeats[name] += 1
@@ -378,9 +451,15 @@ class Program:
             yield 0
 
     async def _compare_with_start(self, call: CallId, layout: TreeLayout, result: StepResult) -> None:
+        """Warn if the first mean after `start_from` looks like a change of weights, and not like a model.
+
+        Both have one key, so a member that restarts would get that change as its model.
+        """
         if result.call.is_start and not call.is_in_round:
             self._start_norms[call.key] = await offload(layout.numel, _norm, layout, result.content)
-        elif start_norm := self._start_norms.pop(call.key, 0.0):
+            return
+        start_norm = self._start_norms.pop(call.key, 0.0)
+        if start_norm:
             norm = await offload(layout.numel, _norm, layout, result.content)
             if norm < _SHARE_OF_A_CHANGE * start_norm:
                 self._node.emit(StartReplaced())
@@ -396,11 +475,16 @@ class Program:
         return call.key in self._ambiguous
 
     async def _outcome(self, call: GroupCall) -> StepResult:
-        has_ended, deadline = self._watch(call)
+        """Wait until the open call has ended. Returns its result, or raises its error."""
+        watch = _CallWatch(self.member, call)
         awaited = f"the group's result of {call.id}" if call.id.has_tree else "the group's answer"
         with self._node.waiting(lambda: self.member.awaited_words(awaited)):
-            await self.member.until(has_ended, deadline)
+            # The write of `call.outcome` ends this wait. Usually that is `GroupCaller._end`, when `settle` finds the
+            # result in a committed state, or when the leader dismisses the call. Within a session, `CallVector` and
+            # `CallAdder._watched` write this member's own errors. Without a leader, the watch gives up by itself.
+            await self.member.until(watch.is_over, watch.deadline)
         if call.verdict is not None:
+            # For the verdict "own", `_own_tree` adds a warning that names the line.
             self._tell_of_difference("unproven" if call.verdict == "unproven" else "others", str(call.id))
         if isinstance(call.outcome, P2pflError):
             self._was_in_step = call.given_at is not None
@@ -408,33 +492,11 @@ class Program:
         assert call.outcome is not None, "the call has ended"
         return call.outcome
 
-    def _watch(self, call: GroupCall) -> tuple[Callable[[], bool], Callable[[], float]]:
-        """The condition and the deadline for the wait of a call. Without enough members, no leader may end it."""
-        member = self.member
-        caller = self._caller
-        clock = asyncio.get_running_loop().time
-        grace = Grace()
-        settled = member.began + SETTLE_SECONDS
-
-        def is_alone() -> bool:
-            return member.commits.consensus.lacks_quorum or len(member.ids) < caller.steps.maker.fewest
-
-        def has_ended() -> bool:
-            if call.outcome is not None:
-                return True
-            is_deserted = caller.departures.is_deserted and member.commits.is_current
-            is_over = grace.is_over(is_deserted, caller.steps.patience)
-            if call.has_ended or self.history.is_unseen(call.id, member.state):
-                is_over |= is_deserted or (member.has_finished and clock() >= settled and is_alone())
-            if is_over:
-                caller.settle()
-                caller.give_up_call()
-            return is_over
-
-        return has_ended, lambda: min(grace.end, settled if clock() < settled else math.inf)
-
     def _tell_if_old(self, call: CallId, result: StepResult) -> None:
-        """A member that has crashed needs no warning for the results that bring it back to the others."""
+        """Warn if a call gets a result that was made for an earlier one, or for the run before this process started.
+
+        A member that has crashed needs no warning for the results that bring it back to the others.
+        """
         state = self.member.state
         is_stored = result.version <= self.history.entered
         is_after_loop = call.position.stage > 0 and not call.position.is_in_loop
@@ -446,14 +508,14 @@ class Program:
             self._node.emit(RunJoined(str(self.member.site.run), f"step {state.step}"))
 
     def _hand_over(self, call: GroupCall, form: FlatTree[Any], result: StepResult) -> LastResult:
+        """Record that the script gets this result, and give the warnings that follow from it."""
         state = self.member.state
         holders = self._node.members.reserved
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
         if result.call.is_step and contributors and self.member.commits.is_masked:
-            tally = state.tally if state.has_loops or not self.member.is_new else None  # has the means that it skipped
-            if tally is not None and 0 < tally.count_of(self._node.id) < tally.total:
+            if self._has_missed_means():
                 self._disclosures.tell(self._node, "absence", "this site")
             self._disclosures.note_sites(self._node, result.call.key, contributors)
         if state.forgotten > self._forgotten and not self._has_told_of_forgetting:
@@ -461,12 +523,71 @@ class Program:
             self._node.emit(ResultsForgotten())
         return LastResult(form, result.content, contributors, call.is_in(result, self._node.seat))
 
+    def _has_missed_means(self) -> bool:
+        """Whether this member is in some means and not in others. Only the tally has those that it has never got."""
+        state = self.member.state
+        if state.tally is None or (self.member.is_new and not state.has_loops):
+            return False
+        return 0 < state.tally.count_of(self._node.id) < state.tally.total
+
+
+class _CallWatch:
+    """The condition and the deadline for the wait of one call.
+
+    It is the leader that ends a call for which too few members are left. But too few may be left to elect one, and then
+    the member has to give the call up by itself.
+    """
+
+    def __init__(self, member: GroupMember, call: GroupCall) -> None:
+        self._member = member
+        self._caller = member.caller
+        self._call = call
+        self._clock = asyncio.get_running_loop().time
+        self._grace = Grace()
+        self._settled = member.began + SETTLE_SECONDS  # until then, a new process may only lack its first links
+
+    def is_over(self) -> bool:
+        """Whether the call has its outcome. One that is hopeless gets it here."""
+        if self._call.outcome is not None:
+            return True
+        if not self._is_hopeless():
+            return False
+        self._caller.settle()  # an outcome in the state is better, and `give_up_call` then finds no open call
+        self._caller.give_up_call()
+        return True
+
+    def deadline(self) -> float:
+        """The next time at which `is_over` may change by the clock alone, which no write announces."""
+        if self._clock() < self._settled:
+            return min(self._grace.end, self._settled)
+        return self._grace.end
+
+    def _is_hopeless(self) -> bool:
+        member = self._member
+        caller = self._caller
+        # A committed state that this member has yet to fetch may have the call's result.
+        is_deserted = caller.departures.is_deserted and member.commits.is_current
+        # The grace period must hear of every look, since it runs only while the group is deserted without a break.
+        is_grace_over = self._grace.is_over(is_deserted, caller.steps.patience)
+        # A call that the stored state can answer needs nobody to return, so it does not wait for that period. This is
+        # how one host reads a finished run alone.
+        if self._call.has_ended or caller.history.is_unseen(self._call.id, member.state):
+            if is_deserted:
+                return True
+            if member.has_finished and self._clock() >= self._settled and self._is_alone():
+                return True
+        return is_grace_over
+
+    def _is_alone(self) -> bool:
+        member = self._member
+        return member.commits.consensus.lacks_quorum or len(member.ids) < self._caller.steps.maker.fewest
+
 
 async def copy_tree(read: Callable[[], FlatTree[TreeT]], weight: float) -> tuple[FlatTree[TreeT], TreeAddend]:
     """The form of a tree, and its numbers as `read` gives them. Raises InvalidTree."""
     flat = read()  # before the first wait, after which the program may change the tree
     addend = TreeAddend(flat.lent or flat.content, weight)
-    if weight:
+    if weight:  # numbers without a weight are never added, so they may be anything
         await offload(flat.layout.numel, check_values, flat.layout, addend)
     return flat.without_content(), addend
 
@@ -512,7 +633,7 @@ def _norm(layout: TreeLayout, content: Vector) -> float:
 
 
 def checked_weight(weight: float) -> float:
-    """Raises ConfigError."""
+    """The weight of a call, as a float. Raises ConfigError."""
     require(weight == 0 or _LEAST_WEIGHT <= weight < math.inf, f"weight is {weight}; it must be 0 or a positive number")
     return float(weight)
 

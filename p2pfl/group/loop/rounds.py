@@ -1,6 +1,11 @@
 """`Group.rounds`: a loop in which each round begins with the common state of a model, and ends with the mean.
 
-phases.py has the states of the loop, and backend.py what it needs from a topology.
+The script drives the loop from two places. Its `async for` calls `GroupRounds.advance`, which loads the global model
+and gives it a round. Its `round.average` calls `GroupRounds.average`, which adds the trained model and loads the mean.
+A script may cancel `round.average`, or catch its error, and go on. So the phase is set before each of its waits, and
+tells `advance` where to go on from.
+
+phases.py has the phases of the loop, and backend.py what it needs from a topology. Among peers, that is `LoopCalls`.
 """
 
 from __future__ import annotations
@@ -87,7 +92,7 @@ class GroupRounds(Generic[ModelT]):
         settings: LoopSettings,
         ranks: SiteRanks | None = None,
     ) -> None:
-        """`begin`: is called before the first round."""
+        """`begin` gives the back end. It is called only when the script begins to iterate, since it may wait."""
         self._begin = begin
         self._given = model
         self._script = ScriptState(model, settings, ranks or SiteRanks(), self._emit)
@@ -129,9 +134,11 @@ class GroupRounds(Generic[ModelT]):
 
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
+        # The round before ends only now, since the script may have changed its local state after the mean.
         self._charge_local_state()
         await self._script.end_round()
         round = await self._next_round()
+        # The saved state belongs to one loop and one round, so it can be found only once the loop is open.
         if self._script.needs_restoring:
             await self._restore(round)
         if round is not None:
@@ -141,24 +148,32 @@ class GroupRounds(Generic[ModelT]):
         return round
 
     def _charge_local_state(self) -> None:
-        """It is saved only after a mean, so only steps since that mean can be uncharged."""
+        """Charge the steps of DP-SGD that outlast this round, in the local state or, with overlap, in the model.
+
+        The local state is saved only after a mean, so only steps since that mean can be uncharged.
+        """
         is_kept = self._settings.local or self._settings.overlap
         if self._noise is not None and is_kept and not isinstance(self._phase, RoundTraining):
             self._noise.before_save()
 
     async def _restore(self, round: GroupRound[ModelT] | None) -> None:
+        """Load the saved local state, also if the loop has no round left."""
         rounds = self._global_rounds() if round is None else round.number
-        if await self._script.restore(await self._place(), rounds, goes_on=round is not None):
-            self._script.load(*self._global_model())  # a local object may hold the model, or master weights
+        place = await self._place()
+        is_restored = await self._script.restore(place, rounds, goes_on=round is not None)
+        if is_restored:
+            # A local object may hold the model or its master weights, and may have put older ones back.
+            self._script.load(*self._global_model())
 
     async def _place(self) -> LoopPlace:
+        """The place of this loop's saved state. It is a coroutine because other ranks have to ask rank 0 for it."""
         return self._backend.place
 
     async def _next_round(self) -> GroupRound[ModelT] | None:
         training = await self._next_training()
         if training is None:
             self.close()
-            if self._round is None:
+            if self._round is None:  # the script has had no round at all, which its user may not expect
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
         self._backend.note_training(is_first=self._round is None)
@@ -167,6 +182,7 @@ class GroupRounds(Generic[ModelT]):
         return self._round
 
     async def _next_training(self) -> RoundTraining | None:
+        """Lead from the present phase to the next training, and load its weights; None if the loop has ended."""
         match self._phase:
             case LoopUnopened():
                 await self._open()
@@ -179,7 +195,9 @@ class GroupRounds(Generic[ModelT]):
                     "add nothing"
                 )
             case RoundAveraging(number, travelling):
-                if travelling is not None:  # the script has cancelled `round.average`
+                # This is the usual case: the mean is loaded. It is also that of a script that has caught an error of
+                # `round.average`, or has cancelled it. Only after a cancellation can a mean still be travelling.
+                if travelling is not None:
                     await self._calls.program.await_background()
                     travelling.cancel()
                     self._enter(RoundAveraging(number))
@@ -192,19 +210,23 @@ class GroupRounds(Generic[ModelT]):
                 raise UserError("this loop of rounds has ended; call group.rounds again for another one")
 
     def _enter(self, phase: LoopPhase) -> None:
-        """A loop stays closed if that has happened during a wait, as when another task leaves the group."""
+        """Set the phase. A loop that was closed during a wait, as when another task leaves the group, stays closed."""
         if not isinstance(self._phase, LoopClosed):
             self._phase = phase
 
     async def _open(self) -> None:
+        """Read and check the model, offer it as the first weights, and get the global model."""
         backend = await self._begin(self, self._settings)
         async with backend.opening(self._model):
+            # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
             self._backend = backend
             self._enter(LoopOpening())
             form, addend = await copy_tree(self._borrowed, 1.0)
+            # The first weights may leave without a mask, so the guard of DP-SGD sees the model before `open` does.
             self._noise = backend.noise
             await self._noise.adopt(self._settings.noise)
             await self._noise.before_loop(self._model, self._settings.local)
+            # Frozen parameters can be far larger than the shared ones, and reading them would block the event loop.
             frozen = await asyncio.to_thread(self._frozen_digest)
             await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
@@ -215,8 +237,11 @@ class GroupRounds(Generic[ModelT]):
         self._enter(LoopEntered())
 
     async def _from_global_model(self, last: int | None) -> RoundTraining | None:
-        if (number := await self._backend.round_after(last)) is None:
+        """Begin the round after `last`, or the one that the group has reached, from the global model."""
+        number = await self._backend.round_after(last)
+        if number is None:
             return None
+        # It is loaded even if `average` has done so: the group may have gone on, or the script may have changed it.
         self._load(self._backend.common)
         return RoundTraining(number)
 
@@ -226,6 +251,11 @@ class GroupRounds(Generic[ModelT]):
         return self._backend
 
     async def _repeat(self, lost: RoundLost) -> RoundTraining | None:
+        """Begin a round again whose mean is lost.
+
+        The member trains further from its own weights. From the global model it would make nearly the same update, and
+        a leader that has seen the lost sum could subtract the two.
+        """
         if not self._calls.is_present(lost.number):  # the others have made it without this member
             return await self._from_global_model(lost.number)
         if lost.weights is not None:
@@ -236,10 +266,13 @@ class GroupRounds(Generic[ModelT]):
     async def _send(self, due: FragmentDue) -> RoundTraining | None:
         """Make the mean of a round as its last call, and if possible beside the next training."""
         program = self._calls.program
-        call = replace(due.call, id=replace(due.call.id, position=program.move_to_mean()))
+        # The call was prepared in `average`. It takes its place only now, after all other calls of its round.
+        position = program.move_to_mean()
+        call = replace(due.call, id=replace(due.call.id, position=position))
         self._enter(RoundAveraging(due.number))
         if self._calls.is_followed(due.number):
             return RoundTraining(due.number + 1, TravellingMean(self._calls, call))
+        # The loop is about to end, or the group has gone on. There is no training to overlap, so the script waits.
         with program.turn():
             common = await self._calls.mean(call)
         if common is None:
@@ -251,7 +284,7 @@ class GroupRounds(Generic[ModelT]):
 
     async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
         """See `GroupRound.average`. Returns whether this member's change is in the mean."""
-        if round is self._round:
+        if round is self._round:  # `_average` refuses any other
             self._script.begin_average(round.number)
         is_counted = await self._average(round, weight)
         self._script.end_average(round.number)
@@ -260,42 +293,58 @@ class GroupRounds(Generic[ModelT]):
         return is_counted
 
     async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
+        """Check the round, take the fragment of the round before if one is travelling, and add this round's change."""
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
-        if warning := self._model.watch.warning():
+        warning = self._model.watch.warning()
+        if warning:
             self._emit(MeanUndone(warning))
+        # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
         weight = await self._backend.noise.before_mean(weight)
         number = training.number
         travelling = training.travelling
+
+        # With overlap, the script trains on while its value is added, so the call needs a copy.
         read = self._flat if self._settings.overlap else self._borrowed
         if travelling is not None:
-            if (common := await self._arrival(number, travelling)) is None:
+            common = await self._arrival(number, travelling)
+            if common is None:
+                # The group is still in the round before. This one sends nothing, and the model keeps its training.
                 self._enter(RoundLost(number - 1))
                 return False
-            read = ReadOnce(self._load_fragment(common, travelling))
+            read = ReadOnce(self._load_fragment(common, travelling))  # that copy serves for the call too
+
         if not (self._settings.overlap and self._calls.is_overlapped(number)):
             return await self._average_now(number, read, weight)
+        # The value is read now, but leaves in `_send`. Otherwise the round's further calls would have to wait for it.
         with self._calls.program.turn():
             self._enter(RoundAveraging(number))
-            self._enter(FragmentDue(number, await self._calls.mean_call(read, weight, is_overlapped=True)))
+            call = await self._calls.mean_call(read, weight, is_overlapped=True)
+            self._enter(FragmentDue(number, call))
         return travelling is not None and travelling.is_counted
 
     async def _average_now(self, number: int, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
+        """Wait for the mean of the whole model, and load it. Returns whether this member's change is in it."""
         with self._backend.averaging():
             self._enter(RoundAveraging(number))
             mean = await self._backend.round_mean(read, weight)
             if mean.model is None:
+                # `_repeat` needs the trained weights, which the load below replaces.
                 self._enter(RoundLost(number, self._flat().content))
             else:
                 self._checks.check_model(mean.model.content)
+        # If the loop was closed during the wait, the model belongs to the script again.
         if not isinstance(self._phase, LoopClosed):
+            # After a lost mean, the rest of the round sees the last global model. A pooled loss would otherwise be that
+            # of the members' own models, and a script could stop on it.
             self._load(mean.model or self._backend.common)
         return mean.is_counted
 
     async def _arrival(self, number: int, travelling: TravellingMean) -> StepResult | None:
         """Wait for the mean of the round before; None if it is lost."""
         self._enter(RoundAveraging(number, travelling))
+        # The task `TravellingMean._travel` ends this wait: when its call has an outcome, or when `close` cancels it.
         await self._calls.program.await_background()
         if isinstance(self._phase, LoopClosed):
             raise UserError("the loop of rounds has ended during round.average(); await it within the loop")
@@ -303,7 +352,7 @@ class GroupRounds(Generic[ModelT]):
         return travelling.result()
 
     def _load_fragment(self, common: StepResult, travelling: TravellingMean) -> FlatTree[Any]:
-        """Returns a copy of the model with that fragment."""
+        """Load the fragment that has arrived, and keep the training of the others. Returns a copy of the model."""
         travelling.check_rest(self._taken, common)
         self._taken = common
         self._checks.check_model(common.content)
@@ -324,6 +373,7 @@ class GroupRounds(Generic[ModelT]):
         """See `Group.finish`."""
         if self._phase in (LoopUnopened(), LoopOpening(), LoopClosed(was_entered=False)):
             raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
+        # Outside of a round there is none to complete, so the loop ends with the rounds that are committed.
         if self._round is None or isinstance(self._phase, LoopClosed):
             await self._backend.finish(None)
         else:
@@ -331,9 +381,10 @@ class GroupRounds(Generic[ModelT]):
 
     def close(self) -> None:
         """End the loop, and load the last common state."""
+        # This runs when `break` drops the iterator, so it cannot wait. It also runs again at the end of the group.
         self._model.watch.close()
         if self.is_open:
-            self._charge_local_state()
+            self._charge_local_state()  # before `leave` saves that state
         self._script.leave()
         phase = self._phase
         if isinstance(phase, LoopUnopened | LoopClosed):
@@ -342,15 +393,20 @@ class GroupRounds(Generic[ModelT]):
         self._enter(LoopClosed(was_entered=was_entered))
         self._task.note_end()
         self._backend.close(was_entered=was_entered)
-        if not was_entered:
-            return
-        travelling = phase.travelling if isinstance(phase, RoundTraining | RoundAveraging) else None
-        has_fragments = isinstance(phase, FragmentDue | RoundLost) and self._settings.overlap
+        if was_entered:  # otherwise there is no global model, and the script keeps its own
+            self._load_last_model(phase)
+
+    def _load_last_model(self, left: LoopPhase) -> None:
+        """Give the script the global model with which its loop ends. `left`: the phase in which it has ended."""
+        travelling = left.travelling if isinstance(left, RoundTraining | RoundAveraging) else None
+        has_fragments = isinstance(left, FragmentDue | RoundLost) and self._settings.overlap
         if has_fragments or travelling is not None:
             self._emit(FragmentsDropped())
         if travelling is None:
             self._load(self._backend.common)
-        else:  # it may have reached some members, and not yet others that leave at the same line
+        else:
+            # That mean may have reached some members, and not yet others that leave at the same line. All of them have
+            # taken the model before it, so they end with that one.
             travelling.cancel()
             self._load(self._taken)
 
@@ -385,7 +441,7 @@ class GroupRounds(Generic[ModelT]):
         return FlatTree.of(self._model.tree())
 
     def _borrowed(self) -> FlatTree[Any]:
-        """For a call during which the program does not train."""
+        """The model's own memory in place of a copy, for a call during which the program does not train."""
         return FlatTree.borrowed(self._model.tree())
 
     def _frozen_digest(self) -> str:
@@ -419,19 +475,23 @@ class _LoopTask:
     @property
     def failure(self) -> BaseException | None:
         task = self._task
-        return task.exception() if task is not None and task.done() and not task.cancelled() else None
+        if task is None or not task.done() or task.cancelled():
+            return None
+        return task.exception()
 
     def is_interrupted(self, *, is_loop_open: bool) -> bool:
         task = self._task
+        # If the loop's own task leaves the group, the `with` gets any error itself.
         if task is None or task is asyncio.current_task():
             return False
         if task.done() and not task.cancelled():
             return self.failure is not None
+        # The task still runs, or is cancelled. Unless it had left its loop in order before, it is cut off.
         return is_loop_open or self._was_cancelled
 
 
 class _Iterator(Generic[ModelT]):
-    """Only the `async for` statement holds it."""
+    """The iterator of a loop. Only the `async for` statement holds it, so its end shows that the script has left."""
 
     def __init__(self, rounds: GroupRounds[ModelT], task: _LoopTask) -> None:
         self._rounds = rounds
@@ -445,7 +505,7 @@ class _Iterator(Generic[ModelT]):
         try:
             round = await self._rounds.advance()
         except BaseException:
-            self._rounds.close()  # the error's traceback holds this iterator
+            self._rounds.close()  # the error's traceback holds this iterator, so its finalizer would come too late
             raise
         if round is None:
             raise StopAsyncIteration

@@ -1,4 +1,8 @@
-"""The stay of a program in a group, as far as it is the same in every topology."""
+"""The stay of a program in a group, as far as it is the same in every topology.
+
+A *stay* is all that happens within one `with Group(...)`. It opens the site, is admitted, makes the script's calls, and
+leaves. `Group` only checks arguments, and passes each call on to its stay. The classes of stays are named `...Entry`.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,7 @@ class GroupStay(Protocol):
     def invitation(self) -> str: ...
 
     def checked_bits(self, bits: int) -> int:
-        """Raises ConfigError."""
+        """The `bits` of a call or a loop, if this topology supports them. Raises ConfigError."""
 
     async def open(self) -> None:
         """Open the site, and begin the admission. Raises UserError and ListenFailed."""
@@ -112,27 +116,29 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
 
     def __init__(self, options: GroupOptions) -> None:
         self.program: ProgramT | None = None
-        """Once this node is a member."""
+        """The program that makes the calls; None until this node is a member."""
         self._options = options
         self._stack = AsyncExitStack()
         self._trackers = self._stack.enter_context(ExitStack())  # they end last, with the whole history
         self._admission: asyncio.Task[ProgramT] | None = None
-        self._waiting = 0  # the callers of `admitted`
+        self._waiting = 0  # the number of callers that wait in `admitted`
         self._loop = LastLoop()
 
     @abstractmethod
     async def backend(self, settings: LoopSettings) -> LoopBackend:
-        """That of the next loop. Raises UserError."""
+        """The back end of the next loop. Raises UserError."""
 
     @abstractmethod
-    async def _open_site(self) -> None: ...
+    async def _open_site(self) -> None:
+        """Open the folder and the node, without waiting for any other host."""
 
     @abstractmethod
     async def _be_admitted(self) -> ProgramT:
         """Wait for the others, and set `program`."""
 
     @abstractmethod
-    async def _leave(self, program: ProgramT, error: type[BaseException] | None) -> None: ...
+    async def _leave(self, program: ProgramT, error: type[BaseException] | None) -> None:
+        """Take leave of the others while the node still runs. `error`: the one that has ended the program, if any."""
 
     @property
     def last(self) -> LastResult | None:
@@ -193,7 +199,11 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
             self._trackers.enter_context(tracked(home, self._options.track, _say, has_ended))
 
     def _report_failure(self, admission: asyncio.Task[ProgramT]) -> None:
-        if not admission.cancelled() and (error := admission.exception()) is not None and not self._waiting:
+        """Log a failed admission that no caller waits for. With `wait=False`, the next call may be far off."""
+        if admission.cancelled():
+            return
+        error = admission.exception()
+        if error is not None and not self._waiting:
             log.error("this node cannot become a member of the group: %s", error)
 
     async def admitted(self) -> ProgramT:
@@ -202,6 +212,8 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         if admission is not None and not admission.done():
             self._waiting += 1
             try:
+                # This ends when `_be_admitted` returns or fails, or when `close` cancels it. A plain `await` would pass
+                # a caller's cancellation on to the admission, which must outlast any one call.
                 await asyncio.wait([admission])
             finally:
                 self._waiting -= 1
@@ -210,10 +222,14 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         return admission.result()
 
     async def close(self, error: type[BaseException] | None) -> None:
-        async with self._stack:
+        async with self._stack:  # its end stops the member's tasks and closes the site, whatever fails before
+            # The loop ends first, since `_leave` saves where it has ended, and must know if its task has failed.
             error = self._loop.close(error)
-            if self._admission is not None and self._admission.cancel():
-                await asyncio.wait([self._admission])
+            # An admission that is under way would go on adding to the stack, and could still set `program`.
+            if self._admission is not None:
+                was_running = self._admission.cancel()
+                if was_running:
+                    await asyncio.wait([self._admission])
             if self.program is not None and self.node.is_running:
                 await self._leave(self.program, error)
 

@@ -1,4 +1,11 @@
-"""A node: one asyncio object with an identity, roles and links to its peers."""
+"""A node: one asyncio object with an identity, roles and links to its peers.
+
+A node is created, entered once, and stopped. While it runs, the handlers of its roles get the peers' messages, and the
+roles' own tasks run in `run`.
+
+Roles wake each other through one signal. A task that needs some state checks it in a loop around `change`, and whoever
+writes that state calls `notify_change`. The signal does not say what has changed, so every waiting task checks again.
+"""
 
 from __future__ import annotations
 
@@ -133,12 +140,16 @@ class Node:
         """The id of this node, which follows from its public key."""
         self.dispatch = RelayDispatch(self.emit)
         if self._in_process:
-            self.dispatch.private = ()
-        self._is_killable = self._in_process and members is None  # a world gives a table, and ends tasks itself
+            self.dispatch.private = ()  # all peers are in this process, so they may get the text of any error
+        # A simulated world gives its nodes a table, and ends their tasks itself. Any other node on a simulated network
+        # enters itself there, so that a kill reaches `_die`.
+        self._is_killable = self._in_process and members is None
         if self._is_killable:
             members = simulated_membership(self.transport, name, seat)
         self.disclosed: set[str] = set()  # the kinds of SumDiscloses that any of its roles has emitted
-        self.members = Membership(Member(self.id, name, (), seat)) if members is None else members
+        if members is None:
+            members = Membership(Member(self.id, name, (), seat))
+        self.members = members
         self._roles: list[object] = []
         self._listen = address_tuple("listen", listen)
         self._dial = address_tuple("peers", peers)
@@ -149,7 +160,8 @@ class Node:
         self.dialler = Dialler(self)
         self.gossip = Gossip(self)
         self.relay = Relay(self)
-        self.relations = 0  # number of changes of links and seats so far
+        # The number of changes of links and seats so far. Roles compare it, to redo work on all peers only after one.
+        self.relations = 0
         self.home = Home()
         self.members.authenticate(self.transport.signer)
         self.members.bind(self.gossip.reseated, self.gossip.spread)
@@ -162,16 +174,19 @@ class Node:
         self._change = Change()
         self._tasks: dict[asyncio.Task[Any], None] = {}  # of the node itself; in order, so that simulations repeat
         self._orphans: dict[asyncio.Task[None], None] = {}  # handlers whose link has ended
-        self._role_tasks, self._open = RoleTasks(), False
+        self._role_tasks = RoleTasks()
+        self._open = False  # true from the entry until `begin_stop`; `_stopping` tells the time before from that after
         self._stopping = asyncio.Event()
-        self._end: asyncio.Task[None] | None = None
-        self.violations = 0  # by peers, of the protocol
+        self._end: asyncio.Task[None] | None = None  # the task of `_shut_down`, for which every caller of `stop` waits
+        self.violations = 0  # the number of times that peers have broken the protocol
         self.given_addresses: tuple[str, ...] = ()  # from `advertise` or `listen`, without those that links showed
         self._introductions = self._introducer()
         self._own_addresses = None if self._introductions is None else OwnAddresses(self, self.dialler)
-        self.add(self.members, self.relay, *filter(None, [self._introductions, self._own_addresses]), *roles)
+        for_sockets = [role for role in (self._introductions, self._own_addresses) if role is not None]
+        self.add(self.members, self.relay, *for_sockets, *roles)
 
     def _transport(self, given: Transport | None, **securing: Any) -> Transport:
+        """The given transport, or else WebSockets with the identity of the folder. Raises ConfigError."""
         if given is None:
             from p2pfl.node.credentials.security import FolderIdentity, LinkSecurity  # noqa: PLC0415 - loads nacl
 
@@ -189,6 +204,7 @@ class Node:
         return getattr(self.transport, "in_process", False)
 
     def _introducer(self) -> Introductions | None:
+        """The role that introduces peers to each other; None unless the links are sockets."""
         if self._in_process or not isinstance(self.transport, OverSockets):
             return None
         return Introductions(self, self.transport)
@@ -272,22 +288,25 @@ class Node:
                 "a node can be entered only once; create a new Node for each start. In a web application, create both "
                 "in one function, and let each test call it"
             )
+        # The folder is locked before any port is opened, so that two processes never appear with one identity.
         if self._identity is not None:
             self._held = ExitStack()
             self._identity.lock(self._held)
         elif self._is_killable:
             self._held = ExitStack()
             self._held.enter_context(cast("Simulated", self.transport).running(self.members.own.name, self._die))
-        self._open = True
+        self._open = True  # before it listens, since `accept` refuses links until then
         self.home.enter()
         self.transport.refused = lambda address, error: self.emit(PeerRefused(address, str(error)))
         try:
             await self.listen(*self._listen)
         except BaseException:
+            # Python calls no `__aexit__` after a failed entry, but the lock and some ports may be held already.
             await self.__aexit__(None, None, None)
             raise
         for address in self._dial:
             self.dialler.want_address(address)
+        # On virtual time, a timer that repeats for ever would hide that a simulation has stalled.
         if not self._in_process and not getattr(asyncio.get_running_loop(), "is_virtual", False):
             self.spawn(trim_regularly())
         return self
@@ -309,10 +328,13 @@ class Node:
         self._tell_addresses()
 
     def _tell_addresses(self) -> None:
+        """Put the node's addresses into its record. On sockets, `OwnAddresses` decides which of them peers get."""
         self.given_addresses = self.ports.advertised or self.ports.addresses
-        if self.given_addresses and self._own_addresses is not None:
+        if not self.given_addresses:
+            return
+        if self._own_addresses is not None:
             self._own_addresses.listening(self.given_addresses, self.ports.unproven)
-        elif self.given_addresses:
+        else:
             self.members.move(self.given_addresses)
 
     async def __aexit__(
@@ -324,7 +346,9 @@ class Node:
         try:
             await self.stop()
         finally:
-            if self._end is not None and not self._end.done():  # the caller is in a hurry and has cancelled this
+            # `stop` shields the shutdown, so it is unfinished only if the caller was cancelled. No task may outlast the
+            # block, so the shutdown is cut short, which ends the links at once.
+            if self._end is not None and not self._end.done():
                 self._end.cancel()
                 await asyncio.wait((self._end,))
 
@@ -338,12 +362,16 @@ class Node:
             require(self._stopping.is_set(), "run a node within its context: async with node: await node.run()")
             return
         runners = [cast("Runs", role) for role in self._roles if _runs(type(role))]  # type: ignore[arg-type]  # a class
-        works = {f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)}
+        works: dict[str, Coroutine[Any, Any, object]] = {
+            f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)
+        }
         beside = {
             f"run beside {index}": run_beside(type(role).__name__, role.run, self)
             for index, role in enumerate(self._beside)
         }
-        await self._role_tasks.run(works or {"serve": self._stopping.wait()}, beside)
+        if not works:
+            works = {"serve": self._stopping.wait()}  # `begin_stop` ends this wait
+        await self._role_tasks.run(works, beside)
 
     async def stop(self) -> None:
         """Let running handlers end, say goodbye to all peers, and close everything. Takes at most about 5 s.
@@ -372,10 +400,12 @@ class Node:
         self.begin_stop()
 
     async def _shut_down(self) -> None:
+        """Stop in stages: the dialling and the roles' tasks, the guests, the ports and links, and last the events."""
         connections = [connection for peer in self._peers for connection in peer.connections]
+        # The dialler stops first, or it would mend the links that are closed below.
         ending = [*self.dialler.cancel(), *self._role_tasks.cancel()]
         try:
-            await self.runs.stop_guests()
+            await self.runs.stop_guests()  # they use this node's ports
             parts = [*self.ports.listeners, self.relay, self.dispatch.streams]
             await close_gracefully(parts, connections, self._orphans, ending, self.settings)
         finally:
@@ -383,9 +413,10 @@ class Node:
                 self._held.close()
             for task in self._tasks:
                 task.cancel()
-            await asyncio.sleep(0)  # lost links are reported in the next turn of the loop
+            # Lost links are reported in the next turn of the loop, and the observers must still get those events.
+            await asyncio.sleep(0)
             self._waits.stop()
-            self._change.end()
+            self._change.end()  # every wait in `change` now raises LinkClosed
             self.observers.finish()
 
     @property
@@ -453,7 +484,9 @@ class Node:
 
     def want(self, seats: Iterable[int]) -> None:
         """Keep links to the nodes in these seats, as far as they are known and can be dialled."""
-        for seat in () if self.members.is_open else seats:  # an overlay chooses its links itself
+        if self.members.is_open:  # an overlay chooses its links itself
+            return
+        for seat in seats:
             if member := self.members.at(seat):
                 self.dialler.want_peer(member)
 
@@ -464,8 +497,9 @@ class Node:
         """
         self.home.check_entered("linked")
         with self.waiting(lambda: f"{at_least - len(self.peers)} more peers"):
-            while len(self._peers) < at_least or len(self.peers) < at_least:  # the first spares a hub much sorting
-                await self.change()
+            # `peers` sorts, which a hub would do at each new link. The number of known peers is a cheap upper bound.
+            while len(self._peers) < at_least or len(self.peers) < at_least:
+                await self.change()  # `linked_to` notifies of each new peer
             return self.peers
 
     async def meet(self, seats: Iterable[int], at_least: int | None = None) -> list[Peer]:
@@ -479,12 +513,13 @@ class Node:
         enough = len(wanted) if at_least is None else min(at_least, len(wanted))
         with self.waiting("links") as reword:
             while True:
-                self.want(wanted)
+                self.want(wanted)  # in each pass, since the record of a seat may have come only now
                 found = {seat: peer for seat in wanted if (peer := self.at(seat)) is not None}
                 if len(found) >= enough:
                     return list(found.values())
                 missing = [seat for seat in wanted if seat not in found]
                 reword(missing_seats(self, missing, enough - len(found)))
+                # `linked_to` notifies of a new peer, and `Gossip.reseated` of a record that gives a node its seat.
                 await self.change()
 
     async def call(self, seats: Iterable[int]) -> list[Peer]:
@@ -531,21 +566,30 @@ class Node:
 
     def accept(self, link: Link) -> None:
         """Accept a link that a transport has made."""
-        closed = "the node has stopped" if self._stopping.is_set() else "the node has not been entered"
-        if self._open and self.guard is not None and self.guard.turns_away(link):
+        if not self._open:
+            refusal = "the node has stopped" if self._stopping.is_set() else "the node has not been entered"
+            self._peers.take(link, refusal)
             return
-        if self._open and not link.initiator and not self.runs.is_own(link):
-            if (guest := self.runs.guest_for(link)) is None:
-                self.hang_up(link)  # the other end knows why
+        # The guard comes before the guests, so that a peer which it refuses reaches no run at this port.
+        if self.guard is not None:
+            is_refused = self.guard.turns_away(link)
+            if is_refused:
+                return
+        # A link for another run belongs to that run's node, and must not become a peer of this one; see run_links.py.
+        if not link.initiator and not self.runs.is_own(link):
+            guest = self.runs.guest_for(link)
+            if guest is None:
+                self.hang_up(link)  # the other end knows why, since the handshake lists the runs at this port
             else:
                 guest.accept(link)
             return
-        if self._open and self._own_addresses is not None:
+        # A trial only tests an address of this node. It is noted like any other link, and makes no peer.
+        if self._own_addresses is not None:
             self._own_addresses.arrived(link)
             if link.remote_caps.get(TRIAL):
                 self.hang_up(link)
                 return
-        self._peers.take(link, "" if self._open else closed)
+        self._peers.take(link)
 
     def hang_up(self, link: Link) -> None:
         """Close a new link in the background, without using it."""
@@ -622,7 +666,7 @@ class Node:
         A peer that returns may have been restarted.
         """
         self.members.meet(peer)
-        if not again:
+        if not again:  # otherwise one link has replaced another, and the peer was never reported as lost
             self.emit(PeerJoined(peer.id))
             self.notify_change()
         if self._own_addresses is not None:

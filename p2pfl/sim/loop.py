@@ -42,18 +42,33 @@ class _Jump(selectors.DefaultSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Do the first of these that is possible: run callbacks, hand over a thread's result, or move the clock.
+
+        asyncio passes 0 if a callback is ready, the time until its next timer if none is, and None without a timer.
+        """
+        # Callbacks come first. Whatever they start at this virtual time must precede all that comes from outside.
         if timeout is not None and timeout <= 0:
-            self._loop.advance(0.0)
+            self._loop.advance(0.0)  # even this can make a timer due; see there
             return []
+        # A thread's result is handed over only now that nothing else can run, and only one at a time. So its place in
+        # the order of events does not depend on how quick the thread was.
         if self._loop.take_turn():
             return []
+        # The clock stands still while a thread computes, or timeouts would depend on the speed of the host. The end of
+        # this real wait is `VirtualLoop._job_ended`, whose `call_soon_threadsafe` writes to the loop's own pipe.
         if self._loop.computing:
-            return super().select(None)  # the clock stands still until the thread ends, which wakes the selector
-        # The loop's own pipe brings only signals, since other threads queue their calls themselves.
+            return super().select(None)
+        # Real sockets and signals are polled before the clock moves. Mostly there is only the loop's own pipe, and the
+        # system call is saved: the pipe then brings nothing, since other threads queue their calls themselves.
         quiet = timeout is not None and len(self.get_map()) == 1 and not self._loop.handles_signals
-        ready = [] if quiet else super().select(0)
-        if ready or self._loop.idle():
-            return ready
+        if not quiet:
+            ready = super().select(0)
+            if ready:
+                return ready
+        # The callbacks of `when_idle` belong to the present time, and may wake a task that would seem stalled.
+        has_scheduled = self._loop.idle()
+        if has_scheduled:
+            return []
         if timeout is None:
             raise Stalled(f"all tasks wait, and nothing can wake them: {self._loop.who_waits()}")
         self._loop.advance(timeout)
@@ -74,6 +89,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """`start`: the initial virtual time in seconds."""
         self._now = start
         self._threads: Executor | None = None  # the default executor, once there is one
+        # For each call of `in_turn`, in their order: the future of the thread, and the one that its caller awaits.
         self._turns: deque[tuple[asyncio.Future[Any], asyncio.Future[Any]]] = deque()
         self._idle_calls: list[Callable[[], object]] = []
         self.computing = 0
@@ -92,6 +108,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback like asyncio, but with fewer function calls: waking one client needs it thirty times."""
+        # Only these two cases need asyncio's checks.
         if self._debug or self._closed:
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
@@ -112,7 +129,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def advance(self, seconds: float) -> None:
         """Move the clock forward. The selector calls this. In a coroutine, it simulates a blocked event loop."""
         self._now += seconds
-        # After some virtual months, floats are too coarse for asyncio's early timers.
+        # asyncio runs the timers that lie before the time plus its resolution. After some virtual months, floats are
+        # too coarse for that sum, and a timer at exactly this time would never run. So the clock moves one float on.
         if self._now + _RESOLUTION == self._now:
             self._now = math.nextafter(self._now, math.inf)
 
@@ -122,7 +140,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def idle(self) -> bool:
         """Schedule the callbacks of `when_idle`. Returns whether there were any. The selector calls this."""
-        calls, self._idle_calls = self._idle_calls, []
+        calls = self._idle_calls
+        self._idle_calls = []
         for callback in calls:
             self.call_soon(callback)
         return bool(calls)
@@ -156,7 +175,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.computing += 1
         future = asyncio.wrap_future(job, loop=self)
         job.add_done_callback(self._job_ended)  # after the callback of `future`, so that `future` is done first
-        return future if executor is not None else self.in_turn(future)
+        if executor is not None:
+            return future
+        return self.in_turn(future)
 
     def in_turn(self, future: asyncio.Future[ResultT]) -> asyncio.Future[ResultT]:
         """Return a future with the result of `future`. Such futures finish in the order of these calls, when idle."""
@@ -180,7 +201,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
             return False
         future, turn = self._turns[at]
         del self._turns[at]
-        if turn.done():
+        if turn.done():  # its caller has cancelled it
             return True
         if future.cancelled():
             turn.cancel()
@@ -191,7 +212,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return True
 
     def _job_ended(self, _: object) -> None:
-        """Called on the job's thread."""
+        """Report the end of a job. This runs on the job's thread, and only the loop's may change `computing`."""
         with suppress(RuntimeError):  # the loop may have been closed meanwhile
             self.call_soon_threadsafe(self._computed)
 
@@ -201,8 +222,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def who_waits(self) -> str:
         """Describe the running tasks, with the line of code where each waits."""
         places = sorted(_place(task) for task in asyncio.all_tasks(self))
-        more = f" and {len(places) - _MAX_NAMED} more" if len(places) > _MAX_NAMED else ""
-        return ", ".join(places[:_MAX_NAMED]) + more or "this loop"
+        named = ", ".join(places[:_MAX_NAMED])
+        if len(places) > _MAX_NAMED:
+            return f"{named} and {len(places) - _MAX_NAMED} more"
+        return named or "this loop"
 
 
 def _place(task: asyncio.Task[Any]) -> str:
@@ -223,7 +246,7 @@ def run_virtual(work: Coroutine[Any, Any, ResultT], start: float = 0.0) -> Resul
     except RuntimeError:
         pass
     else:
-        work.close()
+        work.close()  # or Python would also warn that it was never awaited
         raise UserError(
             "an event loop is running here already, but a simulation needs its own; in a notebook or a coroutine, "
             "write `await asyncio.to_thread(simulate, setup)`"

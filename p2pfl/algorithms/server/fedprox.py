@@ -58,22 +58,28 @@ class ProximalTraining(Training):
 
     def _work(self, learner: Learner, round: int) -> TrainSpec:
         """The training settings of this client in a round."""
+        # The generator is made anew from the round and the seat, so a repeated round or a restart draws the same work.
         draw = Random(seed_of(learner.seed, "work", round, learner.seat))
         if draw.random() >= self._stragglers:
             return self._train
-        if (path := self._train.function) and not learner.model.is_external:
+        # A user's own training function can do less work only if it is told how much.
+        path = self._train.function
+        if path and not learner.model.is_external:
+            _, parameters = own_function(path)
             idle = f"course.stragglers has no effect, because train.function {path!r} has no parameter spec"
-            require("spec" in own_function(path)[1], f"{idle}; add it, and train for spec.epochs or spec.steps")
+            require("spec" in parameters, f"{idle}; add it, and train for spec.epochs or spec.steps")
         if self._train.steps:
             return replace(self._train, steps=draw.randint(1, self._train.steps))
         return replace(self._train, epochs=draw.randint(1, self._train.epochs))
 
 
 def _rule(learner: Learner, settings: FedProxSettings) -> Strategy:
+    """Both halves of the algorithm. The server only averages, and any training applies the term by `proximal`."""
     train = replace(learner.train, proximal=settings.mu)
     return Strategy(learner.parts, learner.parts, Averaging, partial(ProximalTraining, train, settings.stragglers))
 
 
+# `_rule` overwrites train.proximal with mu, so a value there would have no effect, and is refused.
 _PULL = Requirement({}, {"train.proximal": only(0)}, "course.mu is the pull of this algorithm")
 FEDPROX = server_algorithm("fedprox", FedProxSettings, _rule, traits=Traits(requires=(_PULL,), invariants=AVERAGING))
 """Keeps clients near the server's model. Stragglers may do less. https://arxiv.org/abs/1812.06127"""

@@ -3,6 +3,11 @@
 The client trusts nobody. It checks every list, set and signature against its own knowledge. Anything invalid ends the
 session for it, and erases its secrets. Each stage is answered once. If the same question comes again, it gets the same
 answer, because the first one may have been lost. Any other question ends the session.
+
+A vector gets two kinds of masks. Those that the client agrees with its neighbours cancel in the sum. Its own mask does
+not, and comes off only if the neighbours reveal their shares of its *own seed*. For a client that is lost, they reveal
+their shares of its *mask seed* instead, from which its agreed masks follow. Both seeds together would unmask its
+vector, so a client reveals one share or the other for each neighbour, and never both.
 """
 
 from __future__ import annotations
@@ -48,7 +53,7 @@ from p2pfl.sums.secagg import (
 __all__ = ["Client"]
 
 AnswerT = TypeVar("AnswerT")
-_FIELD_BYTES = 48  # random bytes from which an element of the field is drawn
+_FIELD_BYTES = 48  # are drawn for an element of the field: 16 more than it has, so that the remainder is uniform
 _SHARES_BYTES = 2 * SCALAR_BYTES  # a share of the own seed, then one of the mask key
 
 
@@ -57,6 +62,8 @@ class Client(ListedClient):
 
     def __init__(self, session: AggregationSession, signer: Signer, floors: SiteMinimums) -> None:
         super().__init__(session, signer, floors)
+        # Secrets are kept in bytearrays, so that `_forget` can overwrite them. The key that encrypts shares is not the
+        # one that agrees masks: that of a lost client is revealed, and must not open the shares that it has exchanged.
         self._share_key = bytearray(signer.draw(KEY_BYTES))
         self._mask_seed = bytearray(_drawn(signer))
         self._own_seed = bytearray(_drawn(signer))
@@ -81,11 +88,11 @@ class Client(ListedClient):
         )
 
     def _deal(self, roster: SessionRoster, *, with_hashes: bool) -> Dealt:
-        holders, threshold = roster.holders(self.me), roster.plan.threshold
-        own, mask = (
-            split(_number(seed), threshold, [*holders.values()], self._coefficient)
-            for seed in (self._own_seed, self._mask_seed)
-        )
+        holders = roster.holders(self.me)
+        threshold = roster.plan.threshold
+        places = [*holders.values()]
+        own = split(_number(self._own_seed), threshold, places, self._coefficient)
+        mask = split(_number(self._mask_seed), threshold, places, self._coefficient)
         sealed: dict[str, bytes] = {}
         for holder, place in holders.items():
             shares = _octets(own[place]) + _octets(mask[place])
@@ -117,6 +124,8 @@ class Client(ListedClient):
         roster.ranges = ranges
         self._sharers = roster.chosen(sharers)
         there = [peer for peer in roster.neighbours(self.me) if peer in self._sharers]
+        # We mask with exactly those neighbours whose shares we hold. A mask with any other could not be removed if that
+        # one is lost.
         if self.me not in self._sharers or set(sealed) != set(there):
             raise AggregationAborted("the shares received are not exactly those of our neighbours that have shared")
         self._enough(self._sharers, "have shared")
@@ -134,6 +143,7 @@ class Client(ListedClient):
             if has_hashes and sealed[peer][SEALED_BYTES:] != _hashes(shares):  # we would be blamed for revealing them
                 raise AggregationAborted("sent us shares that do not match their hashes", culprits=(peer,))
             self._held[peer] = bytearray(shares)
+        # Of each pair, the client with the lower id adds the mask and the other subtracts it, so that it cancels.
         agreed = [SeededMask(agree(self._mask_key, roster[peer].parts[1]), self.me < peer) for peer in there]
         check_distinct([mask.secret for mask in agreed])
         return (SeededMask(bytes(self._own_seed), True), *self._bound_to_equal_values(agreed))
@@ -180,11 +190,16 @@ class Client(ListedClient):
         return self._once(SessionStage.DECIDED, asked, lambda: self._settle(survivors, confirmations))
 
     def _settle(self, survivors: Sequence[int], confirmations: Mapping[str, str]) -> bytes:
-        roster, chosen = self.roster, self._checked(survivors)
+        roster = self.roster
+        chosen = self._checked(survivors)
+        # A server could tell some clients that a neighbour has survived, and others that it is lost, and so collect
+        # both of its seeds. Each client confirms only one set, so enough signatures show that the others have ours.
+        # A group of peers needs none, because its threshold is too high for a leader to use two sets.
         if self.session.terms.resilience.active:
             if chosen != self._survivors:
                 raise AggregationAborted("we are asked to reveal for another set of clients than we have confirmed")
-            statement, threshold = roster.confirmation(chosen), roster.plan.threshold
+            statement = roster.confirmation(chosen)
+            threshold = roster.plan.threshold
             signed = [peer for peer in roster.holders(self.me) if peer in chosen and peer in confirmations]
             good = (peer for peer in signed if self._signer.verifies(peer, statement, confirmations[peer]))
             found = len(list(islice(good, threshold)))  # no more signatures than necessary
@@ -198,6 +213,7 @@ class Client(ListedClient):
         self._expect(SessionStage.DECIDED)
         roster = self.roster
         if self._answers.get(SessionStage.OVER) is None:
+            # Each client is in only one of the two dicts: a survivor with its own seed, a lost one with its mask seed.
             others = [peer for peer in roster.neighbours(self.me) if peer in self._sharers]
             own = {
                 peer: bytes(self._held[peer][:SCALAR_BYTES]) for peer in (*others, self.me) if peer in self._survivors
@@ -233,7 +249,7 @@ class Client(ListedClient):
                 raise AggregationAborted(f"we got a second, different request in stage {stage.name}")
             return found  # type: ignore[return-value]  # the type of this stage's answer
         try:
-            self._expect(SessionStage(stage - 1) if stage != SessionStage.DECIDED else self._before_deciding)
+            self._expect(self._stage_before(stage))
             self._answers[stage] = asked, answer()
         except (AggregationAborted, RemoteProtocolError):
             self.wipe()
@@ -241,13 +257,18 @@ class Client(ListedClient):
         self.stage = stage
         return self._answers[stage][1]  # type: ignore[return-value]  # as above
 
-    @property
-    def _before_deciding(self) -> SessionStage:
-        return SessionStage.CONFIRMED if self.session.terms.resilience.active else SessionStage.MASKED
+    def _stage_before(self, stage: SessionStage) -> SessionStage:
+        """The stage that must precede this one. Only sessions that resist an active server have confirmations."""
+        if stage != SessionStage.DECIDED:
+            return SessionStage(stage - 1)
+        if self.session.terms.resilience.active:
+            return SessionStage.CONFIRMED
+        return SessionStage.MASKED
 
     def _checked(self, survivors: Sequence[int]) -> frozenset[str]:
         """The clients that are reported to have sent a vector, after checking that this is possible."""
         chosen = self.roster.chosen(survivors)
+        # A server that has our vector and calls us lost would get the seed of our agreed masks from the others.
         if self.me not in chosen:
             raise AggregationAborted("we have sent our vector, but are reported as lost")
         if not chosen <= self._sharers:
@@ -257,8 +278,10 @@ class Client(ListedClient):
         return chosen
 
     def _enough(self, peers: frozenset[str], what: str) -> None:
+        """Raise AggregationAborted if these clients are too few for our policy, or to recover our seeds."""
         self._floors.admit_contributors(peers)
-        there, threshold = peers.intersection(self.roster.holders(self.me)), self.roster.plan.threshold
+        there = peers.intersection(self.roster.holders(self.me))
+        threshold = self.roster.plan.threshold
         if len(there) < threshold:
             raise AggregationAborted(f"only {len(there)} of our neighbours and us {what}; {threshold} are needed")
 

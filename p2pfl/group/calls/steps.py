@@ -1,12 +1,29 @@
-"""The leader's side of the steps. It waits for the members' calls, and has each answered; choice.py has the rules."""
+"""The leader's side of the steps. It waits for the members' calls, and has each answered.
+
+Each member reports its open call, or that it has none; see caller.py. The leader works in passes. A pass looks at the
+latest reports, and does the first of these duties that is due. If none is, the leader waits for a change at its node.
+
+1. Commit the end of a loop, for which a member has called `finish`.
+2. Send members that are behind to their stored results.
+3. Finish or give up a sum whose masks had begun to come off.
+4. Tell members that ask for a round that their loop is over.
+5. End the calls for which too few members are left.
+6. Give a round to the members that ask for one.
+7. Make a step, once no member is waited for.
+
+`StepLeader._do_first_duty` gives the reasons for this order. A pass never does a second duty, since the reports and the
+state may have changed during the first.
+
+call_wait.py knows whom to wait for, choice.py chooses among different calls, and step_maker.py makes the step.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from p2pfl.consensus.progress import ProgressWatch
@@ -18,8 +35,8 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.comparison import verdicts
 from p2pfl.group.calls.departures import Departures, Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
-from p2pfl.group.calls.identity import MAX_NAME
-from p2pfl.group.calls.results import LostSum
+from p2pfl.group.calls.identity import MAX_NAME, CallId
+from p2pfl.group.calls.results import GroupState, LostSum
 from p2pfl.group.calls.step_maker import GroupStep, StepFailed, StepMaker
 from p2pfl.group.calls.step_messages import (
     EndCall,
@@ -39,14 +56,47 @@ from p2pfl.node.waits.pace import Pace
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.text import joined
+from p2pfl.wire.message import Request
 
 __all__ = ["StepLeader"]
 
 Reports = Mapping[Peer, ReportStatus]
-_NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
+_Answers = Mapping[Peer, Request[StateVersion]]
+"""Requests for `StepMaker.dismiss`, which end or change the calls of their receivers."""
 
-_BUSY = ("works", "downloads")
+_NUDGE_SECONDS = 0.25  # between two stored results for the same state, since a program may never reach the others' call
+_BUSY = ("works", "downloads")  # the activities of linked members that are on their way to a call
+
+# A pass returns words for what the leader waits for. These two results have a further meaning.
+_NO_WAIT = ""  # a duty was done, so the next pass begins at once
 _ANY_CALL = "a member to call the group"  # this holds up nobody, so it is not reported
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """The members as one pass sees them. All reports are for the present term and state, in the order of the seats."""
+
+    calls: Reports
+    """The open calls of the earliest stage that has any. Only these are served."""
+    beyond: Reports
+    """The members in later stages of the program, with or without a call."""
+    heeded: Reports
+    """The members that have a say in where a loop goes on."""
+    awaited: Mapping[Peer, Activity]
+    """The members that the next step waits for."""
+    have_all_reported: bool
+    """Whether each awaited member that works or downloads has reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class _RevealedSum:
+    """A sum that members have helped to reveal, and that is committed neither as a result nor as lost."""
+
+    session: str
+    callers: Reports
+    """The members whose open calls have entered it. If there are none, its session is not known either."""
+    holders: Sequence[Peer]
+    """The members that have revealed their shares, and so have kept its masked total."""
 
 
 class StepLeader:
@@ -70,9 +120,9 @@ class StepLeader:
         self._commits = commits
         self._consensus = commits.consensus
         self._departures = departures
-        self._grace = Grace()
+        self._grace = Grace()  # runs while the open calls have a shortage
         self._outlier_grace = Grace()  # runs while a mean lacks members, of whom some have withdrawn
-        self._nudged_at = -1  # the version of the state
+        self._nudged_at = -1  # the version of the state at which members were last sent on; see `_bring_others`
 
     @property
     def is_followed(self) -> bool:
@@ -81,29 +131,38 @@ class StepLeader:
         if lead is None or not self._consensus.leads:
             return False
         others = self._consensus.seats.keys() - {self._node.id}
-        if not others or (lead.term > 1 and not self._consensus.members()):  # the only voter has elected itself
+        if not others:
+            return True
+        # A node that wins an election without a link is the only voter. The first term has no election to show that.
+        if lead.term > 1 and not self._consensus.members():
             return True
         return any(peer in others and each.term == lead.term for peer, each in self.maker.reports.items())
 
     @property
     def patience(self) -> float:
-        """The largest that this member has heard of. It outlasts the member that has set it."""
+        """The largest patience that this member has heard of. It outlasts the member that has set it."""
         return self._pace.patience
 
     @property
     def _mending_seconds(self) -> float:
+        """The patience with a shortage. In a job nobody can mend one, so a longer wait would be in vain."""
         return self.patience if self._departures.can_be_mended else 0.0
 
     @property
     def sent_patience(self) -> float | None:
-        """See ReportStatus."""
+        """The patience as messages carry it; see `ReportStatus.patience`."""
         return None if math.isinf(self.patience) else self.patience
 
     def hear_patience(self, patience: float | None) -> None:
-        self._pace.patience = math.inf if patience is None else max(self.patience, patience)
+        """Adopt another member's `sent_patience`, if it is larger."""
+        if patience is None:
+            self._pace.patience = math.inf
+        else:
+            self._pace.patience = max(self.patience, patience)
 
     @ReportStatus.handler
     async def note(self, report: ReportStatus, peer: Peer) -> StateVersion:
+        """Keep a member's report, and wake `_lead_term` for its next pass."""
         await self._consensus.asker(peer)
         self.maker.note_report(peer, report)
         self.hear_patience(report.patience)
@@ -119,6 +178,8 @@ class StepLeader:
         watch = ProgressWatch(self._node, self._consensus, self._pace, lambda: self._commits.state.step)
         with watch.running(self.maker.fewest, self._commits.slicer):
             while True:
+                # `Consensus._begin_to_lead` ends this wait, and `Consensus._forget_leader` ends the term. After either,
+                # `ConsensusDriver` wakes the node.
                 term = await self._consensus.elected(self._node)
                 try:
                     await self._consensus.while_leading(self._node, self._lead_term(term))
@@ -127,27 +188,61 @@ class StepLeader:
                     self._consensus.resign()
 
     async def _lead_term(self, term: int) -> None:
+        """Make passes until the end of the term cancels this. Raises Deposed and JournalError."""
         node = self._node
         self._calls.restart()
         self._grace = Grace()
         self._outlier_grace = Grace()
+        # An earlier leader may have committed this round unnoticed, so the consensus accepts no other before it.
+        # `Consensus._commit` ends the wait for its signatures.
         if (pending := self._consensus.pending) is not None:
             await self._consensus.certify(node, replace(pending, term=term, signatures={}))
         while True:
+            # The count is read first, so that a change during the pass ends the wait after it at once.
             looked = node.changes
             await self._commits.catch_up(node)
             if not self._commits.is_current:
                 raise JournalError("no linked node has the state of the last step")
+            # Members report anew in each term, so a report of an earlier term says nothing about the present.
             self.maker.reports = {peer: report for peer, report in self.maker.reports.items() if report.term >= term}
-            leaving = self._leaving() if self._departures.can_be_mended else self._departures.left
-            has_stayers = any(member.id not in leaving for member in self._members())
-            self._consensus.release(leaving, self.maker.fewest if has_stayers else None)
+            self._release_leavers()
+            # Changes of members come before all duties. A newcomer cannot take part until its seat is committed, and
+            # one that leaves waits to be voted out. So the same state is proposed again, with the new members.
             if self._consensus.has_changes:
                 await self._commits.propose(node, self._commits.state)
-            elif awaited := await self._go_on(term):
-                self.maker.held_for = ""
-                with waiting_for_others() if awaited == _ANY_CALL else node.waiting(awaited):
-                    await self._calls.change_by(looked, min(self._grace.end, self._outlier_grace.end))
+                continue
+            awaited = await self._do_first_duty(term)
+            if awaited != _NO_WAIT:
+                await self._wait_for_news(awaited, looked)
+
+    async def _wait_for_news(self, awaited: str, looked: int) -> None:
+        """Wait until another pass may find a duty. `awaited`: words for the user. `looked`: see `Node.change`."""
+        self.maker.held_for = ""  # the status would still show the objection to the last attempt
+        # The end of a grace or of a member's time ends this wait, and so does each of these writes:
+        # - `note` keeps a report, which is the usual case;
+        # - `Node.linked_to` or `Node.lost` changes the linked members;
+        # - `Consensus.admit` notes a newcomer, and `ConsensusDriver._drive` then wakes the node;
+        # - `Departures.conclude` notes that a member leaves;
+        # - `AllSitesRule.run` identifies a listed host;
+        # - `GroupMember.take_leave` sets `is_leaving`, and `GroupMember._gather` clears `awaited_hosts`.
+        with self._declared_wait(awaited):
+            await self._calls.change_by(looked, min(self._grace.end, self._outlier_grace.end))
+
+    def _declared_wait(self, awaited: str) -> AbstractContextManager[object]:
+        """Mark a wait for others. `ProgressWatch` would otherwise take it for a hang, and end the term."""
+        if awaited == _ANY_CALL:
+            return waiting_for_others()
+        return self._node.waiting(awaited)
+
+    # -- the members -------------------------------------------------------------------------------------------------
+
+    def _release_leavers(self) -> None:
+        """Tell the consensus whom to vote out, so that those who stay keep a quorum."""
+        # In a job, a member whose program has ended keeps its vote until it really goes.
+        leaving = self._leaving() if self._departures.can_be_mended else self._departures.left
+        has_stayers = any(member.id not in leaving for member in self._members())
+        fewest_voters = self.maker.fewest if has_stayers else None  # if all leave, nobody needs their votes
+        self._consensus.release(leaving, fewest_voters)
 
     def _members(self) -> list[Peer]:
         """This node and the linked members, by seat."""
@@ -155,42 +250,10 @@ class StepLeader:
         return sorted((peer for peer in linked if peer.id in self._consensus.seats), key=self.maker.seat_of)
 
     def _leaving(self) -> set[str]:
+        """The ids of the members that have left, and of the linked ones whose programs have ended."""
         linked = {member.id for member in self._members()}
         reported = {peer for peer, each in self.maker.reports.items() if each.status.phase == "leaving"}
         return self._departures.left | (reported & linked)
-
-    async def _go_on(self, term: int) -> str:
-        """Do the next thing. If there is none, say what is waited for."""
-        members = self._members()
-        reports = self._present_reports(members, term)
-        if await self._finish_loop(reports) or await self._end(reports, overtaken(reports), "passed"):
-            return ""
-        stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
-        beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
-        calls = {peer: report for peer, report in reports.items() if report.status.ticket and peer not in beyond}
-        awaited = self._calls.awaited(members, reports, beyond)
-        self.missing = [peer.id for peer, activity in awaited.items() if calls and activity == "is missing"]
-        have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
-        if have_all_reported and await self._settle_revealed(reports):
-            self._calls.restart()  # if that sum is lost, all train again
-            return ""
-        heeded = self._heeded(reports, awaited)
-        if have_all_reported and await self._end_loop(heeded, calls):
-            return ""
-        shortage = self._shortage(calls, beyond)
-        if await self._end_needed_outliers(calls, beyond, is_due=not awaited and shortage is None):
-            return ""
-        is_grace_over = self._grace.is_over(shortage is not None, self._mending_seconds)
-        if shortage is not None:
-            return await self._give_up(calls, beyond, shortage, is_grace_over=is_grace_over)
-        if have_all_reported and await self._let_join(heeded, calls, is_needed=False):
-            return ""
-        if not calls:
-            return _ANY_CALL
-        if awaited:
-            return self._all_sites.awaited or _words_for(awaited, self.patience)
-        self._calls.restart()
-        return self._obstacle() or await self._serve(heeded, calls)
 
     def _present_reports(self, members: Iterable[Peer], term: int) -> Reports:
         """The reports for this term and state. A member with another past would add a value from another model."""
@@ -203,170 +266,276 @@ class StepLeader:
             if report.term == term and report.status.version == state.version and report.stamp in stamps
         }
 
+    def _survey(self, members: Sequence[Peer], reports: Reports) -> _Survey:
+        """Sort the reports of a pass. This also gives up the members whose time is over, and sets `missing`."""
+        stage = min((each.status.position.stage for each in reports.values() if each.status.ticket), default=math.inf)
+        beyond = {peer: each for peer, each in reports.items() if each.status.position.stage > stage}
+        calls = {peer: report for peer, report in reports.items() if report.status.ticket and peer not in beyond}
+        awaited = self._calls.awaited(members, reports, beyond)
+        self.missing = [peer.id for peer, activity in awaited.items() if calls and activity == "is missing"]
+        have_all_reported = all(peer in reports for peer, activity in awaited.items() if activity in _BUSY)
+        return _Survey(calls, beyond, self._heeded(reports, awaited), awaited, have_all_reported)
+
     def _heeded(self, reports: Reports, awaited: Collection[Peer]) -> Reports:
-        """The reports of the members that have a say in where a loop goes on."""
+        """The reports of the members that have a say in where a loop goes on.
+
+        A member that is given up has none, nor has one that catches up without being waited for. Either may stay at its
+        position for ever, and a decision that depended on it would never be made.
+        """
         return {
             peer: report
             for peer, report in reports.items()
             if not self._calls.is_left_out(peer) and (report.status.phase != "catching up" or peer in awaited)
         }
 
-    def _obstacle(self) -> str:
-        """Say what keeps this leader from making a step, although no member is working; empty if nothing does."""
-        if self.is_leaving:
-            return "the next leader"
-        if hosts := self.awaited_hosts():
-            return f"the listed hosts that have not joined: {', '.join(hosts)}"
-        return ""
+    # -- one pass ----------------------------------------------------------------------------------------------------
 
-    async def _end(
-        self, reports: Reports, members: Iterable[Peer], reason: Literal["passed", "ambiguous", "needed"]
-    ) -> bool:
-        return await self.maker.dismiss({peer: EndCall(reports[peer].status.ticket, reason) for peer in members})
+    async def _do_first_duty(self, term: int) -> str:
+        """Do the first duty that is due, and return _NO_WAIT. If none is, return words for what is waited for."""
+        members = self._members()
+        reports = self._present_reports(members, term)
 
-    async def _finish_loop(self, reports: Reports) -> bool:
-        """Commit a call of `finish`, which waits for nobody. Returns whether there was one."""
-        state = self._commits.state
-        for report in reports.values():
-            call = report.status.call
-            if report.finish is not None and call is not None and state.common(call.position.stage) is not None:
-                await self._commits.propose(self._node, state.finished(call.position.stage, report.finish))
-                return True
-        return False
+        # 1. A call of `finish` needs no other member. It comes before any step, since a further round that is
+        # committed would put off the end of the loop.
+        finished = _finished_state(reports, self._commits.state)
+        if finished is not None:
+            await self._commits.propose(self._node, finished)
+            return _NO_WAIT
 
-    async def _settle_revealed(self, reports: Reports) -> bool:
-        """Finish or give up a sum whose masks had begun to come off. Returns whether there was one."""
-        for session in sorted({report.revealed for report in reports.values()}):
-            callers = {peer: each for peer, each in reports.items() if session in each.sessions and each.status.call}
-            if callers:
-                holders = [peer for peer, each in reports.items() if each.revealed == session]
-                if (step := self._step_of(callers, list(callers))) is not None:
-                    await self.maker.finish(step, session, holders)
-                return True
-        adding = (each for each in reports.values() if each.status.is_adding)
-        if any(report.revealed_step >= self._commits.state.sums for report in adding):  # it needs the next step
+        # 2. A stored result needs no other member either. These calls must end before the survey, because only the
+        # earliest stage is served, and a member that is behind would keep the others' calls out of it.
+        behind = overtaken(reports)
+        if behind:
+            await self.maker.dismiss(_ends(reports, behind, "passed"))
+            return _NO_WAIT
+
+        # Duties 3, 4 and 6 depend on what all members say, so they wait for the reports that are on their way. A single
+        # report may tell of a revealed sum, or show that the loop goes on.
+        survey = self._survey(members, reports)
+        if survey.have_all_reported:
+            # 3. A member that has revealed its shares enters no new sum until that one is committed or lost. This comes
+            # before duty 5, because the members may be enough to finish a sum, and too few to begin one.
+            revealed = _revealed_sum(reports, self._commits.state)
+            if revealed is not None:
+                await self._settle_revealed(revealed)
+                self._calls.restart()  # if that sum is lost, all train again
+                return _NO_WAIT
+
+            # 4. If a loop is over, the others have left its stage. Duty 5 would take that for a shortage, although the
+            # member that asks for a round only needs to hear of the end.
+            too_late = self._too_late_for_loop(survey)
+            if too_late:
+                await self.maker.dismiss({peer: RunRound(survey.calls[peer].status.ticket, None) for peer in too_late})
+                return _NO_WAIT
+
+        # 5. Calls that too few members can make must end, or they would wait for ever. This comes before duty 6, so
+        # that nobody trains for a round that can have no mean. A grace has to be told also when its condition does not
+        # hold, since only that resets it.
+        shortage = self._shortage(survey)
+        outliers = self._needed_outliers(survey, shortage)
+        if outliers:
+            await self.maker.dismiss(_ends(survey.calls, outliers, "needed"))
+            return _NO_WAIT
+        is_grace_over = self._grace.is_over(shortage is not None, self._mending_seconds)
+        if shortage is not None:
+            return await self._give_up(survey, shortage, is_grace_over=is_grace_over)
+
+        # 6. A member gets its round while the others still work, so that it trains beside them and not after them.
+        if survey.have_all_reported:
+            has_given_round = await self._let_join(survey, is_needed=False)
+            if has_given_round:
+                return _NO_WAIT
+
+        # 7. The step comes last, since each duty above may change who can be in it.
+        return await self._step_or_wait(survey)
+
+    # -- duty 3: a sum that was being revealed -----------------------------------------------------------------------
+
+    async def _settle_revealed(self, revealed: _RevealedSum) -> None:
+        """Finish a sum whose masks had begun to come off, or commit it as lost."""
+        if not revealed.callers:  # only a call can tell what the sum was for
             await self.maker.lose(LostSum("", None, "its calls have ended"))
-            return True
-        return False
+            return
+        step = self._step_of(revealed.callers, list(revealed.callers))
+        if step is not None:
+            await self.maker.finish(step, revealed.session, revealed.holders)
 
-    async def _end_needed_outliers(self, calls: Reports, beyond: Reports, *, is_due: bool) -> bool:
-        """End the calls of outliers without which no mean is possible. Returns whether there were any.
+    # -- duties 4 and 6: members that ask for a round ----------------------------------------------------------------
 
-        If absent members could make up for them, those first get time to return. `is_due`: whether nobody is awaited.
+    def _entry(self, survey: _Survey) -> tuple[LoopEntry | None, list[Peer]]:
+        """The rules of the loop in which members ask for a round, and these members."""
+        joiners = [peer for peer, each in survey.calls.items() if each.status.is_joining]
+        if not joiners:
+            return None, []
+        stage = survey.calls[joiners[0]].status.position.stage  # all calls of a survey have the same
+        if (common := self._commits.state.common(stage)) is None:
+            return None, []
+        statuses = [report.status for report in survey.heeded.values()]
+        return LoopEntry(statuses, stage, common.rounds), joiners
+
+    def _too_late_for_loop(self, survey: _Survey) -> list[Peer]:
+        """The members that ask for a round of a loop that is over."""
+        entry, joiners = self._entry(survey)
+        if entry is None or not entry.is_over:
+            return []
+        return joiners
+
+    async def _let_join(self, survey: _Survey, *, is_needed: bool) -> bool:
+        """Give members their round. Returns whether any got one.
+
+        `is_needed`: whether the others are too few for their call.
         """
-        withdrawn = [peer for peer, each in calls.items() if each.status.phase == "withdrawn"] if is_due else []
-        wishes = (max(self.maker.fewest, each.fewest) for each in calls.values() if each.status.is_adding)
-        is_stuck = bool(withdrawn) and (self.maker.lacks_hosts or not can_sum(wishes))
-        is_grace_over = self._outlier_grace.is_over(is_stuck, self._mending_seconds)
-        if not is_stuck or not (is_grace_over or self._shortage(calls, beyond, ("watching", "withdrawn"))):
+        entry, joiners = self._entry(survey)
+        if entry is None or entry.is_undecided:
             return False
-        return await self._end(calls, withdrawn, "needed")
+        if not entry.is_last_round_open:
+            round = entry.rounds
+        elif is_needed:  # a call after the last mean lacks members, so the joiners enter that round
+            round = entry.rounds - 1
+        else:  # the others may yet need the joiners in the last round, or leave the loop after it
+            return False
+        return await self.maker.dismiss({peer: RunRound(survey.calls[peer].status.ticket, round) for peer in joiners})
 
-    def _shortage(self, calls: Reports, beyond: Reports, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
-        """The reason why too few members can still make these calls, if so.
+    # -- duty 5: calls that too few members can make -----------------------------------------------------------------
 
-        `beyond`: those in a later stage. `idle`: the phases in which a member does not count.
+    def _shortage(self, survey: _Survey, idle: tuple[Phase, ...] = ("watching",)) -> Shortage | None:
+        """The reason why too few members can still make the open calls, if so.
+
+        `idle`: the phases in which a member does not count.
         """
-        if not _summing(calls):
+        if not _summing(survey.calls):  # a start takes the tree of a single member
             return None
-        absent = {peer.id for peer in beyond} | self._leaving()
-        watching = {peer.id for peer, report in calls.items() if report.status.phase in idle}
+        absent = {peer.id for peer in survey.beyond} | self._leaving()
+        watching = {peer.id for peer, report in survey.calls.items() if report.status.phase in idle}
+        # Only a member's own word makes a shortage. One that is dead or cut off may return, and is waited for.
         if not (absent or watching):
             return None
         if self._departures.leaves_too_few(absent):
             return "left"
         if (absent | watching).intersection(self._all_sites.hosts or ()):
             return "all-sites"
+        # Before the first step, any number of unlisted members may be about to join.
         if self._departures.expects_unlisted and not self._commits.state.step:
             return None
         fewest = self.maker.fewest
+        # None stands for a member whose policy is not known. It is taken to accept the smallest sum.
         able = [self.maker.reports.get(each) for each in self._consensus.seats.keys() - absent - watching]
         able += [None] * self._departures.to_come
         if len(able) < fewest:
             return "weights" if watching else "left"
+        if fewest == 1:  # the size that a member asks for counts only with masks; see `CallChoice._willing`
+            return None
         wishes = (fewest if report is None else max(fewest, report.fewest) for report in able)
-        return None if fewest == 1 or can_sum(wishes) else "policies"
+        return None if can_sum(wishes) else "policies"
 
-    async def _give_up(self, calls: Reports, beyond: Reports, shortage: Shortage, *, is_grace_over: bool) -> str:
-        """End calls that too few members can make. Members that wait in a later call will not come back to them."""
-        waiting = {peer.id for peer, report in beyond.items() if report.status.ticket}
+    def _needed_outliers(self, survey: _Survey, shortage: Shortage | None) -> list[Peer]:
+        """The outliers without which no mean is possible, once their calls must end. This updates their grace.
+
+        An outlier that has withdrawn waits for the others' mean, while the others wait for a further value.
+        """
+        withdrawn = []
+        # An awaited member may still make the mean possible, and a shortage ends the calls anyway.
+        if not survey.awaited and shortage is None:
+            withdrawn = [peer for peer, each in survey.calls.items() if each.status.phase == "withdrawn"]
+        wishes = (max(self.maker.fewest, each.fewest) for each in survey.calls.values() if each.status.is_adding)
+        is_stuck = bool(withdrawn) and (self.maker.lacks_hosts or not can_sum(wishes))
+        is_grace_over = self._outlier_grace.is_over(is_stuck, self._mending_seconds)
+        if not is_stuck:
+            return []
+        # If absent members could make up for the outliers, those first get time to return.
+        if not is_grace_over and self._shortage(survey, ("watching", "withdrawn")) is None:
+            return []
+        return withdrawn
+
+    async def _give_up(self, survey: _Survey, shortage: Shortage, *, is_grace_over: bool) -> str:
+        """End the calls that too few members can make, or else return words for the wait."""
+        calls = survey.calls
+        # Members that have left may come back within the grace. Those that wait in a later call will not.
+        waiting = {peer.id for peer, report in survey.beyond.items() if report.status.ticket}
+        is_final = is_grace_over or self._departures.leaves_too_few(waiting)
         hopeless = _summing(calls)
-        if not (is_grace_over or self._departures.leaves_too_few(waiting)):
+        if not is_final:
+            # A call with a stored result loses nothing by ending now, since it gets that; see `CallHistory.too_few`.
             hopeless = [peer for peer in hopeless if calls[peer].status.is_unseen]
-        ends = {peer: EndCall(calls[peer].status.ticket, "too few", shortage) for peer in hopeless}
-        if await self.maker.dismiss(ends):
-            return ""
-        return f"more members, since {SHORTAGE_WORDS[shortage].cause}"
+        if not hopeless:
+            return f"more members, since {SHORTAGE_WORDS[shortage].cause}"
+        await self.maker.dismiss({peer: EndCall(calls[peer].status.ticket, "too few", shortage) for peer in hopeless})
+        return _NO_WAIT
 
-    def _entry(self, reports: Reports, calls: Reports) -> tuple[LoopEntry | None, list[Peer]]:
-        """The members that ask for a round, with the rules of their loop."""
-        joiners = [peer for peer, each in calls.items() if each.status.is_joining]
-        if not joiners:
-            return None, []
-        stage = calls[joiners[0]].status.position.stage
-        if (common := self._commits.state.common(stage)) is None:
-            return None, []
-        statuses = [report.status for report in reports.values()]
-        return LoopEntry(statuses, stage, common.rounds), joiners
+    # -- duty 7: the step --------------------------------------------------------------------------------------------
 
-    async def _end_loop(self, reports: Reports, calls: Reports) -> bool:
-        """Tell members that join a loop that it is over. Returns whether there were any."""
-        entry, joiners = self._entry(reports, calls)
-        if entry is None or not entry.is_over:
-            return False
-        return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, None) for peer in joiners})
+    async def _step_or_wait(self, survey: _Survey) -> str:
+        """Serve the open calls if nothing is waited for, or else return words for the wait."""
+        if not survey.calls:
+            return _ANY_CALL
+        if survey.awaited:
+            return self._all_sites.awaited or _words_for(survey.awaited, self.patience)
+        self._calls.restart()  # this wait is over, and its times must not count against a member in the next one
+        if obstacle := self._obstacle():
+            return obstacle
+        return await self._serve(survey)
 
-    async def _let_join(self, reports: Reports, calls: Reports, *, is_needed: bool) -> bool:
-        """Give members their round. `is_needed`: whether the others are too few for their call."""
-        entry, joiners = self._entry(reports, calls)
-        if entry is None or entry.is_undecided or (entry.is_last_round_open and not is_needed):
-            return False
-        round = entry.rounds - 1 if entry.is_last_round_open else entry.rounds
-        return await self.maker.dismiss({peer: RunRound(calls[peer].status.ticket, round) for peer in joiners})
+    def _obstacle(self) -> str:
+        """Say what keeps this leader from making a step, although no member is working; empty if nothing does."""
+        if self.is_leaving:  # `GroupMember.take_leave` stays only for a step that is under way
+            return "the next leader"
+        if hosts := self.awaited_hosts():
+            return f"the listed hosts that have not joined: {', '.join(hosts)}"
+        return ""
 
-    async def _serve(self, reports: Reports, calls: Reports) -> str:
-        """Make a step of the next call. If its members are too few, bring others to it."""
-        state = self._commits.state
-        trees = {peer: each for peer, each in calls.items() if each.status.call and each.status.call.has_tree}
-        if not trees:
+    async def _serve(self, survey: _Survey) -> str:
+        """Choose the next call, and answer the members whose calls disagree with it. If none do, go on to its step."""
+        trees = {peer: each for peer, each in survey.calls.items() if each.status.call and each.status.call.has_tree}
+        if not trees:  # the callers ask for a round, which `_let_join` holds back
             return "the others to end their round"
         choice = CallChoice(
-            trees, state, self.maker.fewest, needs_all=self.maker.lacks_hosts, only=self._all_sites.hosts
+            trees, self._commits.state, self.maker.fewest, needs_all=self.maker.lacks_hosts, only=self._all_sites.hosts
         )
-        judged = {peer: JudgeCall(trees[peer].status.ticket, verdict) for peer, verdict in verdicts(choice).items()}
-        return "" if await self.maker.dismiss(judged) else await self._serve_choice(reports, calls, choice)
 
-    async def _serve_choice(self, reports: Reports, calls: Reports, choice: CallChoice) -> str:
-        trees = choice.calls
-        if (step := self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))) is None:
-            return ""
+        # Verdicts come first. They change the types of a call or keep its value out, and so may change the choice.
+        judged = {peer: JudgeCall(trees[peer].status.ticket, verdict) for peer, verdict in verdicts(choice).items()}
+        if judged:
+            await self.maker.dismiss(judged)
+            return _NO_WAIT
+
+        # The step is planned even if its members are too few, since a refusal names its call and its layout.
+        step = self._step_of(choice.callers, choice.contributors(self.maker.retries.avoided))
+        if step is None:
+            return _NO_WAIT
         if step.terms is not None and not step.terms.is_former:
             step = replace(step, terms=replace(step.terms, meanings=choice.meanings))
-        lost = {each.call for each in choice.state.lost}  # they are part of the program, although they have no result
-        repeating = [peer for peer in choice.mistaken if trees[peer].status.call in lost]
-        if await self._end(trees, repeating, "passed"):
-            return ""
-        encoded = step.layout.encoded
-        refusals = {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in choice.mistaken}
-        if await self.maker.dismiss(refusals) or await self._end(trees, choice.confused, "ambiguous"):
-            return ""
-        if (choice.needs_all or not step.calls) and await self._bring_others(reports, calls, choice):
-            return ""
-        if step.calls:
-            if not await self._end(trees, choice.on_their_way, "passed"):
-                await self.maker.make(step)
-            return ""
-        fewest = max(self.maker.fewest, *(report.fewest for report in choice.callers.values()))
-        adding = sum(report.status.phase not in ("watching", "withdrawn") for report in choice.callers.values())
-        words = f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
-        return self._all_sites.awaited or words
+        corrections = _corrections(choice, step)
+        if corrections:
+            await self.maker.dismiss(corrections)
+            return _NO_WAIT
+        return await self._make_step(survey, choice, step)
 
-    async def _bring_others(self, reports: Reports, calls: Reports, choice: CallChoice) -> bool:
+    async def _make_step(self, survey: _Survey, choice: CallChoice, step: GroupStep) -> str:
+        """Make the chosen step, unless further members must or can be brought to it first."""
+        if choice.needs_all or not step.calls:
+            are_others_coming = await self._bring_others(survey, choice)
+            if are_others_coming:
+                return _NO_WAIT
+        if not step.calls:
+            return self._all_sites.awaited or _words_for_too_few(choice, step)
+        # A member that repeats a passed call can still be in this step, so it is sent on, and then waited for.
+        repeating = choice.on_their_way
+        if repeating:
+            await self.maker.dismiss(_ends(choice.calls, repeating, "passed"))
+            return _NO_WAIT
+        await self.maker.make(step)
+        return _NO_WAIT
+
+    async def _bring_others(self, survey: _Survey, choice: CallChoice) -> bool:
         """Send members on towards the next call. Returns whether there were any."""
-        if await self._let_join(reports, calls, is_needed=True):
+        has_given_round = await self._let_join(survey, is_needed=True)
+        if has_given_round:
             return True
-        if not await self._end(choice.calls, choice.out_of_step, "passed"):
+        out_of_step = choice.out_of_step
+        if not out_of_step:
             return False
+        await self.maker.dismiss(_ends(choice.calls, out_of_step, "passed"))
+        # Without a pause, a program that never reaches the others' call would get stored results at full speed.
         if self._nudged_at == choice.state.version:
             await asyncio.sleep(_NUDGE_SECONDS)
         self._nudged_at = choice.state.version
@@ -377,19 +546,79 @@ class StepLeader:
         member, report = next(iter(callers.items()))
         call = report.status.call
         assert call is not None, "the member has a call"
-        known = self._commits.state.results.get(call.key)
+        layout = _valid_layout(call, report, self._commits.state)
+        if layout is None:
+            member.strike("its call does not fit the layout that it names, or the state of the group")
+            del self.maker.reports[member.id]  # the next pass would otherwise stop at the same report
+            return None
+        tickets = {peer: callers[peer].status.ticket for peer in contributors}
         terms = report.terms if call.operation == "rounds" else None
-        is_valid = call.operation != "rounds" or (terms is not None and known is None)
-        is_valid &= call.operation != "round.average" or known is not None
-        with suppress(RemoteProtocolError):
-            layout = TreeLayout.parse(report.layout if known is None else known.layout)
-            if is_valid and layout.digest == call.layout:
-                tickets = {peer: callers[peer].status.ticket for peer in contributors}
-                is_ambiguous = any(each.status.is_ambiguous for each in callers.values())
-                return GroupStep(call, layout, tickets, terms, is_ambiguous, _origin_of(callers))
-        member.strike("its call does not fit the layout that it names, or the state of the group")
-        del self.maker.reports[member.id]
+        is_ambiguous = any(each.status.is_ambiguous for each in callers.values())
+        return GroupStep(call, layout, tickets, terms, is_ambiguous, _origin_of(callers))
+
+
+# -- decisions without effects ---------------------------------------------------------------------------------------
+
+
+def _ends(reports: Reports, members: Iterable[Peer], reason: Literal["passed", "ambiguous", "needed"]) -> _Answers:
+    """The requests that end the calls of these members without a step."""
+    return {peer: EndCall(reports[peer].status.ticket, reason) for peer in members}
+
+
+def _finished_state(reports: Reports, state: GroupState) -> GroupState | None:
+    """The state after the first open call of `finish` whose loop has begun; None if there is no such call."""
+    for report in reports.values():
+        call = report.status.call
+        if report.finish is not None and call is not None and state.common(call.position.stage) is not None:
+            return state.finished(call.position.stage, report.finish)
+    return None
+
+
+def _revealed_sum(reports: Reports, state: GroupState) -> _RevealedSum | None:
+    """The sum that must be finished or given up before the next one, if any."""
+    # A result or a loss ends the calls of its sum. So a revealed session in an open call has had neither.
+    for session in sorted({report.revealed for report in reports.values()}):
+        callers = {peer: each for peer, each in reports.items() if session in each.sessions and each.status.call}
+        if callers:
+            holders = [peer for peer, each in reports.items() if each.revealed == session]
+            return _RevealedSum(session, callers, holders)
+    # The calls may also have ended by a cancellation or a restart. A member reveals only once for each value of
+    # `state.sums`, so it cannot add its new value until a loss has raised that number.
+    adding = (each for each in reports.values() if each.status.is_adding)
+    if any(report.revealed_step >= state.sums for report in adding):
+        return _RevealedSum("", {}, [])
+    return None
+
+
+def _corrections(choice: CallChoice, step: GroupStep) -> _Answers:
+    """The first kind of answer that is due to members whose calls cannot stay open beside the chosen one."""
+    trees = choice.calls
+    mistaken = choice.mistaken
+    # A call whose only sum was lost has no result, and so looks like a mistake. But it is part of the program, and a
+    # member that repeats it after a restart must not be refused.
+    lost = {each.call for each in choice.state.lost}
+    repeating = [peer for peer in mistaken if trees[peer].status.call in lost]
+    if repeating:
+        return _ends(trees, repeating, "passed")
+    if mistaken:
+        encoded = step.layout.encoded
+        return {peer: RefuseTree(trees[peer].status.ticket, step.call, encoded) for peer in mistaken}
+    return _ends(trees, choice.confused, "ambiguous")
+
+
+def _valid_layout(call: CallId, report: ReportStatus, state: GroupState) -> TreeLayout | None:
+    """The layout of a reported call; None if the call does not fit it, or cannot follow this state."""
+    known = state.results.get(call.key)
+    encoded = report.layout if known is None else known.layout  # a report leaves out a layout that the state has
+    try:
+        layout = TreeLayout.parse(encoded)
+    except RemoteProtocolError:
         return None
+    if call.operation == "rounds" and (report.terms is None or known is not None):  # a loop begins once, with terms
+        return None
+    if call.operation == "round.average" and known is None:  # its loop has not begun
+        return None
+    return layout if layout.digest == call.layout else None
 
 
 def _summing(calls: Reports) -> list[Peer]:
@@ -402,7 +631,15 @@ def _origin_of(callers: Reports) -> str:
     return min(report.origin[:MAX_NAME] for report in callers.values())
 
 
+def _words_for_too_few(choice: CallChoice, step: GroupStep) -> str:
+    """Words for the wait of a step whose callers are too few."""
+    fewest = max(choice.fewest, *(report.fewest for report in choice.callers.values()))
+    adding = sum(report.status.phase not in ("watching", "withdrawn") for report in choice.callers.values())
+    return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
+
+
 def _words_for(awaited: Mapping[Peer, Activity], patience: float) -> str:
+    """Words for the wait for these members."""
     missing = [peer.name for peer, activity in awaited.items() if activity == "is missing"]
     others = [peer.name for peer, activity in awaited.items() if activity != "is missing"]
     returning = f"to return, with patience={patience:g}" if patience else "to return"

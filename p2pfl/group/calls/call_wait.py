@@ -1,4 +1,9 @@
-"""The leader's wait for the members' calls. It finds out what each member does, and wait_rule.py decides."""
+"""The leader's wait for the members' calls. It finds out what each member does, and wait_rule.py decides.
+
+In each pass, steps.py calls `awaited`. That is one *look*: it finds each member's activity, and from that its deadline.
+If no deadline lies ahead, the members that still work are given up, and the step goes on without them. Otherwise the
+leader sleeps in `change_by`, until there is news or the nearest deadline has come.
+"""
 
 from __future__ import annotations
 
@@ -54,14 +59,17 @@ class CallWait:
         self._left_out: dict[Peer, int] = {}  # with the version at which that happened
 
     def note(self, member: Peer, report: ReportStatus) -> None:
-        """Take a report that has just come."""
+        """Record what a report that has just come says about the time and the progress of its member."""
         version = self._commits.state.version
         before = self._heard.get(member.id)
+        # A report has a duration and no time, since the clocks of two hosts cannot be compared.
         self._heard[member.id] = _Heard(report, self._clock() - report.seconds)
+        # Many reports carry the same timing, which must count only once.
         if report.timings and (before is None or before.report.timings != report.timings):
             self._pace.answered(member, version, report.worked_seconds)
         if report.status.version == version:
             self.downloads.forget(member)
+        # A call or a newer state shows that a member which was given up does not hang.
         if report.status.ticket or report.status.version > self._left_out.get(member, version):
             self._left_out.pop(member, None)
         if report.status.phase == "ready":
@@ -72,12 +80,12 @@ class CallWait:
         return member in self._left_out
 
     def restart(self) -> None:
-        """Begin another wait."""
+        """Begin another wait, in which the times of earlier calls and work do not count."""
         self._first_calls = {}
         self._first_works = {}
 
     def awaited(self, members: Sequence[Peer], reports: Reports, beyond: Collection[Peer]) -> dict[Peer, Activity]:
-        """The members that the step waits for.
+        """The members that the step waits for. If there are none, those that still work are given up.
 
         `members`: the linked ones. `reports`: those for the present state. `beyond`: those in a later stage.
         """
@@ -91,6 +99,7 @@ class CallWait:
         awaited = {peer: self._last[peer].activity for peer, end in ends.items() if end > now}
         self._next_look = min((ends[peer] for peer in awaited), default=math.inf)
         workers = [peer for peer, each in linked.items() if each.activity in ("works", "downloads")]
+        # The answer is known now. The rest of the look acts on the members that hold up the others.
         self._suspects = ()
         if not awaited:
             self._give_up(workers)
@@ -104,29 +113,42 @@ class CallWait:
         while True:
             for peer in self._suspects:
                 self._pace.hang_up_if_frozen(peer)
-            is_polling = self._suspects and not is_resting(self._node)
-            await change_by(self._node, looked, min(last, self._clock() + LOOK_SECONDS) if is_polling else last)
+            # Silence causes no change at the node, so suspects are polled. A simulated node whose links all rest needs
+            # no polls, since the next message or fault wakes it.
+            wake_at = last
+            if self._suspects and not is_resting(self._node):
+                wake_at = min(last, self._clock() + LOOK_SECONDS)
+            # `StepLeader.note` usually ends this wait, and `Node.lost` does after a hang-up above.
+            # `StepLeader._wait_for_news` lists the other writes.
+            await change_by(self._node, looked, wake_at)
             if self._node.changes != looked or self._clock() >= last:
                 return
 
     def _forget_outdated(self, members: Sequence[Peer]) -> None:
+        """Begin a new wait if the state is new, and forget what a lost link has made void."""
         if self._version != self._commits.state.version:
             self._version = self._commits.state.version
             self._heard = {each: heard for each, heard in self._heard.items() if each in self._commits.consensus.seats}
             self.restart()
+        # A member without a link may restart, and is then waited for again. Its time in `_first_works` stays, or one
+        # that crashes in every training would hold up the others for ever.
         for peer in self._last.keys() - members:
             self._first_calls.pop(peer, None)
             self._left_out.pop(peer, None)
             self.downloads.forget(peer)
 
     def _needed(self, calls: Reports) -> int:
-        wishes = [report.fewest for report in calls.values()] if self._maker.fewest > 1 else []
-        return max(self._maker.fewest, min(wishes, default=0))
+        """The number of callers below which there can be no step, so that no worker counts as late."""
+        if self._maker.fewest == 1:  # the size that a member asks for counts only with masks
+            return 1
+        smallest_wish = min((report.fewest for report in calls.values()), default=0)
+        return max(self._maker.fewest, smallest_wish)
 
     # -- what the members do -----------------------------------------------------------------------------------------
 
     def _linked(self, member: Peer, report: ReportStatus | None, *, is_beyond: bool) -> MemberActivity:
-        self._pace.returned(member)
+        """The activity of a linked member, with its times. `report`: its report for the present state, if any."""
+        self._pace.returned(member)  # if its link was lost, it has not needed the rest of its grace period
         if member in self._left_out or self._has_ended_for_good(member):
             activity: Activity = "stays out"
         elif report is None:
@@ -139,18 +161,23 @@ class CallWait:
         return MemberActivity(activity, since, heard.report.pace, heard.report.worked_seconds)
 
     def _has_ended_for_good(self, member: Peer) -> bool:
+        """Whether a member's program has ended in a job. Nobody restarts it there, so a wait would be in vain."""
         report = self._maker.reports.get(member.id)
         return not self._departures.can_be_mended and report is not None and report.status.phase == "leaving"
 
     def _activity(self, member: Peer, status: CallStatus, *, is_beyond: bool) -> Activity:
         """The activity of a member that has the present state."""
         if status.ticket:
-            return "stays out" if is_beyond or status.phase in ("watching", "withdrawn") else "calls"
+            has_nothing_to_add = is_beyond or status.phase in ("watching", "withdrawn")
+            return "stays out" if has_nothing_to_add else "calls"
         if is_beyond:
+            # One that is in a later loop will not come back. One that has left its loop counts as if it had left the
+            # group, so that patience holds for it.
             return "stays out" if status.position.is_in_loop else "is missing"
         if status.phase == "leaving":
             return "is missing"
         if status.phase == "catching up":
+            # One that was in the last sum has only restarted, and has the time of a worker. Others get a short time.
             return "works" if self._commits.is_in_step(member.id) else "enters"
         return "works" if status.phase == "working" else "stays out"
 
@@ -163,35 +190,49 @@ class CallWait:
             return "is missing"
         if status.phase == "away":
             return "stays out"
+        # Each member is one version behind just after a commit, and is waited for. One that is further behind does not
+        # hold up the others, unless it was in the last sum, or would never catch up; see StateDownloads.
         keeps_up = status.phase != "catching up" and status.version + 1 >= self._version
-        if not (keeps_up or self._commits.is_in_step(member.id) or self.downloads.is_outrun(member)):
+        is_expected = keeps_up or self._commits.is_in_step(member.id) or self.downloads.is_outrun(member)
+        if not is_expected:
             return "catches up"
         return "downloads" if self.downloads.is_downloading(member) else "works"
 
     def _since(self, member: Peer, activity: Activity, report: ReportStatus | None) -> float:
+        """The time at which a member's activity began. Its first call and its first work in a wait are recorded."""
         heard = self._heard.get(member.id)
         if report is None or heard is None or activity not in ("calls", "works"):
+            # The member has not timed this activity, so it counts from the first look that has seen it.
             last = self._last.get(member)
-            return last.since if last is not None and last.activity == activity else self._clock()
+            if last is not None and last.activity == activity:
+                return last.since
+            return self._clock()
         if activity == "works":
-            return heard.since if self._pace.patience else self._first_works.setdefault(member, heard.since)
-        if report.status.is_joining:  # its training has yet to begin
+            if self._pace.patience:  # the user wants a member that restarts to have its whole time again
+                return heard.since
+            return self._first_works.setdefault(member, heard.since)
+        # The training of a joiner has yet to begin. If this counted as its call, the others' time would run from here.
+        if report.status.is_joining:
             return heard.since
         return self._first_calls.setdefault(member, heard.since)
 
     def _missing(self) -> dict[Peer, MemberActivity]:
+        """The activities of the members without a link. Only one that was in the last sum has a grace period."""
         found = {}
         for peer_id, since in self._departures.missing(self._commits.is_in_step).items():
             peer = self._node.peer(peer_id)
-            grace_end = self._pace.awaited_until(peer) if self._commits.is_in_step(peer_id) else -math.inf
+            grace_end = -math.inf
+            if self._commits.is_in_step(peer_id):
+                grace_end = self._pace.awaited_until(peer)  # this charges the outage to the member's credit
             found[peer] = MemberActivity("is missing", since, grace_end=grace_end)
         return found
 
     # -- those that hold up the others -------------------------------------------------------------------------------
 
     def _watch(self, workers: Sequence[Peer], needed: int) -> None:
-        """Name the workers that are slow, and hang up on those that are frozen."""
+        """Name the workers that are slow, and choose those that `change_by` hangs up on if they are frozen."""
         callers = [each for each in self._last.values() if each.activity == "calls"]
+        # If the callers are too few for a step, or most members still work, no worker holds up the others.
         if len(callers) < max(needed, len(workers)):
             return
         now = self._clock()
@@ -205,6 +246,7 @@ class CallWait:
             self._suspects = workers
 
     def _give_up(self, workers: Sequence[Peer]) -> None:
+        """Leave these workers out of later waits too, so that a member that hangs costs the others only one."""
         for peer in workers:
             self._left_out[peer] = self._version
             self._pace.judge(peer, self._version, "not awaited", self._clock() - self._last[peer].since)

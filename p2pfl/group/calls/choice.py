@@ -19,14 +19,17 @@ from p2pfl.sums.trees.digits import MOST_MEMBERS
 __all__ = ["CallChoice", "LoopEntry", "can_sum", "overtaken"]
 
 Reports = Mapping[Peer, ReportStatus]
-"""Those for the present state, in the order of the seats."""
+"""The reports for the present state, in the order of the seats."""
+_NOBODY: frozenset[str] = frozenset()
 
 
 def overtaken(reports: Reports) -> list[Peer]:
     """The members whose calls have a stored result, and lie behind a member that follows."""
     statuses = {peer: report.status for peer, report in reports.items()}
     front = max((status.position for status in statuses.values() if status.follows), default=None)
-    return [peer for peer, each in statuses.items() if each.is_unseen and front is not None and each.position < front]
+    if front is None:  # as after a restart of all, when no member's position shows where the group is
+        return []
+    return [peer for peer, each in statuses.items() if each.is_unseen and each.position < front]
 
 
 def can_sum(wishes: Iterable[int]) -> bool:
@@ -35,6 +38,7 @@ def can_sum(wishes: Iterable[int]) -> bool:
     >>> can_sum([3, 3, 3, 9]), can_sum([3, 3, 4])
     (True, False)
     """
+    # If any members can make a sum of some size, then so can as many of those with the smallest wishes.
     return any(wish <= count for count, wish in enumerate(sorted(wishes), 1))
 
 
@@ -43,6 +47,7 @@ class CallChoice:
     """Chooses the next step among the open calls of one stage."""
 
     calls: Reports
+    """The reports of the members whose open calls have a tree."""
     state: GroupState
     fewest: int
     """The members that any step needs; 1 without masks."""
@@ -53,6 +58,7 @@ class CallChoice:
 
     @cached_property
     def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:
+        """The members that make each call."""
         callers: dict[CallId, dict[Peer, ReportStatus]] = {}
         for peer, report in self.calls.items():
             if report.status.call is not None:
@@ -61,10 +67,14 @@ class CallChoice:
 
     @cached_property
     def call(self) -> CallId:
-        """The group's next call."""
+        """The group's next call. Among calls with the same support, the one with the lowest seat wins."""
         return max(self._callers, key=self._support)
 
     def _support(self, call: CallId) -> tuple[int, ...]:
+        """The rank of a call in the choice. Each entry only breaks a tie of those before it.
+
+        Followers count first, so that no number of latecomers can take the group back to an earlier call.
+        """
         statuses = [report.status for report in self._callers[call].values()]
         followers = sum(status.follows for status in statuses)
         is_possible = not call.is_start and bool(self._willing(call, ("ready", "unsure")))
@@ -78,13 +88,17 @@ class CallChoice:
 
     @property
     def is_ambiguous(self) -> bool:
-        """See StepResult."""
+        """Whether a member makes the next call from several lines in turn; see StepResult."""
         return any(report.status.is_ambiguous for report in self.callers.values())
 
     @property
     def meanings(self) -> dict[str, str]:
-        """Those of a new loop. One that its callers do not know comes from others, so that these are compared too."""
+        """The meanings for the terms of a new loop.
+
+        One that the loop's callers do not name is taken from other members, so that these are compared too.
+        """
         found: dict[str, str] = {}
+        # Later entries replace earlier ones, so the chosen call comes last.
         for call in sorted(self._callers, key=lambda call: (call == self.call, self._support(call))):
             terms = next(iter(self._callers[call].values())).terms
             if terms is not None and call.layout == self.call.layout:
@@ -103,29 +117,38 @@ class CallChoice:
         return [peer for call in others if self._is_mistaken(call) for peer in self._callers[call]]
 
     def _is_mistaken(self, call: CallId) -> bool:
+        """Whether another call at the position of the next one shows that its member's program differs."""
         if call.operation == "buffers":  # a latecomer gets the start that follows the others' mean
             return self.call.operation != "rounds"
         if call.is_start and self.call.is_start and (call.operation == "rounds" or call.scope == self.call.scope):
             return False  # the committed start tells its member what differs
+        # The same mean with other bits has the same key, so the last rule would take it for a call of the program.
         if call.key == self.call.key and call.is_mean and self.call.is_mean and call.bits != self.call.bits:
             return True
+        # Within a round, a position has only one call. Outside of rounds, all calls of a stage have the same position,
+        # and one with a stored result is known to be part of the program.
         return call.is_in_round or call.is_start or call.key not in self.state.results
 
     def contributors(self, avoided: frozenset[str] | set[str]) -> list[Peer]:
         """The members of the next step; none if they are too few. `avoided`: the ids of those to do without."""
         if self.needs_all:
             return self._willing(self.call, ("ready", "unsure"))
+        # The first of four selections that gives a sum is taken. Unsure values come last, since they may be wrong for
+        # this call, whereas an avoided member has only failed before.
         for phases in (("ready",), ("ready", "unsure")):
-            if chosen := self._willing(self.call, phases, avoided) or self._willing(self.call, phases):
-                return chosen
+            for excluded in (avoided, _NOBODY):
+                chosen = self._willing(self.call, phases, excluded)
+                if chosen:
+                    return chosen
         return []
 
     def _willing(
-        self, call: CallId, phases: tuple[Phase, ...], avoided: frozenset[str] | set[str] = frozenset()
+        self, call: CallId, phases: tuple[Phase, ...], avoided: frozenset[str] | set[str] = _NOBODY
     ) -> list[Peer]:
         """As many members as accept a sum of that size, by seat.
 
-        A start takes the lowest seat, unless another has given its weights to an earlier leader.
+        A start takes the lowest seat, unless another has given its weights to an earlier leader. With masks, members
+        refuse to show a second set of first weights; see `CallAdder._claim_start`.
         """
         reports = self._callers[call]
         able = [peer for peer, report in reports.items() if report.status.phase in phases and peer.id not in avoided]
@@ -134,6 +157,7 @@ class CallChoice:
         if self.fewest == 1:
             return able
         able = [peer for peer in able if self.only is None or peer.id in self.only]
+        # The member that asks for the largest sum is dropped until the rest are enough for each of them.
         willing = sorted(able, key=lambda peer: reports[peer].fewest)[:MOST_MEMBERS]
         while willing and max(reports[willing[-1]].fewest, self.fewest) > len(willing):
             willing.pop()
@@ -145,11 +169,13 @@ class CallChoice:
         return [peer for peer, report in self.calls.items() if self._is_passed(report.status)]
 
     def _is_passed(self, status: CallStatus) -> bool:
+        """Whether a member's call is an `average` or a `sum` that lies before the group's next call."""
         call = status.call
         if call is None or call == self.call or call.operation not in ("average", "sum"):
             return False
         if call.is_in_round:
             return call.position < self.call.position
+        # Outside of rounds, positions do not order the calls, so only a result that the member has missed shows it.
         return status.is_unseen and not status.follows
 
     @property
@@ -160,7 +186,8 @@ class CallChoice:
         return [peer for peer, each in statuses.items() if each.position < front or self._must_go_on(each)]
 
     def _must_go_on(self, status: CallStatus) -> bool:
-        if status.phase == "stale":
+        """Whether a call must end for the sake of the next step, although no member is at a later position."""
+        if status.phase == "stale":  # its value can enter no sum, but the member's next one may
             return True
         if status.call is None or status.call.is_in_round or status.call.is_start or status.call == self.call:
             return False
@@ -173,13 +200,14 @@ class LoopEntry:
     """Finds the round for members that enter a loop, or have fallen behind in it."""
 
     statuses: list[CallStatus]
-    """Those of all members that are waited for."""
+    """The statuses of all members that have a say; see `StepLeader._heeded`."""
     stage: int
     rounds: int
     """The number of the loop's rounds whose means are committed."""
 
     @cached_property
     def _inside(self) -> list[CallStatus]:
+        """The statuses of the members that are in a round of this loop, and stay."""
         inside = (each for each in self.statuses if each.position.stage == self.stage)
         return [each for each in inside if each.position.round != NO_ROUND and each.phase != "leaving"]
 
@@ -194,6 +222,8 @@ class LoopEntry:
         """Whether a member has left the loop before its restart, and others have yet to say whether they have too."""
         if self._inside or not any(each.has_ended for each in self.statuses):
             return False
+        # A member tells whether it has left the loop only when it asks for its round. If it counted as one that goes on
+        # before that, a run that had stopped early would make another round.
         is_any_entering = any(each.position.stage == self.stage and not each.is_joining for each in self.statuses)
         earlier = (each for each in self.statuses if each.position.stage < self.stage)
         return is_any_entering or any(each.phase not in ("away", "leaving") for each in earlier)
@@ -201,11 +231,15 @@ class LoopEntry:
     @property
     def is_over(self) -> bool:
         """Whether the loop has ended. After a restart of all, it has if most had left it, and none wanted to go on."""
-        if self.is_undecided or any(each.follows for each in self._inside):
+        if self.is_undecided:
+            return False
+        # Members that follow set the course. One inside counts first, since another may have left the loop alone.
+        if any(each.follows for each in self._inside):
             return False
         beyond = [each for each in self.statuses if each.position.stage > self.stage]
-        here = [each for each in self.statuses if each.position.stage == self.stage]
-        ended = len(beyond) + sum(each.has_ended for each in here)
         if any(each.follows for each in beyond):
             return True
+        # Without a follower, the majority decides. A member that has abandoned the loop did not want it to end.
+        here = [each for each in self.statuses if each.position.stage == self.stage]
+        ended = len(beyond) + sum(each.has_ended for each in here)
         return 2 * ended > len(beyond) + len(here) and not any(each.has_abandoned for each in here)

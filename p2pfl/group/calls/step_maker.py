@@ -1,7 +1,16 @@
 """Makes one step for the leader: has the values of some calls added, and commits the result.
 
+One attempt, in `StepMaker._commit`, has two parts:
+
+1. The values are added, in one of three ways. `_masked` collects the members' keys, and runs a secure aggregation.
+   `_finished` takes over such a sum once its masks have begun to come off. `_plain` fetches the values as they are,
+   for a start or in a group without masks.
+2. The state with the result is put to the vote. The members' calls end when they learn that it is committed.
+
 A sum that fails before anything is revealed is tried again, with new keys. One that cannot be finished later is
 committed as lost, and its values enter no other sum: the difference of two sums could be one member's value.
+
+Nothing here repeats an attempt. It only returns, and the next pass of steps.py finds the calls still open.
 """
 
 from __future__ import annotations
@@ -73,7 +82,7 @@ from p2pfl.wire.transfer import LARGE_PACKET
 __all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_MAX_PAUSE_SECONDS = 8.0
+_MAX_PAUSE_SECONDS = 8.0  # between two attempts; no less, or `Retries.is_lasting` would never lead to a warning
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 
 
@@ -109,10 +118,13 @@ class GroupStep:
     terms: LoopTerms | None = None  # of the loop that they begin
     is_ambiguous: bool = False
     origin: str = ""
+    """For these two, see StepResult."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Outcome:
+    """The result of the adding, before it becomes part of a state."""
+
     content: Vector
     seats: tuple[int, ...]
     velocity: Vector | None = None
@@ -125,7 +137,7 @@ class _HeldBack(AggregationAborted):
 
 
 class StepMaker:
-    """Asks the members. The one on this node is asked like any other."""
+    """Makes the attempts at steps, and sends the leader's requests. Its own member is asked like any other."""
 
     def __init__(self, node: Node, commits: Commits, member: MaskingMember, pace: Pace, *, is_masked: bool) -> None:
         self.fewest = FEWEST_MASKED if is_masked else 1
@@ -133,7 +145,7 @@ class StepMaker:
         self.own = Peer(node, node.id)
         """Stands for this node among the members."""
         self.is_busy = False
-        """Whether a step is under way."""
+        """Whether a step is under way. `_commit` wakes those that wait for its end."""
         self.held_for = ""
         """Words for what the members wait for, while they object to the attempts."""
         self.lacks_hosts = False
@@ -148,7 +160,7 @@ class StepMaker:
         self._slicing = slicing.Slicing(commits.slicer)
         self._has_long_transfers = False  # whether this attempt waits for a member whose link breaks
         self._links: dict[Peer, object] = {}  # the members of this attempt, each with the link of its report
-        self._report_links: dict[str, object] = {}  # by id
+        self._report_links: dict[str, object] = {}  # the link on which each last report has come, by id
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
         self._warned: set[str] = set()  # the ids of those that have sent wrong shares in the last finished sum
         self._withdrawn: dict[str, str] = {}  # the ticket of the last call that each outlier has withdrawn, by id
@@ -162,13 +174,16 @@ class StepMaker:
         self._mark_if_withdrawn(member)
 
     def _mark_if_withdrawn(self, member: Peer) -> None:
-        """The next attempt begins at once, and must not invite an outlier because of a report from before."""
+        """Correct the report of an outlier that has withdrawn this call.
+
+        The next attempt begins at once, and must not invite it because of a report from before.
+        """
         report = self.reports.get(member.id)
         if report is not None and report.status.ticket == self._withdrawn.get(member.id):
             self.reports[member.id] = replace(report, status=replace(report.status, phase="withdrawn"))
 
     def seat_of(self, member: Peer) -> int:
-        """The committed seat. A member that restarts claims none for a moment."""
+        """The committed seat of a member. One that restarts claims none for a moment."""
         return self._commits.consensus.seats[member.id]
 
     def is_busy_without(self, member: Peer) -> bool:
@@ -181,17 +196,24 @@ class StepMaker:
 
     async def make(self, step: GroupStep) -> None:
         """Commit a step. If it fails, return after a pause that grows. Raises Deposed and JournalError."""
-        is_masked = self._is_masked and not step.call.is_start
-        await self._commit(step, self._masked(step) if is_masked else self._plain(step))
+        if self._is_masked and not step.call.is_start:  # a start is one member's tree, which no mask could hide
+            await self._commit(step, self._masked(step))
+        else:
+            await self._commit(step, self._plain(step))
 
     async def finish(self, step: GroupStep, session: str, holders: Sequence[Peer]) -> None:
-        """`make`, for a session that an earlier leader had begun to reveal. `holders`: those that have revealed."""
+        """Commit the step of a session that an earlier leader had begun to reveal; see `make`.
+
+        `holders`: the members that have revealed.
+        """
         await self._commit(step, self._finished(step, session, holders))
 
     async def dismiss(self, requests: Mapping[Peer, Request[StateVersion]]) -> bool:
-        """End some calls. Their members then report again. Returns whether there were any."""
+        """End or change some calls. Their members then report again. Returns whether there were any."""
         if not requests:
             return False
+        # The reports go first, so that no call is answered twice. Afterwards a new report might be dropped instead,
+        # since it can arrive before the answer to the request.
         for peer in requests:
             self.reports.pop(peer.id, None)
         unanswered = dict(requests)
@@ -205,7 +227,10 @@ class StepMaker:
                 self._node.spawn(_ask_for_report(peer))
         return True
 
+    # -- one attempt -------------------------------------------------------------------------------------------------
+
     async def _commit(self, step: GroupStep, adding: Awaitable[_Outcome]) -> None:
+        """Make one attempt at a step. `adding` must not have begun, since it uses the fields that are set here."""
         state = self._commits.state
         self.is_busy = True
         self.lacks_hosts = False
@@ -213,9 +238,11 @@ class StepMaker:
         self._links = {peer: self._report_links.get(peer.id) for peer in step.calls}
         try:
             outcome = await adding
-            after = self._commits.state_after(await self._result(step, outcome))
+            result = await self._result(step, outcome)
+            after = self._commits.state_after(result)
             await self._propose(step, after, outcome.recipe)
-        except SumOverflow:  # its callers have been told
+        # The first three errors are kinds of AggregationAborted, so they stand before it.
+        except SumOverflow:  # its callers have been told, by `_give_up` or `_refuse`
             pass
         except OutliersWithdrawn as withdrawn:  # that is no failure, so there is no pause
             for member in withdrawn.members:
@@ -223,6 +250,8 @@ class StepMaker:
                 self._mark_if_withdrawn(member)
         except _HeldBack as awaited:
             self.held_for = str(awaited)
+            # No member has failed, so nobody is left out, and only the pause grows. No write ends this wait: the next
+            # attempt asks the members whether they still object.
             self.retries.note(set(), set(), FEWEST_MASKED)
             with self._node.waiting(self.held_for):
                 await asyncio.sleep(self.retries.pause)
@@ -234,9 +263,10 @@ class StepMaker:
             self.is_busy = False
             self._has_long_transfers = False
             self._links = {}
-            self._node.notify_change()
+            self._node.notify_change()  # `StateDownloads.begin` and `GroupMember.take_leave` wait for this
 
     async def _propose(self, step: GroupStep, state: GroupState, recipe: Recipe | None) -> None:
+        """Commit the state after a step. A sum with too few witnesses is lost, since its masks are off already."""
         try:
             await self._commits.propose(self._node, state, recipe)
         except TooFewWitnesses as error:
@@ -245,6 +275,7 @@ class StepMaker:
             raise
 
     async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
+        """Commit the session of a step as lost, which ends its calls with an error."""
         await self.lose(LostSum(nonce, step.call, str(error)[:MAX_REASON], isinstance(error, SumOverflow)))
 
     async def lose(self, loss: LostSum) -> None:
@@ -252,6 +283,7 @@ class StepMaker:
         await self._commits.propose(self._node, self._commits.state.losing(loss))
 
     async def _result(self, step: GroupStep, outcome: _Outcome) -> StepResult:
+        """The result of a step as the state keeps it. A loop records the hash of its first weights."""
         loop = None
         if step.terms is not None:
             loop = Loop(step.terms, self._commits.run_name, await hash_of(outcome.content))
@@ -270,7 +302,9 @@ class StepMaker:
     def _worth_waiting_for(self) -> set[str]:
         """The ids of the members that have lost their links since they called, if the group has patience for them."""
         patience = self._pace.patience
-        if not patience or (math.isfinite(patience) and self.retries.count >= _PATIENT_ATTEMPTS):
+        if not patience:
+            return set()
+        if math.isfinite(patience) and self.retries.count >= _PATIENT_ATTEMPTS:
             return set()
         return {peer.id for peer, link in self._links.items() if peer.active is not link}
 
@@ -280,37 +314,54 @@ class StepMaker:
             raise AggregationAborted("a member was lost, and the group has patience for it")
 
     def _check_survivors(self, senders: Collection[str]) -> None:
-        """A member refuses to unmask a sum that has become too small for it, but the others could do that alone."""
+        """Raise AggregationAborted if the sum of these members must not be revealed.
+
+        A member refuses to unmask a sum that has become too small for it, but the others could do that alone.
+        """
         self._check_attendance(senders)
         if any(report.fewest > len(senders) for peer_id, report in self.reports.items() if peer_id in senders):
             raise AggregationAborted(f"only {len(senders)} values are left, and a member's policy asks for more")
 
     async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
+        """Record and report a failed attempt, and pause before the next. `number`: that of the step, for the user."""
         available = self.retries.left_out.union(peer.id for peer in step.calls)
-        self.retries.note(self._failures.keys() - self._worth_waiting_for(), available, FEWEST_MASKED)
-        reason = f"{error} ({some([*self._failures.values()])})" if self._failures else str(error)
-        self._node.emit((StepFailed if self.retries.is_lasting else StepRetried)(number, reason))
+        # The next attempt does without those that have failed, unless the group has patience for them.
+        failed = self._failures.keys() - self._worth_waiting_for()
+        self.retries.note(failed, available, FEWEST_MASKED)
+        reason = str(error)
+        if self._failures:
+            reason = f"{error} ({some([*self._failures.values()])})"
+        if self.retries.is_lasting:
+            self._node.emit(StepFailed(number, reason))
+        else:  # the loss of a member is no cause for a warning
+            self._node.emit(StepRetried(number, reason))
         await asyncio.sleep(self.retries.pause)
 
+    # -- adding with masks -------------------------------------------------------------------------------------------
+
     async def _masked(self, step: GroupStep) -> _Outcome:
+        """Add the values in a new session. sums/masked/leader.py runs its stages after the keys."""
         nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
         aggregator = session.aggregator
+        # The check holds only the aggregator. If it held the session, that cycle would keep the sum in memory until the
+        # garbage collector runs.
         session.check_size = lambda _: self._check_survivors(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
+        # A new attempt would repeat all transfers, so a long one is worth a short wait for a broken link.
         self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
         session.finds_outliers = step.call.skips_outliers
         session.check_survivors = partial(self._check_members, nonce)
-        await self._enlist(step, session)
+        await self._enlist(step, session)  # nothing is revealed yet, so a failure here loses no sum
         async with self._given_up_on_failure(step, session):
             await session.total()
             return await self._outcome(tree_sum, session)
 
     async def _enlist(self, step: GroupStep, session: FinishableSum) -> None:
-        """Collect the members' keys and thresholds."""
+        """Collect the members' keys, and set the threshold of the session. Raises _HeldBack if members object."""
         thresholds: dict[Peer, int] = {}
         objections: dict[Peer, SumObjection] = {}
 
@@ -325,15 +376,20 @@ class StepMaker:
 
         version = self._commits.state.version
         seats = runs_of(map(self.seat_of, step.calls))
-        begin = BeginSum(session.nonce, "", version, session.slicing is not None, seats)
+        begin = BeginSum(session.nonce, ticket="", version=version, is_sliced=session.slicing is not None, seats=seats)
         await self._ask({peer: replace(begin, ticket=ticket) for peer, ticket in step.calls.items()}, take)
-        # A newcomer with an outdated list of hosts waits alone.
+        # An objection holds up the step only if the others are too few, or its member was in the last sum. So a
+        # newcomer with an outdated list of hosts waits alone.
         if len(thresholds) < FEWEST_MASKED or any(self._commits.is_in_step(peer.id) for peer in objections):
             self._heed(objections.values())
         self.held_for = ""
         threshold = max(thresholds.values(), default=0)
+        # The members have agreed to a sum of all that were invited, and their thresholds are for that list. If some
+        # have dropped out, the rest must be asked again.
         if FEWEST_MASKED <= len(thresholds) < len(step.calls):
             threshold = await self._check_members(session.nonce, thresholds)
+        # Each member refuses a threshold below its own, so the highest one is taken. In a larger sum, members share
+        # only with some neighbours, and the usual threshold holds.
         if len(thresholds) <= MOST_COMPLETE:
             session.aggregator.threshold = min(threshold, len(thresholds))
 
@@ -352,12 +408,16 @@ class StepMaker:
         return max(each.threshold for each in answers)
 
     def _heed(self, objections: Collection[SumObjection]) -> None:
+        """Raise _HeldBack if there are objections, and let the next attempt invite those that the members miss."""
         self.retries.pardon(caller for each in objections for caller in each.callers)
         self.lacks_hosts = any(each.lacks_hosts for each in objections)
         if objections:
-            raise _HeldBack(plain(min(each.awaited for each in objections)[:MAX_REASON]))
+            words = min(each.awaited for each in objections)  # the same, in whichever order the answers have come
+            raise _HeldBack(plain(words[:MAX_REASON]))
 
     async def _finished(self, step: GroupStep, nonce: str, holders: Sequence[Peer]) -> _Outcome:
+        """Fetch the masked total of a revealed session from one of its holders, and take the masks off."""
+        # Any member with a seat may be in that sum, also one that has died or has no call any more.
         others = (self._node.peer(peer_id) for peer_id in self._commits.consensus.seats if peer_id != self.own.id)
         tree_sum, session = self._session(step, nonce, (self.own, *others))
         async with self._given_up_on_failure(step, session):
@@ -366,63 +426,68 @@ class StepMaker:
             return await self._outcome(tree_sum, session)
 
     def _expect_result(self, step: GroupStep) -> tuple[int, int | None]:
-        """Accept the arrays of a step's result from a member. Returns their sizes."""
+        """Accept the arrays of a step's result from a member. Returns the sizes of its content and its velocity.
+
+        A holder of a large sum may have decoded it already, and then has only the result; see `Commits.result`.
+        """
         before = self._commits.state.results.get(step.call.key)
         self._node.expect(bytes_spec(step.layout.nbytes))
-        if before is None or (momentum := before.momentum) is None:
+        momentum = None if before is None else before.momentum
+        if momentum is None:
             return step.layout.nbytes, None
         self._node.expect(bytes_spec(momentum.velocity_layout.nbytes))
         return step.layout.nbytes, momentum.velocity_layout.nbytes
 
     def _session(self, step: GroupStep, nonce: str, members: Iterable[Peer]) -> tuple[TreeSum, FinishableSum]:
+        """Prepare a session: the terms that all its members derive, and the leader's side of it."""
         tree_sum = self._commits.begin_sum(nonce, step.call, step.layout)
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
         return tree_sum, FinishableSum(self._node, aggregator, members, self._ask_stage)
 
     async def _outcome(self, tree_sum: TreeSum, session: FinishableSum) -> _Outcome:
+        """Decode a session whose seeds are recovered, unless a holder has sent its result."""
         commits = self._commits
         recipe = session.recipe
-        if (result := session.result) is None:
+        result = session.result
+        if result is None:
             result = await commits.result(tree_sum, session.aggregator.masked_total, recipe, commits.state)
         seats = sorted(map(self.seat_of, session.of(session.aggregator.survivors)))
         return _Outcome(result.content, tuple(seats), result.velocity, recipe)
 
     @asynccontextmanager
     async def _given_up_on_failure(self, step: GroupStep, session: FinishableSum) -> AsyncIterator[None]:
+        """Commit the sum as lost if the block fails once members were asked to reveal. Warn of wrong shares."""
         try:
             yield
         except (AggregationAborted, RemoteProtocolError) as error:
             if session.is_spoilt:
                 self.retries.bar(session.aggregator.culprits)
+            # This is the point of no return. With the shares that may be out, a second sum of the same values could be
+            # subtracted from this one.
             if session.is_revealing:
                 await self._give_up(step, session.nonce, error)
             raise
+        # A member that sends wrong shares in every sum is named only in the first.
         for peer_id, what in session.aggregator.culprits.items():
             if peer_id not in self._warned:
                 self._node.emit(WrongShares(session.name_of(peer_id), what))
         self._warned = set(session.aggregator.culprits)
 
+    # -- adding without masks ----------------------------------------------------------------------------------------
+
     async def _plain(self, step: GroupStep) -> _Outcome:
+        """Fetch the values, drop those that must stay out, and add the rest on this node."""
         state = self._commits.state
         fragment = TreeFragment(step.layout, state.fragment_in(step.call))
         layout = fragment.layout
-        addends: dict[Peer, TreeAddend] = {}
-
-        async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
-            addend = TreeAddend(tree.content, tree.weight if isinstance(tree, PlainTree) else 1.0)
-            if len(addend.content) != layout.nbytes or not 0 < addend.weight < math.inf:
-                raise RemoteProtocolError("its pytree does not fit the layout, or its weight is not positive")
-            addends[peer] = addend
-
-        self._node.expect(bytes_spec(layout.nbytes))
-        self._has_long_transfers = layout.nbytes >= LARGE_PACKET
-        await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
+        addends = await self._fetch_addends(step, layout)
         if not step.call.is_start:
             self._check_attendance([peer.id for peer in addends])
             await self._drop_infinite(step, layout, addends)
         peaks = None
         if step.call.operation == "round.average":
             peaks = await self._look_for_outliers(step, fragment, addends)
+        # The rounding of a sum of floats depends on their order, so that must not be the order of their arrival.
         members = sorted(addends, key=self.seat_of)
         if not members:
             raise AggregationAborted("no member has sent a value that can be added")
@@ -430,9 +495,10 @@ class StepMaker:
         if step.call.is_start:
             return _Outcome(layout.joined(addends[members[0]].content), seats)
         adding = partial(plain_result, layout, [addends[peer] for peer in members], is_mean=step.call.is_mean)
+        rounding_seed = b"mean" + state.version.to_bytes(8, "little")
         try:
-            content = await offload(layout.nbytes, adding, b"mean" + state.version.to_bytes(8, "little"))
-            if fragment.number is not None:
+            content = await offload(layout.nbytes, adding, rounding_seed)
+            if fragment.number is not None:  # the other fragments stay as they are in the last result
                 base = state.results[step.call.key].content
                 content = await offload(len(base), fragment.within, base, content)
             velocity = await outer_step(state, step.call, content)
@@ -441,10 +507,28 @@ class StepMaker:
             raise
         return _Outcome(content, seats, velocity, peaks=peaks)
 
+    async def _fetch_addends(self, step: GroupStep, layout: TreeLayout) -> dict[Peer, TreeAddend]:
+        """Fetch the values of a step's calls. A member whose value is late or does not fit is left out."""
+        addends: dict[Peer, TreeAddend] = {}
+
+        async def take(peer: Peer, tree: PlainTree | FirstTree) -> None:
+            weight = tree.weight if isinstance(tree, PlainTree) else 1.0  # a start has no weight
+            addend = TreeAddend(tree.content, weight)
+            if len(addend.content) != layout.nbytes or not 0 < addend.weight < math.inf:
+                raise RemoteProtocolError("its pytree does not fit the layout, or its weight is not positive")
+            addends[peer] = addend
+
+        self._node.expect(bytes_spec(layout.nbytes))
+        self._has_long_transfers = layout.nbytes >= LARGE_PACKET
+        await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
+        return addends
+
     async def _drop_infinite(self, step: GroupStep, layout: TreeLayout, addends: dict[Peer, TreeAddend]) -> None:
+        """Drop the values with infinities that cannot be added, and end their calls."""
         members = list(addends)
         finding = partial(unequal_infinities, layout, list(addends.values()), is_mean=step.call.is_mean)
-        unfit = {members[number]: name for number, name in (await offload(layout.nbytes, finding)).items()}
+        found = await offload(layout.nbytes, finding)
+        unfit = {members[number]: name for number, name in found.items()}
         for peer in unfit:
             del addends[peer]
         if unfit:
@@ -465,22 +549,30 @@ class StepMaker:
             for peer in outliers:
                 del addends[peer]
         elif outliers:
-            news = partial(OutlierInMean, step.call.position.round)
-            nameless = news(Excess(next(iter(outliers.values())).part), is_receiver=False)
-            linked = (self.own, *self._commits.consensus.members())
-            calling = [peer for peer in linked if peer.id in self.reports and self.reports[peer.id].status.ticket]
-            requests = dict.fromkeys(calling, nameless)
-            requests |= {peer: news(excess, is_receiver=True) for peer, excess in outliers.items()}
-            await self._ask(requests, _ignore)
+            await self._ask(self._outlier_warnings(step, outliers), _ignore)
         return dict(screen.peaks)
+
+    def _outlier_warnings(self, step: GroupStep, outliers: Mapping[Peer, Excess]) -> dict[Peer, OutlierInMean]:
+        """The warnings for all members with an open call. Only an outlier is told its ratio."""
+        news = partial(OutlierInMean, step.call.position.round)
+        first_excess = next(iter(outliers.values()))
+        nameless = news(Excess(first_excess.part), is_receiver=False)
+        linked = (self.own, *self._commits.consensus.members())
+        calling = [peer for peer in linked if peer.id in self.reports and self.reports[peer.id].status.ticket]
+        requests = dict.fromkeys(calling, nameless)
+        requests |= {peer: news(excess, is_receiver=True) for peer, excess in outliers.items()}
+        return requests
 
     async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
         """End calls without masks, whose values would fail again."""
         await self.dismiss({peer: GiveUpSums([step.calls[peer]], str(error)) for peer, error in errors.items()})
 
+    # -- asking the members ------------------------------------------------------------------------------------------
+
     async def _ask_stage(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> None:
+        """Send the requests of one stage of a masked sum. In a large group, the members pass long ones on."""
         with spread_stage(self._commits.consensus.spreader, requests) as sent:
             errors = await self._ask(sent, take)
         is_masking = any(isinstance(request, Mask) for request in requests.values())
@@ -491,8 +583,9 @@ class StepMaker:
     async def _ask(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]
     ) -> list[Exception]:
-        """See AskMembers. Returns the members' errors.
+        """Send each member its request, and give each reply to `take`; see AskMembers. Returns the members' errors.
 
+        A member that fails or is late raises nothing here, since the caller may be able to go on without it.
         node/waits/pace.py says how long a member is waited for, also the one on this node.
         """
         errors: list[Exception] = []
@@ -500,16 +593,21 @@ class StepMaker:
 
         async def use(peer: Peer, reply: Awaitable[ReplyT] | ReplyT) -> None:
             try:
-                await take(peer, await reply if isinstance(reply, Awaitable) else reply)
+                if isinstance(reply, Awaitable):  # this node's own answer, which may fail like any other
+                    await take(peer, await reply)
+                else:
+                    await take(peer, reply)
             except (P2pflError, ValueError) as error:
                 errors.append(error)
                 self._failures[peer.id] = f"{peer.name}: {with_pronoun(peer.name, str(error))}"
 
-        idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))
+        idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))  # linked, and not asked
         watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
         kind = RelinkedReplies if self._has_long_transfers else Replies
         replies = kind(self._node, others)
         replies.call = ""  # the same request may be for one number or a whole model, so its pace would say nothing
+        # This wait ends when each member has answered or failed, or when the watch lets `limit` expire because the rest
+        # are late. The requests are sent before this node works on its own, so that all work at once.
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit, watch.over(replies, limit):
                 if self.own in requests:
@@ -538,4 +636,4 @@ async def _ask_for_report(member: Peer) -> None:
 
 
 async def _ignore(peer: Peer, version: StateVersion) -> None:
-    pass
+    """Take a reply that only confirms its request."""

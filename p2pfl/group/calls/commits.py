@@ -1,4 +1,16 @@
-"""A member's copy of the results that its group has committed."""
+"""A member's copy of the results that its group has committed.
+
+The consensus agrees only on the hash of a state, and the replica stores states and moves them between members.
+`Commits` joins the two for a group. A new state passes through it in this order:
+
+1. The leader offers it to the members, and puts its hash to the vote (`propose`).
+2. Each member of a masked sum makes the result itself, from the total that it holds (`replay`).
+3. Witnesses and voters check that the state follows from the committed one (`wrong_in`), and sign.
+4. Once a quorum has signed, each member adopts the state (`catch_up`). Only then does `Commits.state` change.
+
+A *round* is here one of the consensus, so one certificate. That may be a step, a lost sum, the end of a loop, or only a
+change of members.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +73,7 @@ class TreeSum:
     session: AggregationSession
     encoding: TreeEncoding
     base: Vector | None
+    """The last result of this mean, if the values are encoded as differences from it."""
 
     @property
     def is_long(self) -> bool:
@@ -73,7 +86,8 @@ class TreeSum:
         """The result that follows `state`, for the total without masks; see `TreeEncoding.result`."""
         unpacked = self.encoding.ranges(ranges)
         content = await on_thread_if(self.is_long, self.encoding.result, total, self.base, unpacked, note_weight)
-        return SumResult(content, await outer_step(state, self.call, content))
+        velocity = await outer_step(state, self.call, content)
+        return SumResult(content, velocity)
 
 
 class SumHolder(Protocol):
@@ -103,16 +117,16 @@ class Commits:
         """`first`: the state before the run's first round. Raises JournalError if the saved vote is damaged."""
         self.run_name = run
         self.holder: SumHolder | None = None
-        """It needs this object, and so comes later."""
+        """This node's member of masked sums. It needs this object, and so sets this field later."""
         self.is_masked = is_masked
         self.on_new_state: Callable[[], None] = lambda: None
         self._journal = journal
         self._own_stamp: Stamp | None = None  # the last one that this process has drawn
-        self._sum: TreeSum | None = None
+        self._sum: TreeSum | None = None  # the last session that this member has prepared for the present state
         self._weighed = (0, 0.0)  # the version of the last result that this member has decoded, and its total weight
         snapshot = Snapshot.of(ByteArrays(), first.held())
         self.state = first.with_digests(snapshot.manifest)
-        self._hash = snapshot.manifest.hash
+        self._hash = snapshot.manifest.hash  # the hash of `state`
         vote = None if journal is None else journal.intact(VOTE)
         self.replica = Replica(journal, ByteArrays(), self, _models_in(run, vote))
         self.consensus = ConsensusDriver(
@@ -149,22 +163,29 @@ class Commits:
     async def catch_up(self, node: Node) -> None:
         """Adopt the last committed round. If its saved state is damaged, any member gives it again."""
         node.members.reserve({seat: holder for holder, seat in self.consensus.seats.items()})
+        # None stands for this node's own replica. That usually has the state, since a round is saved only after it.
         for peer in (None, *self.consensus.members()):
-            if self.is_current or (committed := self.consensus.committed) is None:
+            committed = self.consensus.committed
+            if committed is None or self.is_current:
                 return
-            with suppress(P2pflError):
+            with suppress(P2pflError):  # the next member is asked; if all fail, `is_current` stays false
                 snapshot = await self.replica.obtain(committed.state, peer)
                 with suppress(JournalError):  # the next vote reports the disk
                     await self.replica.save_if_lost(snapshot)
+                # Another task may have adopted a later round during these waits, and the state must not go back.
                 if committed is self.consensus.committed:
-                    self.state = GroupState.of(snapshot.state).with_digests(snapshot.manifest)
-                    self._hash = committed.state
-                    self._sum = None  # it has the result before this one
-                    self.replica.settle(is_anyone_behind=not self._have_all_added)
-                    if snapshot.step is not None and snapshot.step.recipe is not None:
-                        self.slicer.forget(snapshot.step.recipe.slices)
-                    self.on_new_state()
-                    node.notify_change()
+                    self._adopt(node, snapshot, committed.state)
+
+    def _adopt(self, node: Node, snapshot: Snapshot, digest: str) -> None:
+        """Make a committed state the present one, and free what only the way to it has needed."""
+        self.state = GroupState.of(snapshot.state).with_digests(snapshot.manifest)
+        self._hash = digest
+        self._sum = None  # its base would keep the result before this one in memory
+        self.replica.settle(is_anyone_behind=not self._have_all_added)
+        if snapshot.step is not None and snapshot.step.recipe is not None:
+            self.slicer.forget(snapshot.step.recipe.slices)
+        self.on_new_state()
+        node.notify_change()  # `GroupCaller.report` then ends the open call, if this state has its result
 
     @property
     def _have_all_added(self) -> bool:
@@ -174,7 +195,10 @@ class Commits:
 
     def begin_sum(self, nonce: str, call: CallId, layout: TreeLayout) -> TreeSum:
         """Prepare a session for the next step. Its masks depend on the present state, so all must have the same."""
-        latest = self.state.results.get(call.key) if call.is_mean and call.is_step else None
+        # A mean is encoded as the difference from its last result, if there is one.
+        latest = None
+        if call.is_mean and call.is_step:
+            latest = self.state.results.get(call.key)
         loop = None if latest is None else latest.loop
         statistics = named_statistics(layout) if loop is None else loop.terms.statistics
         encoding = TreeEncoding(
@@ -190,7 +214,8 @@ class Commits:
         ).planned()
         terms = SessionTerms(encoding, RESILIENCE, MOST_MEMBERS, most_examples=0, schema=call.key)
         session = AggregationSession(self.run_name, self.state.step, nonce, self._hash, terms)
-        self._sum = TreeSum(call, session, encoding, None if latest is None else latest.content)
+        base = None if latest is None else latest.content
+        self._sum = TreeSum(call, session, encoding, base)
         self.slicer.size = encoding.words
         return self._sum
 
@@ -198,22 +223,27 @@ class Commits:
         """The result of a masked sum, for a recipe that is known to be right. It takes the memory of a large sum."""
         holder = self.holder
         assert holder is not None, "a sum has a member on this node"
-        if (decoding := holder.decoding(recipe.nonce)) is None:
+        # A sum that came in pieces is freed while it is decoded, so that can be done only once. It is done in a task
+        # that the holder keeps. Later callers get its result, and the cancellation of a caller must not stop it.
+        decoding = holder.decoding(recipe.nonce)
+        if decoding is None:
             total = recipe.unmasked(masked, tree_sum.session.terms.schema)
-            vanishing = None if holder.has_handed_over else self.slicer.vanishing(masked, total)
+            vanishing = None
+            if not holder.has_handed_over:  # otherwise a later leader has got these words, and they must stay
+                vanishing = self.slicer.vanishing(masked, total)
             note_weight = partial(self._note_weight, state.version + 1)
             if vanishing is None:
                 return await tree_sum.result(total, recipe.ranges, state, note_weight)
             decoding = self.consensus.node.spawn(tree_sum.result(vanishing, recipe.ranges, state, note_weight))
-            decoding.add_done_callback(lambda task: task.cancelled() or task.exception())
+            decoding.add_done_callback(_retrieve_error)
             holder.replace_sum(recipe.nonce, decoding)
-        return await asyncio.shield(decoding)  # it cannot be begun again
+        return await asyncio.shield(decoding)
 
     def _note_weight(self, version: int, weight: float) -> None:
         self._weighed = version, weight
 
     def total_weight(self, mean: StepResult) -> float:
-        """That of the last masked mean; 0 unless this member has made the result itself."""
+        """The total weight of the last masked mean; 0 unless this member has made the result itself."""
         version, weight = self._weighed
         return weight if version == mean.version else 0.0
 
@@ -229,20 +259,26 @@ class Commits:
         if snapshot.manifest.hash == self._hash:  # only members change; one that is behind still needs the last step
             self.replica.offer(node, self.replica[self._hash])
         elif recipe is None or snapshot.mean is None or state.newest is None:
-            self.replica.offer(node, snapshot)
+            self.replica.offer(node, snapshot)  # there is no masked sum to derive it from, so the members fetch it
         else:
+            # The members derive the state from the recipe. Voters outside of the sum cannot, and rely on the signatures
+            # of witnesses. These are part of the certificate, so they are collected before the vote.
             count = len(state.newest.seats)
             step = RoundStep(self._hash, self.state.step, snapshot.mean, count, 0, count, recipe=recipe)
             snapshot = replace(snapshot, step=step)
             self.replica.offer(node, snapshot)
             witnesses = await self.replica.witnesses(node, snapshot, self._hash, self.ids_in(state.newest))
         manifest = snapshot.manifest
+        # `Consensus._commit` ends this wait, once a quorum has signed or this node no longer leads.
         await self.consensus.propose(node, manifest.tensors["params"].hash, manifest.hash, witnesses=witnesses)
-        await self.catch_up(node)
+        await self.catch_up(node)  # the leader adopts its own state like any member
 
     def _lineage_of(self, version: int, node: Node) -> Lineage:
+        """The lineage for a state that this leader proposes. It gets a new stamp if the last one is another's."""
         lineage = self.state.lineage
-        if version == self.state.version or self._own_stamp in lineage[-1:]:
+        if version == self.state.version:  # only members change, so the state must keep its hash
+            return lineage
+        if self._own_stamp in lineage[-1:]:
             return lineage
         self._own_stamp = Stamp(version, int(random_name(node.transport, STAMP_BYTES), 16))
         return extended(lineage, self._own_stamp)
@@ -275,6 +311,7 @@ class Commits:
         return certificate.state
 
     def check(self, state: HeldState) -> None:
+        """Raise RemoteProtocolError unless this can be decoded as the state of a group."""
         GroupState.of(state)
 
     @property
@@ -289,22 +326,30 @@ class Commits:
             return Replay({})
         if (held := self.holder.held_total(recipe, last.encoding.layout.numel)) is None:
             return Replay({})
-        wrong = held.wrong if step.base == last.session.model else ["the state before it"]
-        if wrong:
-            return Replay({}, derivation=Derivation(wrong=tuple(wrong)))
+        # This member holds the very sum that the leader names. From here on, it refuses the state for any mismatch.
+        if step.base != last.session.model:
+            return Replay({}, derivation=Derivation(wrong=("the state before it",)))
+        if held.wrong:
+            return Replay({}, derivation=Derivation(wrong=tuple(held.wrong)))
         try:
             content, velocity = await self.result(last, held.words, recipe, GroupState.of(base))
         except AggregationAborted:
             return Replay({}, derivation=Derivation(wrong=("the result",)))
-        state = {"params": content} if velocity is None else {"params": content, velocity_name(last.call.key): velocity}
+        state = {"params": content}
+        if velocity is not None:
+            state[velocity_name(last.call.key)] = velocity
         return Replay(state, content, Derivation(is_from_sum=True, members=held.members, purpose=last.call))
 
     async def wrong_in(self, proposed: ProposedState, certificate: Certificate | None) -> list[str]:
+        """Words for the parts of a proposed state that do not follow from the committed one; empty if all do.
+
+        `certificate`: the one that a voter is to sign; None for a witness, which is asked before there is one.
+        """
         if proposed.base is None:  # only the founder votes on round 0
             return []
         manifest = proposed.snapshot.manifest
         base = proposed.base.manifest
-        if manifest == base and certificate is not None:
+        if manifest == base and certificate is not None:  # only the members change
             return []
         if "format" not in base.values and "format" not in manifest.values:  # 0.5.0 has proposed it before an upgrade
             return []
@@ -314,33 +359,53 @@ class Commits:
         before = GroupState.of(proposed.base.state)
         state = GroupState.of(proposed.snapshot.state)
         result = new_result(before, state)
-        wrong = [] if result is None else wrong_in_facts(before, result, self.run_name, manifest.tensors["params"].hash)
-        if wrong:
-            return wrong
-        honest = successor(before, state, () if result is None else self.ids_in(result))
-        is_stamped = bool(state.lineage) and state.lineage[-1].version == honest.version > before.version
-        honest = replace(honest, lineage=extended(before.lineage, state.lineage[-1]) if is_stamped else before.lineage)
-        if (await self.replica.snapshot(honest.held())).manifest != manifest:
+        if result is not None:
+            wrong = wrong_in_facts(before, result, self.run_name, manifest.tensors["params"].hash)
+            if wrong:
+                return wrong
+        # The state is built anew from the one change that it claims. Any further change then shows in the manifest.
+        honest = await self.replica.snapshot(self._honest_state(before, state, result).held())
+        if honest.manifest != manifest:
             return ["the step or the stored results"]
-        if result is None:
-            return [] if certificate is not None else ["the result"]
-        return await self._wrong_in_result(result, proposed, certificate)
+        if result is not None:
+            return await self._wrong_in_result(result, proposed, certificate)
+        if certificate is None:  # a witness vouches for the result of a sum, and this state has none
+            return ["the result"]
+        return []
+
+    def _honest_state(self, before: GroupState, claimed: GroupState, result: StepResult | None) -> GroupState:
+        """The state that an honest leader proposes for the change that another state claims."""
+        members = () if result is None else self.ids_in(result)
+        honest = successor(before, claimed, members)
+        # The name in a stamp is random, and so is taken from the leader. It may add one stamp, for a new version.
+        is_stamped = bool(claimed.lineage) and claimed.lineage[-1].version == honest.version > before.version
+        if is_stamped:
+            return replace(honest, lineage=extended(before.lineage, claimed.lineage[-1]))
+        return replace(honest, lineage=before.lineage)
 
     async def _wrong_in_result(
         self, result: StepResult, proposed: ProposedState, certificate: Certificate | None
     ) -> list[str]:
+        """Words for what is wrong with a new result itself; see "What a voter checks" in docs/reference/protocol.md."""
         members = self.ids_in(result)
+        if len(members) != len(result.seats):  # it names a seat that nobody has
+            return ["the members"]
+        # A derivation has members only if this node has made the result from the masked sum that it holds.
         derivation = proposed.derivation
-        if len(members) != len(result.seats) or (derivation.members and derivation.members != members):
+        if derivation.members and derivation.members != members:
             return ["the members"]
         if derivation.members and derivation.purpose != result.call:
             return ["the call"]
         if result.call.is_start:
+            # A start is taken on trust. So a leader must not pass one off as the result of a sum that it has unmasked.
             awaited = None if self.holder is None else self.holder.revealed_call
-            return ["the call"] if awaited is not None and awaited.key == result.call.key else []
-        if not self.is_masked:
-            return ["the result"] if await offload(len(result.content), has_nan, result) else []
-        if certificate is None:
+            if awaited is not None and awaited.key == result.call.key:
+                return ["the call"]
+            return []
+        if not self.is_masked:  # only the leader has seen the values, so little can be checked
+            is_spoilt = await offload(len(result.content), has_nan, result)
+            return ["the result"] if is_spoilt else []
+        if certificate is None:  # a witness is not shown the signatures of the other witnesses
             return []
         return proposed.wrong_in_masked_sum(certificate, members, self.consensus.seats.__contains__)
 
@@ -353,6 +418,12 @@ async def outer_step(state: GroupState, call: CallId, mean: Vector) -> Vector | 
         return None
     fragment = state.fragment_in(call)
     return await offload(len(mean), momentum.step, mean, before.content, before.velocity, before.version, fragment)
+
+
+def _retrieve_error(task: asyncio.Task[SumResult]) -> None:
+    """Keep asyncio from logging the error of a task whose callers have all been cancelled."""
+    if not task.cancelled():
+        task.exception()
 
 
 def _models_in(run: str, vote: HeldState | None) -> set[str] | None:
@@ -382,6 +453,7 @@ def loss_of_state(journal: Journal) -> str:
 
 
 def _decoded(snapshot: Snapshot, journal: Journal) -> GroupState:
+    """The state in a snapshot from this node's own journal. Raises JournalError."""
     try:
         return GroupState.of(snapshot.state)
     except RemoteProtocolError as error:

@@ -1,4 +1,8 @@
-"""A script's calls of `group.average` and `group.sum` in a course; see adder.py for the other side."""
+"""A script's calls of `group.average` and `group.sum` in a course; see adder.py for the other side.
+
+A call sends no request. It appears in the script's report, and waits. The adder then asks for the value, which the
+`CallMember` gives, and sends the result to `take_answer`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -19,6 +23,7 @@ from p2pfl.app.topologies.messages import (
     KnownOutcome,
     NewsTaken,
     PooledCall,
+    ScriptPlace,
     ScriptStage,
 )
 from p2pfl.app.topologies.own_report import OwnReport
@@ -59,6 +64,14 @@ __all__ = ["CourseProgram"]
 TreeT = TypeVar("TreeT")
 
 
+class _CallResult(NamedTuple):
+    """The outcome that a call gives to the script."""
+
+    outcome: CallOutcome
+    is_counted: bool
+    """Whether the value that the script has just passed is in it."""
+
+
 class CourseProgram:
     """The `MemberProgram` of a site with a seat."""
 
@@ -71,18 +84,18 @@ class CourseProgram:
         self.disclosures = DisclosureWatch()
         self.last: LastResult | None = None
         self.last_outcome: CallOutcome | None = None
-        """That of the last pooled call with a result."""
+        """The outcome of the last pooled call that had a result."""
         self.shortage: Shortage | None = None
         """The reason why the loop is ending before its last round, if too few sites are left in it."""
         self.results = seat.results.history
         self.names = NumberNames(seat.node)
         self._node = seat.node
         self._member = CallMember(seat.meeting, seat.places, seat.floors, lambda held: self.report.tell(held=held))
-        self._answer: CallOutcome | None = None  # for the open call
+        self._answer: CallOutcome | None = None  # This is the adder's answer to the open call.
         self._is_calling = False
-        self._unnamed: Counter[int] = Counter()  # the numbers of such calls, by round
-        self._differences: set[tuple[CallVerdict, str]] = set()  # that the user has been told of
-        self._absent: set[int] = set()  # the seats that the last result lacked
+        self._unnamed: Counter[int] = Counter()  # This counts the calls without a name, by round.
+        self._differences: set[tuple[CallVerdict, str]] = set()  # The user has been told of these.
+        self._absent: set[int] = set()  # The last result lacked these seats.
         self._has_told_of_own_models = False
         self._has_dominated = False
         self._node.add(self, StageRouter(self._member))
@@ -104,6 +117,7 @@ class CourseProgram:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
+        """The block of one call. Calls are matched by their order, so a second one meanwhile raises UserError."""
         if self._is_calling:
             raise UserError(SECOND_CALL)
         self._is_calling = True
@@ -112,6 +126,8 @@ class CourseProgram:
         finally:
             self._is_calling = False
             self.report.timer.begin_work()
+
+    # -- a call of the script ----------------------------------------------------------------------------------------
 
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         operation = asked.operation
@@ -125,23 +141,48 @@ class CourseProgram:
         place = self.report.place
         with self.turn(), self._taking_place():
             if place.is_in_round:
-                self._unnamed[place.round] += not asked.name
+                self._count_call(place.round, asked.name)
                 self._tell_of_own_models()
             form, addend = await copy_tree(read, asked.weight)
-            addend = addend._replace(weight=await self.noise.before_call(operation, asked.tree, asked.weight))
-            identity = CallId(operation, name=asked.name, position=Position(place.stage, place.round))
-            curves = tuple(self.names.names_in(identity, form.layout).items())
-            if self.seat.course.is_masked:
-                self.disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, addend.weight)
-            try:
-                call = PooledCall("sum" if operation == "sum" else "average", asked.name, _text(form), curves)
-            except ImpossibleValue as error:
-                raise InvalidTree(f"in this topology, {error}; train a model with group.rounds") from None
+            weight = await self.noise.before_call(operation, asked.tree, asked.weight)
+            addend = addend._replace(weight=weight)
+            call = self._checked_call(asked, place, form, addend)
             outcome, is_counted = await self._result(call, addend)
+        # The adder may have chosen wider types for single numbers, since the sites' types may differ.
         content, fractions = converted(np.frombuffer(outcome.content, np.uint8), outcome.call.layout, form.layout)
         self.last = LastResult(form.with_fractions(fractions), content, outcome.ids, is_counted, fractions)
         tree: TreeT = self.last.form.rebuilt(content)
         return tree
+
+    @contextmanager
+    def _taking_place(self) -> Iterator[None]:
+        """Move the script to its next place after the block, even if the call fails: the others have made theirs."""
+        following = replace(self.report.place, calls=self.report.place.calls + 1)
+        try:
+            yield
+        finally:
+            self.report.tell(place=max(following, self.report.place), call=None, held=None)
+
+    def _count_call(self, round: int, name: str) -> None:
+        """A named call makes the round's entry too, so that the report says 0 for that round instead of unknown."""
+        self._unnamed.setdefault(round, 0)
+        if not name:
+            self._unnamed[round] += 1
+
+    def _checked_call(
+        self, asked: TreeCall[Any], place: ScriptPlace, form: FlatTree[Any], addend: TreeAddend
+    ) -> PooledCall:
+        """Describe a call for the adder, and warn if its masks would hide too little. Raises InvalidTree."""
+        identity = CallId(asked.operation, name=asked.name, position=Position(place.stage, place.round))
+        curves = tuple(self.names.names_in(identity, form.layout).items())
+        if self.seat.course.is_masked:
+            self.disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, addend.weight)
+        try:
+            return PooledCall("sum" if asked.operation == "sum" else "average", asked.name, _text(form), curves)
+        except ImpossibleValue as error:
+            raise InvalidTree(f"in this topology, {error}; train a model with group.rounds") from None
+
+    # -- the sum of the weights, which `round.average` makes in some courses of gossip -------------------------------
 
     async def pool_weights(self, weight: float) -> tuple[float, set[int]]:
         """The mean of the sites' weights in this round, and the seats that have the weight 0.
@@ -153,17 +194,17 @@ class CourseProgram:
         with self._taking_place():
             outcome = self.seat.results.at(self.report.place, call)
             if outcome is None:
-                outcome, _ = await self._asked(call, TreeAddend(flat.content, float(weight > 0)))
+                # A site with the weight 0 only watches the call, so the outcome lists it as idle.
+                outcome, _ = await self._ask_adder(call, TreeAddend(flat.content, float(weight > 0)))
         if not outcome.seats or outcome.call.name != call.name:
-            if not self.seat.meeting.is_cut(outcome.place.round):
-                cause = plain(outcome.failure) or "the sites make other calls"
-                self.warn(f"round {outcome.place.round + 1} drops this site's update, as {call} has failed: {cause}")
+            self._tell_of_dropped_update(call, outcome)
             return 0.0, set(self.seat.course.sites)
         pooled: float = flat.rebuilt(np.frombuffer(outcome.content, np.uint8))
-        if outcome.call.operation == "average":  # as format 8 has stored it
+        if outcome.call.operation == "average":  # A run in format 8 has stored the mean itself.
             return pooled, set()
         if self.seat.course.is_masked:
             self._check_share(weight, pooled)
+        # Gossip also mixes the unchanged models of these seats, so they count in the mean, with the weight 0.
         idle = {*outcome.idle, *outcome.left}
         return pooled / (len(outcome.seats) + len(idle)), idle
 
@@ -179,79 +220,96 @@ class CourseProgram:
             self._has_dominated = True
             self._node.emit(WeightDominates(share))
 
-    @contextmanager
-    def _taking_place(self) -> Iterator[None]:
-        """A call takes its place even if it fails, since the others have made theirs."""
-        following = replace(self.report.place, calls=self.report.place.calls + 1)
-        try:
-            yield
-        finally:
-            self.report.tell(place=max(following, self.report.place), call=None, held=None)
+    # -- the result of a call ----------------------------------------------------------------------------------------
 
-    async def _result(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
-        """The result of a call, and whether it has this value."""
+    async def _result(self, call: PooledCall, addend: TreeAddend) -> _CallResult:
+        """Get a call's result from the folder or from the adder. Raises the call's failure."""
         place = self.report.place
+        # The folder comes first: a call that a restart repeats must give its old result, whatever has happened since.
         stored = self.seat.results.at(place, call)
         if stored is not None and stored.call.widened == call.widened:
             self._tell_of_stored(stored)
             self.last_outcome = stored
-            return stored, False
+            return _CallResult(stored, is_counted=False)
         if self.shortage is not None and place.stage is ScriptStage.LOOP:
             cause, cure = SHORTAGE_WORDS[self.shortage]
             raise TooFewMembers(f"{call} has no result, since this round has no mean: {cause}; {cure}")
-        outcome, was_given = await self._asked(call, addend)
+        outcome, was_given = await self._ask_adder(call, addend)
+        if outcome.unnamed_before is not None:
+            self._tell_of_difference("others", call)
+        # A call that the others do not make may have no seats either, but within a round that is no failure.
         if self._is_other_call(call, outcome):
-            return self._own_value(call, addend, outcome), False
+            return _CallResult(self._own_value(call, addend, outcome), is_counted=False)
         if not outcome.seats:
-            return self._result_in_cut_round(call, outcome), False
+            return _CallResult(self._result_in_cut_round(call, outcome), is_counted=False)
         self.last_outcome = outcome
         self._tell_of_absent(outcome)
         self._tell_of_leavers(outcome)
         if not was_given and self.seat.meeting.seat not in outcome.idle:
             self._tell_of_stored(outcome)
-        return outcome, was_given and outcome.place == place and self._node.id in outcome.ids
+        # The id alone is no proof: the result may be another call's, or have this site's value from before a restart.
+        is_counted = was_given and outcome.place == place and self._node.id in outcome.ids
+        return _CallResult(outcome, is_counted)
 
-    async def _asked(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
-        """The adder's answer, and whether it has asked this process for the value."""
-        seat = self.seat
-        report = self.report
-        place = report.place
+    async def _ask_adder(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
+        """Return the adder's answer, and whether it has asked this process for the value."""
+        place = self.report.place
         own = GroupCall(call.identity(place), call.layout, addend, is_watching=not addend.weight)
-        self._answer = None
-        self._member.open(place, own)
-        report.end_work(own.id)
-        unnamed_before = self._unnamed.get(place.round - 1)
-        report.tell(call=call, ticket=report.told.ticket + 1, adds=not own.is_watching, unnamed_before=unnamed_before)
-        # After a run that this site has seen to its end, nobody has a reason to come back.
-        seconds = seat.course.shape.settings.rejoin_seconds if seat.home.facts.has_left else None
+        self._announce(call, own)
         try:
-            with self._node.waiting(lambda: f"the result of {call}{seat.advice()}"):
-                while not (self._answer or own.outcome):  # `take_answer` and the CallMember write these
-                    await seat.until(lambda: self._answer or own.outcome, seconds)
-                    if not (self._answer or self._node.peers):
-                        return CallOutcome(place, call, failure="the run has finished, and the others have left"), False
+            has_ended = await self._await_answer(call, own)
         finally:
             self._member.close()
+        if not has_ended:
+            return CallOutcome(place, call, failure="the run has finished, and the others have left"), False
         if isinstance(own.outcome, P2pflError):
             raise own.outcome
         assert self._answer is not None, "the wait has ended"
-        await seat.results.keep(self._answer)
+        await self.seat.results.keep(self._answer)
         return self._answer, own.given_at is not None
 
+    def _announce(self, call: PooledCall, own: GroupCall) -> None:
+        """Make the value ready for the adder's requests, and put the call into the report."""
+        report = self.report
+        self._answer = None
+        self._member.open(report.place, own)
+        report.end_work(own.id)
+        report.tell(
+            call=call,
+            ticket=report.told.ticket + 1,
+            adds=not own.is_watching,
+            unnamed_before=self._unnamed.get(report.place.round - 1),
+        )
+
+    async def _await_answer(self, call: PooledCall, own: GroupCall) -> bool:
+        """Wait until the call has an answer or an error. Returns False if nobody is left to answer."""
+        seat = self.seat
+        seconds = None
+        if seat.home.facts.has_left:  # After a run that this site has seen to its end, nobody has a reason to return.
+            seconds = seat.course.shape.settings.rejoin_seconds
+        with self._node.waiting(lambda: f"the result of {call}{seat.advice()}"):
+            while not (self._answer or own.outcome):
+                # `take_answer` writes the answer, and `CallMember._fail` writes an error into `own.outcome`.
+                await seat.until(lambda: self._answer or own.outcome, seconds)
+                if not (self._answer or self._node.peers):
+                    return False
+        return True
+
     def _is_other_call(self, call: PooledCall, outcome: CallOutcome) -> bool:
-        """Whether too few other scripts make this call at all."""
-        if outcome.unnamed_before is not None:
-            self._tell_of_difference("others", call)
-            if outcome.unnamed_before != self.report.told.unnamed_before:
-                return True
+        """Whether too few other scripts make this call at all; see group/calls/comparison.py."""
+        if outcome.unnamed_before is not None and outcome.unnamed_before != self.report.told.unnamed_before:
+            return True
         return outcome.call.widened != call.widened or outcome.cause == "calls differ"
 
     def _own_value(self, call: PooledCall, addend: TreeAddend, outcome: CallOutcome) -> CallOutcome:
-        """As among peers, a metric that the other scripts lack must not end a training."""
+        """The site's own value as the result. As among peers, a metric that the others lack must not end a training.
+
+        Outside of rounds, this raises InvalidTree instead.
+        """
         if not outcome.place.is_in_round:
-            difference = (
-                call.layout.difference(outcome.call.layout) or "they call another function, or use another name"
-            )
+            difference = call.layout.difference(outcome.call.layout)
+            if not difference:
+                difference = "they call another function, or use another name"
             raise InvalidTree(f"{call} differs from that of the others: {difference}; make the same calls")
         self._tell_of_difference("own", call)
         content = call.layout.joined(addend.content).tobytes()
@@ -273,19 +331,28 @@ class CourseProgram:
 
     # -- warnings ----------------------------------------------------------------------------------------------------
 
+    def _tell_of_dropped_update(self, call: PooledCall, failed: CallOutcome) -> None:
+        if self.seat.meeting.is_cut(failed.place.round):  # The update of such a round is not sent anyway.
+            return
+        cause = plain(failed.failure) or "the sites make other calls"
+        self.warn(f"round {failed.place.round + 1} drops this site's update, as {call} has failed: {cause}")
+
     def _tell_of_difference(self, verdict: CallVerdict, call: PooledCall) -> None:
-        finding = verdict, str(call) if verdict == "own" else ""
+        """Warn once of each call that gives this site's own value, and once in all that the scripts differ."""
+        subject = str(call) if verdict == "own" else ""
+        finding = (verdict, subject)
         if finding not in self._differences:
             self._differences.add(finding)
             self._node.emit(CallsDiffer(verdict, str(call), self.report.place.round + 1))
 
     def _tell_of_stored(self, outcome: CallOutcome) -> None:
-        if outcome.place.stage is not ScriptStage.BEFORE:  # every restart repeats the calls before the loop
+        if outcome.place.stage is not ScriptStage.BEFORE:  # Every restart repeats the calls before the loop.
             self.warn(f"{outcome.call} has been made already, so it returns the stored result, without this value")
 
     def _tell_of_leavers(self, outcome: CallOutcome) -> None:
-        """If most sites have left the loop, they have ended the run, and have its last model."""
+        """Warn of a result with the value of a site that has left the loop, and so has an older model."""
         leavers = set(outcome.left).intersection(outcome.seats)
+        # If most sites have left the loop, they have ended the run, and have its last model.
         if leavers and 2 * len(outcome.left) <= len(outcome.callers):
             self.warn(
                 f"the result of {outcome.call} includes {self.seat.places.names(leavers)}, which has left the loop "
@@ -296,7 +363,8 @@ class CourseProgram:
         """Name each site once for each absence."""
         if self.seat.course.is_masked:
             self.disclosures.note_sites(self._node, digest_of(outcome.call.widened), outcome.ids)
-        if newly_absent := outcome.absent - self._absent:
+        newly_absent = outcome.absent - self._absent
+        if newly_absent:
             names = self.seat.places.names(newly_absent)
             self.warn(f"the result of {outcome.call} lacks {names}; group.contributors has the sites of each result")
         self._absent = outcome.absent
@@ -313,7 +381,8 @@ class CourseProgram:
 
     @AnswerCall.handler
     async def take_answer(self, request: AnswerCall, peer: Peer) -> NewsTaken:
-        await self._member.obey(peer)  # or any linked node could forge a result
+        await self._member.obey(peer)  # Otherwise any linked node could forge a result.
+        # The adder sends an answer again if its receipt was lost, and by then the script may be in its next call.
         if request.place == self.report.place and self._answer is None:
             self._answer = unpacked(request.outcome, request.content)
             self._node.notify_change()
@@ -321,10 +390,14 @@ class CourseProgram:
 
     @AskOutcome.handler
     async def pass_on(self, request: AskOutcome, peer: Peer) -> KnownOutcome:
+        """Give a new adder of gossip a result of the one before; see `ScriptAdder._ask_those_ahead`."""
         await self._member.obey(peer)
         known = self.seat.results.for_straggler(request.place, request.call)
-        return KnownOutcome(None, bulk(b"")) if known is None else KnownOutcome(*packed(known))
+        if known is None:
+            return KnownOutcome(None, bulk(b""))
+        return KnownOutcome(*packed(known))
 
 
 def _text(flat: FlatTree[Any]) -> str:
+    """The layout of a tree, for `PooledCall.leaves`."""
     return flat.layout.encoded.tobytes().decode()

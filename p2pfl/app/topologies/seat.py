@@ -1,4 +1,8 @@
-"""One node in the course of a script, from its seat to its end: a site, a server or an edge server."""
+"""One node in the course of a script, from its seat to its end: a site, a server or an edge server.
+
+Its life has four stages: `running` starts the node, `take_seat` joins the run, `run_course` makes the rounds, and
+`leave` stays for as long as other nodes need this one.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +55,8 @@ __all__ = ["ScriptSeat", "at_home", "make_home"]
 
 
 ResultT = TypeVar("ResultT")
-_ENDING_SECONDS = 5.0  # for a course that has just got the final model to save it
-_SUMS = "courses.sums"  # in the script's folder, so that `sessions_per_hour` counts over all its runs
+_ENDING_SECONDS = 5.0  # A course that has just got the final model has so long to save it.
+_SUMS = "courses.sums"  # It lies in the script's folder, so that `sessions_per_hour` counts over all its runs.
 _MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 
 
@@ -63,9 +67,12 @@ class _EndMissed(CourseError):
 def _own_kinds(course: ScriptCourse) -> frozenset[Reveals]:
     """The kinds of messages that the node of a script sends beside those of its course."""
     kinds = {Reveals.CALL, Reveals.RANGES}
-    if course.shape.noise.plain:  # otherwise pooled calls are refused
+    if course.shape.noise.plain:  # With noise, `CourseProgram.call` refuses pooled calls.
         kinds.add(Reveals.POOLED)
-        kinds.update(_MASKED_KINDS if course.is_masked else [Reveals.PLAIN_SUMS])
+        if course.is_masked:
+            kinds.update(_MASKED_KINDS)
+        else:
+            kinds.add(Reveals.PLAIN_SUMS)
     return frozenset(kinds)
 
 
@@ -85,7 +92,10 @@ def make_home(home: Path) -> None:
 
 
 class ScriptSeat:
-    """Its tasks run in the background. `until` raises the first error of any."""
+    """Owns the roles and the background tasks of one node in one run.
+
+    The script never awaits these tasks. So all of its waits go through `until`, which raises the first error of any.
+    """
 
     def __init__(self, course: ScriptCourse, options: NodeOptions, process: NodeProcess) -> None:
         """`options`: see `at_home`. Raises UserError and JournalError."""
@@ -93,8 +103,10 @@ class ScriptSeat:
         self.process = process
         self.node = process.node
         self.home = RunHome(options.runs)
-        if not self.home.facts.run and (refusal := why_not_script(course.config())):
-            raise ConfigError(refusal)
+        if not self.home.facts.run:  # A run that an earlier release has begun must resume, even if it is refused now.
+            refusal = why_not_script(course.config())
+            if refusal:
+                raise ConfigError(refusal)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
         self.results = ScriptResults(self.home, course.sites)
         self.means = MeanBook(self.meeting, self.results)
@@ -112,13 +124,17 @@ class ScriptSeat:
         self._options = options
         self._own_records = ExitStack()
         self._tasks: list[asyncio.Task[None]] = []
-        self._context = copy_context()  # a simulation switches to a script's globals for the tasks that it starts
+        # A simulation switches to a script's globals for the tasks that the script starts. Ours need this context.
+        self._context = copy_context()
         self._failure: Exception | None = None
 
     @cached_property
     def floors(self) -> SiteMinimums:
+        """The site's rules for the sums that it enters. Read it after `take_seat`, since it needs the run and hub."""
         floors = self.policy.floors(terms_of(self.course.config()), self.home.facts.run, self.home.facts.hub)
         return replace(floors, all_read=not self.course.has_server)
+
+    # -- the node ----------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def running(self, *, trains: bool) -> AsyncIterator[None]:
@@ -126,56 +142,70 @@ class ScriptSeat:
         node = self.node
         async with AsyncExitStack() as held:
             held.callback(self.results.close)
-            self.policy.check(terms_of(self.course.config()), SiteFacts(trains=trains, own_course=True, own_code=True))
-            if unused := self.course.unused():
-                self.policy.warn(
-                    f"{joined(unused)} is not used, because the script has the model, data and training; leave that out"
-                )
-            for note in idle_notes(self.course.config()):
-                self.policy.warn(note)
+            self._check_course(trains=trains)  # A course that the policy forbids is refused before there is any link.
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
             node.add(self.meeting, self.places, self.steering)
-            node.announce_pauses()  # a script may hold the GIL
+            node.announce_pauses()  # A script may hold the GIL, and the peers must not take this node for dead then.
             held.push_async_callback(self._stop)
             is_up = asyncio.Event()
             self.start(lambda: self._keep_up(is_up))
-            await is_up.wait()
-            await self.until(lambda: True)
+            await is_up.wait()  # `_keep_up` sets it, also if the node cannot start.
+            await self._raise_any_failure()
             yield
 
+    def _check_course(self, *, trains: bool) -> None:
+        """Hold the course against this node's policy, and warn of settings that have no effect."""
+        self.policy.check(terms_of(self.course.config()), SiteFacts(trains=trains, own_course=True, own_code=True))
+        unused = self.course.unused()
+        if unused:
+            self.policy.warn(
+                f"{joined(unused)} is not used, because the script has the model, data and training; leave that out"
+            )
+        for note in idle_notes(self.course.config()):
+            self.policy.warn(note)
+
     async def _keep_up(self, is_up: asyncio.Event) -> None:
-        """A host ends the task that runs it if it cannot go on, and that must not be the script's."""
+        """Run the node in a task of its own. A host that cannot go on ends its task, which must not be the script's."""
         try:
             async with self.process.up():
                 await self._listen()
                 is_up.set()
                 try:
-                    await asyncio.Future()
+                    await asyncio.Future()  # Only a cancellation ends this wait, usually that of `_stop`.
                 except asyncio.CancelledError:
+                    # After the course, this is a normal end. `up` would say that the same command resumes the run.
                     if not self.meeting.is_over:
                         raise
         finally:
             is_up.set()
 
     async def _listen(self) -> None:
-        """In gossip, neighbours dial each other."""
-        node, options = self.node, self._options
+        """Open a port for a site of gossip that has none, since neighbours dial each other."""
+        node = self.node
+        options = self._options
         if self.course.has_server or node.addresses or options.dial_only:
             return
-        if len(options.peers) > 1 and (failure := await listen_as_listed(node, options.peers, len(self.course.sites))):
-            raise failure
+        if len(options.peers) > 1:  # A list of hosts may name this one, and the others then dial that port.
+            failure = await listen_as_listed(node, options.peers, len(self.course.sites))
+            if failure:
+                raise failure
         await open_port(node, options, Journal(self.home.disk, ""), self.process.display.line)
         node.dialler.hurry()
 
     async def _stop(self) -> None:
+        """End the tasks one by one, the latest first. The first one runs the node, which all others need."""
         self.is_stopping = True
         for task in reversed(self._tasks):
             task.cancel()
             await asyncio.wait([task])
 
+    # -- tasks, and waits that notice their errors -------------------------------------------------------------------
+
     def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `work` in the background, at most until the end of `running`."""
+
         async def guarded() -> None:
             try:
                 await work()
@@ -185,32 +215,40 @@ class ScriptSeat:
         self._tasks.append(asyncio.create_task(guarded(), context=self._context.copy()))
 
     def _fail(self, error: Exception) -> None:
-        if self._failure is None or isinstance(self._failure, LinkClosed):  # that only follows from a stop
+        # The first error is kept, unless it is LinkClosed. That only follows from a stop, whose cause may come later.
+        if self._failure is None or isinstance(self._failure, LinkClosed):
             self._failure = error
         self.node.notify_change()
 
     async def until(self, condition: Callable[[], object], seconds: float | None = None) -> None:
-        """Wait for a condition whose writers call `notify_change`, but at most so long."""
+        """Wait for a condition whose writers call `notify_change`, but at most so long.
+
+        `_fail` and a stop of the node end every such wait too, and this then raises the cause.
+        """
         with suppress(LinkClosed):
             await wait_while(self.node, lambda: not (self._failure or condition()), seconds)
         if not self.node.is_running:
-            await asyncio.wait(self._tasks[:1])  # it knows the reason
+            await asyncio.wait(self._tasks[:1])  # This is `_keep_up`, which ends with the reason for the stop.
             raise self._failure or LinkClosed("this node has stopped")
         if self._failure is not None:
             raise self._failure
 
+    async def _raise_any_failure(self) -> None:
+        await self.until(lambda: True)
+
     async def result_of(
         self, work: Coroutine[Any, Any, ResultT], unless: Callable[[], object] = bool
     ) -> ResultT | None:
-        """Await a question to another node as `until` would. Gives None once `unless` holds."""
+        """Await a question to another node as `until` would. Gives None once `unless` holds, by default never."""
         task = asyncio.create_task(work, context=self._context.copy())
         task.add_done_callback(lambda _: self.node.notify_change())
         try:
-            await self.until(lambda: task.done() or unless())
+            await self.until(lambda: task.done() or unless())  # The callback above ends this wait.
             return task.result() if task.done() else None
         finally:
-            if not task.cancel() and not task.cancelled():
-                task.exception()  # `until` has raised its cause
+            was_running = task.cancel()
+            if not was_running and not task.cancelled():
+                task.exception()  # `until` may have raised its cause, and asyncio would log an error that nobody read.
 
     def advice(self) -> str:
         """The end of a sentence about a wait, if the run may have ended without this site; otherwise empty."""
@@ -220,12 +258,15 @@ class ScriptSeat:
             return " (if the other sites have finished meanwhile, get the model with `p2pfl export` at one of them)"
         return ""
 
+    # -- the seat ----------------------------------------------------------------------------------------------------
+
     async def take_seat(self, name: str | None) -> None:
-        """See `ScriptMeeting.take_seat`."""
-        with suppress(LinkClosed):
+        """Join the run, and start the tasks that serve it. For `name`, see `ScriptMeeting.take_seat`."""
+        with suppress(LinkClosed):  # It says only that the node has stopped, and the next line raises the reason.
             await self.meeting.take_seat(name)
-        await self.until(lambda: True)
-        self.node.add(self.means, self.desk)  # only now can they tell who is a site
+        await self._raise_any_failure()
+        self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
+        # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
         adder = ScriptAdder(self.meeting, self.places, self.results, self.referee)
         for work in (self.meeting.spread, adder.serve, self._steer):
             self.start(work)
@@ -233,23 +274,29 @@ class ScriptSeat:
             self.start(partial(self.meeting.call_server, name))
 
     async def _steer(self) -> None:
+        """Pass an early end and the scripts' patience on to the course, which knows only its `Steering`."""
         while True:
-            if (end := self.home.facts.end) is not None:
+            end = self.home.facts.end
+            if end is not None:  # A round of the course may have several of the scripts' rounds, and ends as a whole.
                 self.steering.end_after(math.ceil(end / self.course.trainings))
             if self.steering.patience != self.meeting.patience:
                 self.steering.patience = self.meeting.patience
                 self.node.notify_change()
-            await self.node.change()
+            await self.node.change()  # `ScriptMeeting.end_after` and `hear_patience` make the changes that matter here.
 
     async def _before_round(self, round: int) -> None:
-        """At a server, the round before this one is committed now."""
+        """At a server that samples, hand out the mean of the round before this one, which is committed now."""
         if round and self.course.returns_means:
             self.desk.publish(round)
-            if self.course.config().course.hears_all:  # otherwise the user wants no slow site to hold up a round
+            if self.course.config().course.hears_all:  # Otherwise the user wants no slow site to hold up a round.
                 await self.referee.await_cohort(round - 1)
 
+    # -- the course --------------------------------------------------------------------------------------------------
+
     async def planned(self) -> int:
+        """Wait until enough scripts have reached their loops. Returns the number of the course's rounds."""
         with self.node.waiting(self.referee.awaited_for_loop):
+            # `ScriptMeeting.begin` stores it: at the hub for `LoopReferee.decide`, and elsewhere for the hub's news.
             await self.until(lambda: self.home.facts.rounds)
         assert self.home.facts.rounds is not None, "see above"
         return self.home.facts.rounds
@@ -260,54 +307,68 @@ class ScriptSeat:
         `code` and `layout`: the training and the model of this seat's script, if it has one.
         """
         config = self.course.config(await self.planned())
-        seat = self.meeting.seat
-        name = self.course.names.get(seat, self._options.name)
-        peers = (self._options.peers or self._options.relays)[:1] if seat else ()  # a list would vote for a hub
-        options = self.policy.options = replace(self._options, seat=seat, name=name, peers=peers, track=())
+        options = self._course_options()
+        self.policy.options = options
         self.results.history.follow(self._show)
-        self._own_records.close()
-        anywhere = replace(options, peers=())  # the hub may have moved, as it does with each `p2pfl launch`
+        self._own_records.close()  # The course records what is sent in its own folder.
+        # A stored run is looked up without the hub's address, since that may change, as with each `p2pfl launch`.
+        anywhere = replace(options, peers=())
         try:
-            if print_saved_report(anywhere, self.node.id, self.process.display) is None:
+            finished = print_saved_report(anywhere, self.node.id, self.process.display)
+            if finished is None:
                 await self._meet_server()
                 host = TrainerNode(options, config, LocalData(), code, self.policy, self.process)
                 async with interrupted_by(self._missed_end):
                     await host.run(self._whole_run())
         except _EndMissed:
-            if layout is not None:
+            if layout is not None:  # An edge server has no script that needs the model.
                 await self.desk.fetch_final(layout, anywhere, self.process.display)
         finally:
             self._keep_own_records()
         self.meeting.is_over = True
         self.node.notify_change()
 
+    def _course_options(self) -> NodeOptions:
+        """The options with which this seat joins the course. They have no trackers, since the whole run has those."""
+        seat = self.meeting.seat
+        name = self.course.names.get(seat, self._options.name)
+        peers: tuple[str, ...] = ()
+        if seat:  # The hub is known, so one address is enough. With a list, the hosts would vote for a hub.
+            peers = (self._options.peers or self._options.relays)[:1]
+        return replace(self._options, seat=seat, name=name, peers=peers, track=())
+
     async def _meet_server(self) -> None:
         """Wait until the server is in this run. The course would fail if it found the server in another one."""
         meeting = self.meeting
         if self.course.has_server and meeting.seat:
+            # `ScriptMeeting.news` and `_welcome` end this wait, when the server has named this run over its link.
             await wait_while(self.node, lambda: not meeting.is_here(meeting.hub), None)
 
     async def _missed_end(self) -> _EndMissed:
         """Return once the server has finished, if its last message has not reached this node's course."""
+        # `ScriptMeeting._take` sets `is_over_at_hub`. In gossip, only the end of the course ends this wait.
         await wait_while(self.node, lambda: not (self.course.has_server and self.meeting.is_over_at_hub), None)
         await asyncio.sleep(_ENDING_SECONDS)
-        if await asyncio.to_thread(concluded, replace(self._options, peers=()), self.node.id) is not None:
-            await asyncio.Future()  # it ends by itself, perhaps after a personal training
+        stored = await asyncio.to_thread(concluded, replace(self._options, peers=()), self.node.id)
+        if stored is not None:
+            # The course has its last round. It ends by itself, perhaps after a personal training, and cancels this.
+            await asyncio.Future()
         return _EndMissed()
 
     def _keep_own_records(self) -> None:
-        """The files of the course are open only while it runs."""
+        """Record what is sent in the outer folder, since the files of the course are open only while it runs."""
         self._own_records.enter_context(self.process.board.sent.written_to(self.home.path))
         self.process.display.log_to(None)
 
     @asynccontextmanager
     async def _whole_run(self) -> AsyncIterator[None]:
-        """Roles also end when their node stops. Their model must not pass for the final one then."""
+        """Raise LinkClosed if the roles have ended because the node stopped. Their model is not the final one then."""
         yield
         if not self.node.is_running:
             raise LinkClosed("this node has stopped")
 
     def _show(self, result: PooledResult) -> None:
+        """Add the pooled numbers of a round to the curves of the status."""
         if result.round is not None and MEAN not in result.numbers:
             self.process.board.tracker.curve.add_any(result.round, result.numbers)
 
@@ -317,16 +378,21 @@ class ScriptSeat:
         self.start(self.run_course)
         await self.leave()
 
+    # -- the end -----------------------------------------------------------------------------------------------------
+
     async def leave(self) -> None:
         """Wait until the course is over and no other node needs this one, or until all scripts have left it."""
         meeting = self.meeting
+        # `run_course` sets `is_over`, and `ScriptMeeting._take` sets `is_closed` at an edge server. The hub is deserted
+        # once `Whereabouts.note` has stored the last script's goodbye.
         await self.until(lambda: meeting.is_over or meeting.is_closed or self._is_deserted())
         if not meeting.is_over:
             meeting.is_closed = True
-            await self.node.tell_all(self.node.peers, meeting.own_news())  # edge servers would wait for ever
+            # The node stops next, so this news is sent here and awaited. Without it, edge servers would wait for ever.
+            await self.node.tell_all(self.node.peers, meeting.own_news())
         elif self.is_server:
             await self._see_sites_off()
-        elif not self.home.facts.has_left:
+        elif not self.home.facts.has_left:  # In gossip, this node may be the adder of the others' last calls.
             await self.referee.outlast(self.course.sites)
             self.home.update(has_left=True)
 
@@ -338,21 +404,33 @@ class ScriptSeat:
         """Whether all scripts have left, although rounds remain."""
         planned = (self.home.facts.rounds or 0) * self.course.trainings
         is_ending = self.means.rounds >= planned or self.meeting.is_cut(self.means.rounds)
-        if not self.is_server or is_ending or not self.referee.have_all_left:
+        if not self.is_server or is_ending:  # A course that has made its last mean ends by itself.
+            return False
+        if not self.referee.have_all_left:
             return False
         return len(self.referee.unfinished) == len(self.course.sites)
 
     async def _see_sites_off(self) -> None:
         """Serve the sites to the ends of their scripts, and note those that a later start must wait for."""
-        owed = tuple(self.course.sites)
-        if self.home.facts.has_left:
+        if self.home.facts.has_left:  # This server was started again only for the sites that have missed the end.
             owed = self.home.facts.owed
             await self.referee.await_return(owed, at_least=len(owed))
             await self.referee.outlast(owed)
         else:
-            # If all sites vanish at once, the outage is probably here, and they still wait in their last calls.
-            while await self.referee.await_return(owed, at_least=1):
-                await self.referee.outlast(owed)
-                if self.places.present:
-                    break
-        self.home.update(has_left=True, owed=tuple(seat for seat in self.referee.unfinished if seat in owed))
+            owed = tuple(self.course.sites)
+            await self._outlast_outages(owed)
+        still_owed = tuple(seat for seat in self.referee.unfinished if seat in owed)
+        self.home.update(has_left=True, owed=still_owed)
+
+    async def _outlast_outages(self, seats: tuple[int, ...]) -> None:
+        """Serve these sites to the ends of their scripts, and wait for them again whenever all have vanished.
+
+        If all vanish at once, the outage is probably here, and they still wait in their last calls.
+        """
+        while True:
+            has_site = await self.referee.await_return(seats, at_least=1)
+            if not has_site:
+                return
+            await self.referee.outlast(seats)
+            if self.places.present:
+                return

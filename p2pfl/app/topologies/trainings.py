@@ -48,12 +48,12 @@ class AskedTraining:
     momentum: float
     """The one that the algorithm gives to SGD; 0 if it leaves that to the script."""
     is_open: bool = True
-    """Whether the course still waits for an answer."""
+    """Whether the course still waits for an answer. It stops when it has one, and when it gives the round up."""
     update: SiteUpdate | None = None
     """The answer, until the course has taken it."""
 
     def answer(self, update: SiteUpdate) -> None:
-        """The caller then calls `notify_change`."""
+        """Give the course its update. The caller must then call `notify_change`, which wakes `Trainings.fit`."""
         self.update = update
         self.is_open = False
 
@@ -78,45 +78,68 @@ class Trainings:
 
     @property
     def due(self) -> AskedTraining | None:
-        """The next one for the script."""
-        unanswered = (each for each in self._asked if each.is_open)
-        return next((each for each in unanswered if not self._seat.meeting.is_cut(each.start.rounds)), None)
+        """The next training for the script. One in a round that an early end leaves out is never due."""
+        for asked in self._asked:
+            if asked.is_open and not self._seat.meeting.is_cut(asked.start.rounds):
+                return asked
+        return None
 
     async def site_model(self, weights: Mapping[str, Floats], rounds: int) -> SiteModel:
-        return SiteModel(await offload(self._vector.layout.numel, self._vector.content, weights), rounds)
+        """A model of the course in the layout of the script's tree. It shares the memory of `weights`."""
+        content = await offload(self._vector.layout.numel, self._vector.content, weights)
+        return SiteModel(content, rounds)
 
     async def fit(
         self, params: Floats, spec: TrainSpec, round: int, correction: Correction | None = None
     ) -> tuple[Floats, float, dict[str, float], float]:
         """The course's training function. A training that no script makes has the weight 0."""
-        node = self._seat.node
         start = await self.site_model(self._vector.layout.views(params), round)
         asked = AskedTraining(start, params, correction, spec.momentum)
+        await self._await_script(asked)
+        update = asked.update or SiteUpdate(None)
+        # The loop keeps `asked` for the whole round. It must not keep the update, which the course frees once saved.
+        asked.update = None
+        vector = update.vector
+        if vector is None:  # The course owns the result, and the script's model shares the memory of `params`.
+            vector = await offload(len(params), params.copy)
+        return vector, update.weight, {}, update.steps
+
+    async def _await_script(self, asked: AskedTraining) -> None:
+        """Offer a training to the loop, until the script has answered it or is known to skip it."""
+        node = self._seat.node
         self._asked.append(asked)
-        node.notify_change()
+        node.notify_change()  # This wakes `CourseLoop._await_news`.
         try:
-            # `CourseLoop` answers. The news of an end, or the verdict on an exit, lets the training be skipped.
-            await wait_while(node, lambda: asked.is_open and not self._is_skipped(round), None)
-        except LinkClosed:  # after a failed training, gossip would commit its other rounds without any
+            # `UpdateSender.send` ends this wait with the answer. Two other writes let the training be skipped:
+            # `ScriptMeeting.end_after` stores an early end, or `OwnReport.tell` changes the script's exit.
+            await wait_while(node, lambda: asked.is_open and not self._is_skipped(asked.start.rounds), None)
+        except LinkClosed:
+            # The node has stopped, and `ScriptSeat._stop` will cancel this task. The error must not reach the course:
+            # after a failed training, gossip would commit its other rounds without any.
             await asyncio.Future()
         finally:
             asked.is_open = False
             self._asked.remove(asked)
-        update = asked.update or SiteUpdate(None)
-        asked.update = None  # the loop keeps `asked` for the whole round, and the course frees a saved update
-        vector = update.vector
-        if vector is None:
-            vector = await offload(len(params), params.copy)
-        return vector, update.weight, {}, update.steps
 
     def _is_skipped(self, round: int) -> bool:
-        """Whether the script will not make this training, although the course waits for it."""
+        """Whether the script will not make this training, although the course needs an answer to go on."""
         seat = self._seat
-        if seat.is_stopping or seat.meeting.is_over:  # a request may still come, but the course has closed its files
+        # A request may still come at the very end. It must get no answer, since the course has closed its files.
+        if seat.is_stopping or seat.meeting.is_over:
             return False
-        if (end := seat.home.facts.end) is None:
+        end = seat.home.facts.end
+        if end is None:
+            # An exit may yet end the run, so the course goes on only once the adder has said that it does not.
             return self._report.has_left_alone
-        can_stop = seat.course.has_server or seat.steering.is_used
-        if can_stop and round // seat.course.trainings >= math.ceil(end / seat.course.trainings):
-            return False  # the course cancels that round
+        if self._is_cancelled(round, end):  # The cancellation ends the wait then, so no answer is needed.
+            return False
         return round >= end or self._report.told.exit is not None
+
+    def _is_cancelled(self, round: int, end: int) -> bool:
+        """Whether an early end cancels the course's round with this training; see `ScriptSeat._steer`.
+
+        It cancels only whole rounds of the course. In a hierarchy, one of them may have several trainings.
+        """
+        course = self._seat.course
+        can_stop = course.has_server or self._seat.steering.is_used
+        return can_stop and round // course.trainings >= math.ceil(end / course.trainings)

@@ -21,7 +21,7 @@ from p2pfl.app.topologies.messages import PROTOCOL, RunNews, ScriptSeated, SeatS
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
-from p2pfl.errors import ConfigError, LinkError, RemoteError, RemoteProtocolError, RemoteUnready, require
+from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready, require
 from p2pfl.journal.journal import Journal
 from p2pfl.node.connection import Connection
 from p2pfl.node.events import Trouble
@@ -34,8 +34,8 @@ from p2pfl.wire.message import Message, Request
 __all__ = ["ANEW", "ScriptMeeting", "ScriptWarning", "keep_told", "objection_to"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
-_ASK_SECONDS = 1.0  # before the peers are asked again, one of which may have become the hub
-_RUN_BYTES = 12
+_ASK_SECONDS = 1.0  # A peer is asked again after so long, since it may become the hub without any change of links.
+_RUN_BYTES = 12  # The id of a run is so many random bytes, so that no two runs share one.
 _UPGRADE = "has an older release of p2pfl; upgrade it there, and start it again, and the run resumes"
 ANEW = "begin a new run, with another --run at all sites"
 
@@ -51,14 +51,19 @@ class ScriptWarning(Trouble):
 
 
 async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Message]]]) -> None:
-    """Send each peer its message whenever that has changed, and again over a new link. It looks after each change."""
+    """Send each peer its message whenever that has changed, and again over a new link: the old one may have lost it.
+
+    `letters` is called after each change at the node, so whoever changes its result must call `notify_change`.
+    """
     told: dict[Peer, tuple[Connection | None, Message]] = {}
     while True:
         looked = node.changes
-        before, told = told, {peer: (peer.active, message) for peer, message in letters()}
+        before = told
+        told = {peer: (peer.active, message) for peer, message in letters()}
         for peer, (link, message) in told.items():
             if before.get(peer) != (link, message):
                 node.spawn(node.tell_all([peer], message))
+        # The writers are `OwnReport.tell` for a report, and the methods of `ScriptMeeting` under "news" for its news.
         await node.change(looked)
 
 
@@ -66,7 +71,8 @@ def objection_to(request: SeatScript, settings: dict[str, str]) -> str:
     """The reason why a node can have no seat in any run with these settings; empty if it can."""
     if request.protocol < PROTOCOL:
         return f"the host that asks for a seat {_UPGRADE}"
-    if said := disagreement(request.settings, settings):
+    said = disagreement(request.settings, settings)
+    if said:
         return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
     return ""
 
@@ -82,21 +88,23 @@ class ScriptMeeting:
         self.is_over = False
         """Whether the course has ended at this node."""
         self.is_over_at_hub = False
+        """Whether the hub has said that its course has ended."""
         self.is_closed = False
         """Whether the server stops before the end, since all scripts have left."""
         self.patience = 0.0
-        """The largest of any script."""
+        """The largest `patience` of any script in the run."""
         self.ask_for_other_run: Callable[[SeatScript, Peer], ScriptSeated] | None = None
         """Answers a site of another run, at a server that keeps several."""
         self.is_hub_elsewhere = False
         """Whether such a server has last told of another run than this one."""
         self._options = options
-        self._links: dict[Peer, Connection | None] = {}  # over which each peer has last shown that it is in this run
-        self._seats: SeatAllocator | None = None  # at the hub
-        self._heard: dict[Peer, RunNews] = {}  # until `spread` takes it, which needs a seat
+        self._links: dict[Peer, Connection | None] = {}  # Over this link, a peer has last shown that it is in this run.
+        self._seats: SeatAllocator | None = None  # Only the hub has one.
+        self._heard: dict[Peer, RunNews] = {}  # News waits here for `spread`, which begins once this node has a seat.
         facts = home.facts
-        if facts.run and (said := disagreement(course.settings, facts.settings)):
-            raise ConfigError(f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
+        if facts.run:
+            said = disagreement(course.settings, facts.settings)
+            require(not said, f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
         is_same = not facts.run or options.seat in (None, facts.seat)
         require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
 
@@ -105,12 +113,12 @@ class ScriptMeeting:
         return self.home.facts.seat
 
     def seat_of(self, peer: Peer) -> int | None:
-        """Until the course has begun, only the hub knows the seats."""
+        """The seat of a peer, if it is known. Until the course has begun, only the hub knows those of others."""
         if peer.id == self.node.id:
             return self.seat
         if self._seats is not None:
             return self._seats.seat_of(peer.id)
-        if peer.seat is None:  # a node that restarts claims no seat until its script reaches the loop
+        if peer.seat is None:  # A node that restarts claims no seat until its script reaches the loop.
             return self.node.members.former_seat(peer.id)
         return peer.seat
 
@@ -142,12 +150,18 @@ class ScriptMeeting:
         while True:
             looked = self.node.changes
             with suppress(LinkError, RemoteUnready):
-                if self.is_here(self.hub):  # in another run, it would answer with the records and models of that one
+                if self.is_here(self.hub):  # In another run, it would answer with the records and models of that one.
                     return await self.hub.ask(request)
+            # `news` and `_welcome` end this wait when the hub is back. An unready hub is simply asked again.
             await change_by(self.node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
 
+    # -- this node's seat --------------------------------------------------------------------------------------------
+
     async def take_seat(self, name: str | None) -> None:
-        """`name`: that of the run in this node's script; None at a server. Raises ConfigError."""
+        """Found the run or get a seat in it, unless the folder has one. Raises ConfigError.
+
+        `name`: the run's name in this node's script, or None at a server.
+        """
         node = self.node
         if not self.home.facts.run:
             wanted = await self._wanted_seat()
@@ -164,21 +178,29 @@ class ScriptMeeting:
         node.notify_change()
 
     async def _wanted_seat(self) -> int | None:
+        """The seat that this node's options imply, the most explicit one first. None leaves the choice to the hub."""
         options = self._options
-        named = [seat for seat, name in self.course.names.items() if name == options.name]
-        if options.seat is not None or named:
-            return named[0] if options.seat is None else options.seat
-        if not options.peers:
+        if options.seat is not None:
+            return options.seat
+        for seat, name in self.course.names.items():
+            if name == options.name:
+                return seat
+        if not options.peers:  # A node that has nobody to dial must be the hub.
             return None if options.is_invited else 0
+        # Only in gossip are the peers a list of the sites, and only a node that listens can be on that list.
         if self.course.coordinators or not self.node.addresses:
             return None
         hosts = users_host_list(self.node, options)
-        await wait_while(  # it finds itself by dialling
-            self.node, lambda: hosts.position is None and not all(map(hosts.id_at, hosts.addresses)), SETTLE_SECONDS
-        )
+
+        def is_searching() -> bool:
+            return hosts.position is None and not all(map(hosts.id_at, hosts.addresses))
+
+        # The node finds itself by dialling. The dialler ends this wait, when it adds to its `own` or `answered`.
+        await wait_while(self.node, is_searching, SETTLE_SECONDS)
         return hosts.position
 
     def _found(self, name: str | None) -> None:
+        """Begin a new run with this node as its hub. Raises ConfigError if seat 0 is not for such a node."""
         if name is None:
             require(0 not in self.course.sites, "this course has no server; start the script on every host")
         else:
@@ -193,13 +215,14 @@ class ScriptMeeting:
         self.home.update(run=signer.draw(_RUN_BYTES).hex(), hub=self.node.id, settings=self.course.settings)
 
     async def _ask_for_seat(self, request: SeatScript) -> None:
+        """Ask all linked peers until one gives a seat, since only that answer shows which of them is the hub."""
         node = self.node
         hub = 'a server whose course has model.name = "script"' if self.course.coordinators else "the first host"
         with node.waiting(f"a seat from {hub}") as reword:
             while True:
                 looked = node.changes
                 for peer in node.peers:
-                    with suppress(LinkError, RemoteError):
+                    with suppress(LinkError, RemoteError):  # That peer may be leaving, or have no script's course.
                         answer = await peer.ask(request)
                         require(not answer.refusal, plain(answer.refusal))
                         if answer.run and answer.seat in self._seats_for(request):
@@ -208,6 +231,7 @@ class ScriptMeeting:
                             return
                         if answer.busy_with is not None:
                             reword(_busy(answer.busy_with))
+                # `Node.linked_to` ends this wait early with a new peer.
                 await change_by(node, looked, asyncio.get_running_loop().time() + _ASK_SECONDS)
 
     async def call_server(self, name: str | None) -> None:
@@ -219,9 +243,10 @@ class ScriptMeeting:
             return self.hub.connected and not (self.is_here(self.hub) or self.is_over or self.home.facts.has_left)
 
         while True:
-            await wait_while(self.node, lambda: not is_due(), None)  # a new link ends this wait
+            # `Node.linked_to` ends this wait with a new link, over which the server has not named this run yet.
+            await wait_while(self.node, lambda: not is_due(), None)
             with self.node.waiting("the server to come to this run") as reword:
-                await asyncio.sleep(_ASK_SECONDS)  # a server in this run says so by itself
+                await asyncio.sleep(_ASK_SECONDS)  # A server in this run says so by itself, in its news.
                 while is_due():
                     with suppress(LinkError, RemoteError):
                         answer = await self.hub.ask(request)
@@ -233,71 +258,96 @@ class ScriptMeeting:
                     await asyncio.sleep(_ASK_SECONDS)
 
     def _seats_for(self, request: SeatScript) -> list[int]:
+        """The seats that would satisfy a request. The node's former one comes first, so that it keeps its index."""
         seats = self.course.coordinators if request.run is None else self.course.sites
         allowed = (seat for seat in seats if seat and request.seat in (None, seat))
         return sorted(allowed, key=lambda seat: seat != request.former)
 
+    # -- the answer to a request for a seat --------------------------------------------------------------------------
+
     @SeatScript.handler
     async def seat_script(self, request: SeatScript, peer: Peer) -> ScriptSeated:
         answer = await self._seated(request, peer)
-        if answer.refusal and (ending := peer.line_ending()) is not None:
-            self.node.emit(ScriptWarning(plain(f"{peer.label} is told: {answer.refusal:.500}{ending}")))
+        if answer.refusal:
+            self._warn_about(peer, f"is told: {answer.refusal:.500}")
         return answer
 
+    def _warn_about(self, peer: Peer, predicate: str) -> None:
+        """Warn of a peer, unless it has caused too many lines already; see `Peer.line_ending`."""
+        ending = peer.line_ending()
+        if ending is not None:
+            self.node.emit(ScriptWarning(plain(f"{peer.label} {predicate}{ending}")))
+
     async def _seated(self, request: SeatScript, peer: Peer) -> ScriptSeated:
+        """The answer to a request for a seat. An empty one lets the peer ask again, here or elsewhere."""
         facts = self.home.facts
-        is_other_run = None not in (request.run, facts.name) and request.run != facts.name
-        if self._seats is None:
+        if self._seats is None:  # This node is not the hub, or not yet.
             return ScriptSeated()
-        if request.resumes == facts.run:
+        if request.resumes == facts.run:  # The peer has its seat, so it has passed the checks below before.
             self._welcome(peer)
             return ScriptSeated(facts.run, request.seat or 0)
+        # A server that keeps several runs decides about any other one, since it may go there.
+        is_other_run = None not in (request.run, facts.name) and request.run != facts.name
         if self.ask_for_other_run is not None and (is_other_run or request.resumes):
             return self.ask_for_other_run(request, peer)
-        if request.resumes or (is_other_run and self.is_over):  # the hub of the script's next run follows
+        # The hub of the script's next run follows at this address, so the peer must wait instead of being refused.
+        if request.resumes or (is_other_run and self.is_over):
             return ScriptSeated()
-        if objection := objection_to(request, facts.settings):
+        objection = objection_to(request, facts.settings)
+        if objection:
             return ScriptSeated(refusal=objection)
         if is_other_run:
             return ScriptSeated(
                 refusal=f"run is {request.run!r}, but the hub is in {facts.name!r}; use that, or {ANEW}"
             )
+        return await self._give_seat(self._seats, request, peer)
+
+    async def _give_seat(self, seats: SeatAllocator, request: SeatScript, peer: Peer) -> ScriptSeated:
+        """Give a peer of this run the first free seat that would satisfy it, or say why there is none."""
         sites = self.course.sites
         refusal = (
             f"the course has no such seat; sites with a script have {sites[0]} to {sites[-1]}, and servers the rest"
         )
         for seat in self._seats_for(request):
-            answer = await self._seats.join(Join("", request.name, seat), peer)
+            answer = await seats.join(Join("", request.name, seat), peer)
             if answer.seat is not None:
-                self.home.update(name=self.home.facts.name if request.run is None else request.run)
+                if request.run is not None:  # A server has no script, so it learns the run's name from its sites.
+                    self.home.update(name=request.run)
                 self._welcome(peer)
-                return ScriptSeated(facts.run, answer.seat)
-            refusal = self._why_seatless(request, answer.refusal)
+                return ScriptSeated(self.home.facts.run, answer.seat)
+            refusal = self._why_seatless(seats, request, answer.refusal)
         return ScriptSeated(refusal=refusal)
 
-    def _why_seatless(self, request: SeatScript, refusal: str) -> str:
-        """A site that has lost its folder has a new id, and so looks like one site too many."""
-        assert self._seats is not None, "only the hub refuses"
-        if self.ask_for_other_run is None:  # only a server's command takes --gone
-            lost = f"if this site has lost its folder, {ANEW}"
-        elif away := self._seats.away():
-            choices = ", or ".join(f"--gone {holder[:10]} for seat {seat}" for seat, holder in away.items())
-            lost = f"if this site has lost its folder, start the server again with {choices}, and then this site"
-        else:
-            lost = "each has a linked node"
+    def _why_seatless(self, seats: SeatAllocator, request: SeatScript, refusal: str) -> str:
+        """The words for a node whose seat is taken. `refusal`: those of the allocator."""
+        lost = self._advice_for_lost_folder(seats)
         if request.seat is None:
             return f"all seats are taken; {lost}; for a further site, raise topology.n in a run with another --run"
-        return refusal if self.ask_for_other_run is not None else f"seat {request.seat} is taken; {lost}"
+        if self.ask_for_other_run is not None:
+            return refusal
+        return f"seat {request.seat} is taken; {lost}"
+
+    def _advice_for_lost_folder(self, seats: SeatAllocator) -> str:
+        """A site that has lost its folder has a new id, and so looks like one site too many."""
+        if self.ask_for_other_run is None:  # Only a server's command takes --gone.
+            return f"if this site has lost its folder, {ANEW}"
+        away = seats.away()
+        if not away:
+            return "each has a linked node"
+        choices = ", or ".join(f"--gone {holder[:10]} for seat {seat}" for seat, holder in away.items())
+        return f"if this site has lost its folder, start the server again with {choices}, and then this site"
 
     # -- news --------------------------------------------------------------------------------------------------------
 
     def begin(self, rounds: int) -> None:
+        """Store the number of the course's rounds, which ends the wait in `ScriptSeat.planned`. The first one stays."""
         self.home.update(rounds=self.home.facts.rounds or rounds)
         self.node.notify_change()
 
     def end_after(self, rounds: int) -> None:
-        """Let the loop end for all. The earliest end counts."""
-        if (end := self.home.facts.end) is None or rounds < end:
+        """Let the loop end for all. The earliest end counts, so nodes agree in whatever order the news arrives."""
+        end = self.home.facts.end
+        if end is None or rounds < end:
             self.home.update(end=rounds)
             self.node.notify_change()
 
@@ -314,41 +364,47 @@ class ScriptMeeting:
     def own_news(self) -> RunNews:
         facts = self.home.facts
         patience = None if math.isinf(self.patience) else self.patience
-        name = None if self.ask_for_other_run is None or self.seat else facts.name or ""
+        name = None
+        if self.ask_for_other_run is not None and self.seat == 0:  # Any name says that this hub can return to a run.
+            name = facts.name or ""
         return RunNews(facts.run, facts.rounds, facts.end, PROTOCOL, patience, self.is_over, self.is_closed, name)
 
     async def spread(self) -> None:
         """Take news, and keep all peers informed. Raises ConfigError if the hub has left this run."""
 
+        # This runs after each change at the node, so the list is made anew only if the peers or the news differ.
         @lru_cache(maxsize=1)
         def to_all(relations: int, news: RunNews) -> list[tuple[Peer, Message]]:
             return [(peer, news) for peer in self.node.peers]
 
         def letters() -> list[tuple[Peer, Message]]:
             while self._heard:
-                self._take(*self._heard.popitem())
+                peer, news = self._heard.popitem()
+                self._take(peer, news)
             return to_all(self.node.relations, self.own_news())
 
         await keep_told(self.node, letters)
 
     def _take(self, peer: Peer, news: RunNews) -> None:
+        """Adopt what a peer may decide: the hub everything, and any node with a seat the patience and an early end."""
         facts = self.home.facts
-        if peer.id == facts.hub and news.name is not None:  # `call_server` brings it back
+        is_hub = peer.id == facts.hub
+        if is_hub and news.name is not None:
             self.is_hub_elsewhere = news.run != facts.run
             self.node.notify_change()
         if news.run != facts.run:
-            is_needed = peer.id == facts.hub and news.name is None and not (self.is_over or facts.has_left)
+            # `call_server` brings back a hub that keeps several runs. Any other one has left this run for good.
+            is_needed = is_hub and news.name is None and not (self.is_over or facts.has_left)
             require(not is_needed, f"the hub has begun another run than that in {self.home.path}; {ANEW}")
             return
-        if news.protocol < PROTOCOL:
-            if (ending := peer.line_ending()) is not None:
-                self.node.emit(ScriptWarning(plain(f"{peer.label} {_UPGRADE}{ending}")))
+        if news.protocol < PROTOCOL:  # Its news of an end may mean only that one site has left; see `PROTOCOL`.
+            self._warn_about(peer, _UPGRADE)
             return
-        if peer.id == facts.hub:
+        if is_hub:
             self.is_over_at_hub = news.is_over
             self.is_closed = news.is_closed
             if news.rounds is not None:
-                self.begin(news.rounds)
+                self.begin(news.rounds)  # Its `notify_change` also wakes the waits for the two flags above.
         elif self.seat_of(peer) is None:
             return
         self.hear_patience(math.inf if news.patience is None else news.patience)
@@ -357,6 +413,7 @@ class ScriptMeeting:
 
     @RunNews.handler
     def news(self, news: RunNews, peer: Peer) -> None:
+        """Leave the news to `spread`. It replaces the peer's last news, since each message has all facts."""
         self._heard[peer] = news
         if news.run == self.home.facts.run:
             self._links[peer] = peer.active

@@ -17,7 +17,7 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["LoopReferee"]
 
-_INTERRUPT_SECONDS = 5.0  # a script that leaves during its training was probably interrupted, and its user waits
+_INTERRUPT_SECONDS = 5.0  # A script that leaves during its training was probably interrupted, and its user waits.
 _RETURN_SECONDS = 600.0
 """The time for which a finished server waits for sites that it has lost, or that their users start by hand."""
 
@@ -33,7 +33,7 @@ class LoopReferee:
         self._means = means
         self._node = meeting.node
         self._course = meeting.course
-        self._judged: dict[int, HeardPlace] = {}  # by seat: the last report that has got a verdict
+        self._judged: dict[int, HeardPlace] = {}  # This has each seat's last report that has got a verdict.
         self._shortage = Grace()
 
     @property
@@ -48,20 +48,26 @@ class LoopReferee:
 
     def decide(self) -> None:
         """Give the verdicts that are due. Call it after each `Whereabouts.look`."""
-        present = self._places.present
-        counts = Counter(each.told.rounds for each in present.values() if each.told.rounds is not None)
-        if self._meeting.home.facts.rounds is None and counts.total() >= self.founders:
-            self._meeting.begin(counts.most_common(1)[0][0])
-        for seat, heard in present.items():
-            leaving = heard.told.exit
+        self._begin_if_ready()
+        for seat, heard in self._places.present.items():
             if heard.told.joins and self._is_round_over(heard.told.place):
                 self._tell(seat, "go on")
+            # An exit needs no verdict if the run ends there anyway.
+            leaving = heard.told.exit
             if leaving is not None and not leaving.is_settled and not self._meeting.is_cut(leaving.rounds):
                 self._judge_exit(seat, leaving)
+        # This comes last, since an exit may have ended the run just now, and then too few sites are no shortage.
         self._end_hopeless_loops()
 
+    def _begin_if_ready(self) -> None:
+        """Fix the number of rounds once enough scripts have reached their loops. A script with another one fails."""
+        counts = Counter(each.told.rounds for each in self._places.present.values() if each.told.rounds is not None)
+        if self._meeting.home.facts.rounds is None and counts.total() >= self.founders:
+            [(usual, _)] = counts.most_common(1)
+            self._meeting.begin(usual)
+
     def _tell(self, seat: int, verdict: Verdict) -> None:
-        """A site reports again over each new link, and then gets its verdict again."""
+        """Send one verdict for each report. A site reports again over each new link, which makes up for a lost one."""
         heard = self._places.present[seat]
         if self._judged.get(seat) is heard:
             return
@@ -73,6 +79,7 @@ class LoopReferee:
             self._node.spawn(self._node.tell_all([heard.peer], message))
 
     def awaited_for_loop(self) -> str:
+        """The words for the wait in `ScriptSeat.planned`. Only the hub gets the reports, and so can count sites."""
         if self._meeting.seat:
             return "all sites to reach group.rounds"
         present = self._places.present
@@ -91,8 +98,9 @@ class LoopReferee:
 
     def _is_round_over(self, place: ScriptPlace) -> bool:
         """Whether no site will make a further call after the mean of a round."""
-        if self._meeting.home.facts.has_left:
+        if self._meeting.home.facts.has_left:  # The whole run is over.
             return True
+        # One script that has passed all calls shows that each has a result. One that has left may have skipped some.
         if any(each.told.place >= place.beyond and not each.told.exit for each in self._places.present.values()):
             return True
         return not self._places.awaited(place.beyond, self._course.sites, ready=())
@@ -109,40 +117,49 @@ class LoopReferee:
         reports = {each: places.present[each].told for each in company if each in places.present}
         exits = {each: told.exit for each, told in reports.items() if told.exit is not None}
         stayers = {each: told for each, told in reports.items() if each not in exits}
+        # A process that began later has not seen the numbers of that round, so its staying says nothing.
         witnesses = [each for each, told in stayers.items() if _has_run(told.first_round, leaving.place.round)]
+        # A witness that has passed the place of the exit settles it, however many others have left.
         if any(reports[each].place >= leaving.place.half.beyond for each in witnesses):
             self._tell(seat, "alone")
-        elif 2 * len(exits) <= len(company):
-            is_in_training = not (leaving.place.is_after_mean or leaving.place.calls)
-            seconds = _INTERRUPT_SECONDS if is_in_training else GRACE_SECONDS
-            if places.is_over(places.present[seat].time + seconds):  # the last to leave can still end the run
+            return
+        # A minority gets some time for the others to follow. After that, the last to leave can still end the run.
+        if 2 * len(exits) <= len(company):
+            if places.is_over(places.present[seat].time + _seconds_to_follow(leaving)):
                 self._tell(seat, "alone")
-        elif all(each.is_meant for each in exits.values()):
-            undecided = [each for each in company if each in witnesses or each not in reports]
-            if not places.awaited(ScriptPlace(ScriptStage.AFTER), [*exits, *undecided], ready=exits):
-                self._meeting.end_after(max(each.rounds for each in exits.values()))
+            return
+        # Most have left, but perhaps by an error, and errors must not end a run that can be resumed.
+        if not all(each.is_meant for each in exits.values()):
+            return
+        undecided = [each for each in company if each in witnesses or each not in reports]
+        awaited = places.awaited(ScriptPlace(ScriptStage.AFTER), [*exits, *undecided], ready=exits)
+        if not awaited:
+            self._meeting.end_after(max(each.rounds for each in exits.values()))
 
     def _end_hopeless_loops(self) -> None:
-        """As among peers, the loops end if too few sites can give an update for a minute."""
+        """End the scripts' loops if too few sites have been able to give an update for a minute, as among peers."""
         cause = self._cause_of_shortage()
+        # This starts or clears the period. Its end is checked by `places`, which then also wakes the adder for it.
         self._shortage.is_over(cause is not None, self._meeting.patience)
         if cause is not None and self._places.is_over(self._shortage.end):
             for seat, heard in self._places.present.items():
-                if heard.told.awaits_model:
+                if heard.told.awaits_model:  # Only that wait reads the verdict. Any other script gets it there later.
                     self._tell(seat, cause)
 
     def _cause_of_shortage(self) -> Shortage | None:
-        """A dead site is no cause, since it may return. Gossip goes on with any number of sites."""
+        """The reason why the server can make no further mean, or None. A dead site counts as able: it may return."""
+        # Gossip goes on with any number of sites, and a run that has all its means needs no more.
         if not self._course.has_server or self._meeting.is_over or self._meeting.is_cut(self._means.rounds):
             return None
         reports = {seat: each.told for seat, each in self._places.present.items()}
-        if not reports:  # as at each site, where counting all seats after each change would be in vain
+        if not reports:  # Only the adder has any. At each site, counting all seats after each change would be in vain.
             return None
         left = {seat for seat, told in reports.items() if told.exit is not None and told.exit.is_settled}
         idle = {seat for seat, told in reports.items() if told.abstains and told.awaits_model}
         able = Counter(self._servers[seat] for seat in self._servers.keys() - left - idle)
         fewest = FEWEST_MASKED if self._course.is_masked else 1
         demanded = max([self._course.shape.settings.min_clients, *(told.all_sites for told in reports.values())])
+        # Each edge server makes a sum of its own, so one of them must have enough sites for that.
         if max(able.values(), default=0) >= fewest and able.total() >= demanded:
             return None
         return "weights" if idle else "left"
@@ -155,9 +172,12 @@ class LoopReferee:
         def awaited() -> list[int]:
             reports = {seat: each.told for seat, each in self._places.present.items() if seat in cohort}
             leaving = [seat for seat, told in reports.items() if told.exit and not told.exit.is_settled]
+            if leaving:  # `_judge_exit` settles these exits, or ends the run and so cancels this wait.
+                return leaving
+            # A site that has restarted has lost its turn, so it will not come to the end of that round.
             restarted = [seat for seat, told in reports.items() if not _has_run(told.first_round, round)]
             ready = [seat for seat, told in reports.items() if told.place >= place]
-            return leaving or self._places.awaited(place, cohort, [*ready, *restarted])
+            return self._places.awaited(place, cohort, [*ready, *restarted])
 
         await self._wait_for(awaited, f"to end round {round + 1}")
 
@@ -171,7 +191,8 @@ class LoopReferee:
 
     @property
     def have_all_left(self) -> bool:
-        self._places.look()
+        """Whether all scripts have said goodbye."""
+        self._places.look()  # The caller may be woken by a report before the adder's task has looked at it.
         return sum(each.has_left for each in self._places.present.values()) == len(self._course.sites)
 
     async def await_return(self, seats: tuple[int, ...], at_least: int) -> bool:
@@ -182,6 +203,7 @@ class LoopReferee:
             return len(self._places.present.keys() & seats) < at_least
 
         with self._node.waiting(f"{self._places.names(seats)}, which may lack the final model, for ten minutes"):
+            # `Whereabouts.note` ends this wait with the report that a site sends over its new link.
             await wait_while(self._node, is_lacking, _RETURN_SECONDS)
         return not is_lacking()
 
@@ -190,21 +212,31 @@ class LoopReferee:
 
         def awaited() -> list[int]:
             present = self._places.present
+            if not present:  # This node is not the adder, or it has no link to any site.
+                return []
             left = [seat for seat, each in present.items() if each.has_left]
-            return self._places.awaited(ScriptPlace(ScriptStage.LEFT), {*seats, *present}, left) if present else []
+            return self._places.awaited(ScriptPlace(ScriptStage.LEFT), {*seats, *present}, left)
 
         await self._wait_for(awaited, "to reach the end of the script")
 
     async def _wait_for(self, awaited: Callable[[], list[int]], what: str) -> None:
-        """Each report of a script wakes this wait."""
+        """Wait until `awaited` names no seat, and show the user which ones it names meanwhile."""
         with self._node.waiting(what) as reword:
             while True:
                 looked = self._node.changes
                 self._places.look()
-                if not (seats := awaited()):
+                seats = awaited()
+                if not seats:
                     return
                 reword(f"{self._places.names(seats)} {what}")
+                # `Whereabouts.note` ends this wait with each report. A lost link and a site's deadline do too.
                 await change_by(self._node, looked, self._places.next_look)
+
+
+def _seconds_to_follow(leaving: LoopExit) -> float:
+    """The time for which a script that has left its loop waits for most others to do the same."""
+    is_in_training = not (leaving.place.is_after_mean or leaving.place.calls)
+    return _INTERRUPT_SECONDS if is_in_training else GRACE_SECONDS
 
 
 def _has_run(first_round: int | None, round: int) -> bool:

@@ -218,7 +218,7 @@ class CourseLoop:
         return number
 
     def _forget_unended(self) -> None:
-        """`GroupRounds` has just saved the local state, unless the script has left the round before its mean."""
+        """The local state has just been told that the round has ended, unless the script has left before its mean."""
         if self._seats_in_mean is not None:
             self._unended.forget()
 

@@ -38,7 +38,7 @@ class UnendedRound:
         await self._home.disk.write(_FILE, round.to_bytes(_ROUND_BYTES), *pieces)
 
     def forget(self) -> None:
-        """Delete the file. Call it once the local state has been saved."""
+        """Delete the file. Call it once the round has ended for the local state too."""
         (self._home.path / _FILE).unlink(missing_ok=True)
 
     def start_before(self, rounds: int) -> SiteModel | None:

@@ -94,6 +94,7 @@ nav:
       - Benchmarks: explanation/benchmarks.md
       - Design: explanation/design.md
       - Architecture: explanation/architecture.md
+      - One round: explanation/round.md
   - Reference:
       - Commands: reference/commands.md
       - Groups and scripts: reference/groups.md

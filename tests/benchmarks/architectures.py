@@ -1,6 +1,8 @@
 """Compares the algorithms for clients with different models, on digits: `python -m tests.benchmarks.architectures`.
 
 Six clients have MLPs of three kinds. A figure is the accuracy of their final models on the common test part.
+
+The public images come from the same distribution as the clients' data, which favours distillation.
 """
 
 from __future__ import annotations

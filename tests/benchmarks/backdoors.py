@@ -1,6 +1,8 @@
 """How often each trigger of a backdoor succeeds, with and without `norm-bound`: `python -m tests.benchmarks.backdoors`.
 
 Two of ten clients attack on digits. Each cell has the median success of the last round, and the accuracy in brackets.
+
+The attackers plant one of five triggers, and triple their updates. The manual has the medians of three seeds.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ accuracy of each client's own model on its share of the test part, which has its
 baseline. Vertical ones learn the columns of other data, against the same model where all columns are in one place.
 
 What has been played is kept in runs/by_name.jsonl, and is not played again unless the code changes. A run has one core.
+
+Some algorithms are behind because they are made for something else. `entropysgd` and `fedswa` help once training has
+settled, `fednova` if clients take different numbers of steps, and `fedasync` if their data are similar. `qfedavg`
+trades accuracy for fairness. `powergossip` matches `dpsgd` with `course.rank = 4`, and `gossip-learning` does so with
+equal traffic.
 """
 
 from __future__ import annotations

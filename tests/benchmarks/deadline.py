@@ -1,6 +1,9 @@
 """Runs phones.toml with an adaptive deadline that begins far too short and far too long, and with a fixed one.
 
 A good deadline is the shortest fixed one with which every round reaches its quorum. Bisection finds it within 4 %.
+
+The adaptive deadline begins a hundred times too short or too long. It saves the search for a deadline, but may repeat
+the first round.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ stopped or cut off for a while. The result is compared with a simulation of the 
 A round waits for a missing node, because the model would be another one without it. So the table has two times: all
 that a fault has cost, and the part of it after the outage was over. The nodes have --restarts, and a kill hits the
 process that trains. With --cold they have not: the command is run again at once, and loads Python and torch anew.
+That adds several seconds to a kill.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@
 
 The app is a logistic regression on the digits, with Flower's FedAvg: all clients train and evaluate in each round. Each
 engine runs in a process of its own, and the ServerApp measures the rounds. Both must end with the same model.
+
+The gain is in the overhead, so it shrinks with longer training.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ python -m tests.benchmarks.gossip_outage    # needs root, ip and nft; about eigh
 
 It prints the final models of an undisturbed run, and of one for each kind of cut. It exits with 1 unless each run ends
 with one model, at most two points below the undisturbed one.
+
+The processes run `dpsgd` on a ring. The one that is cut off is the only site with nines. If the router silently drops
+packets, all sites wait about 30 s before they notice.
 """
 
 from __future__ import annotations

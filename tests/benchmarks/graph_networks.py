@@ -2,6 +2,12 @@
 
 FOLDER has `cora` and `citeseer` in Planetoid's format or as .npz files, and `kinship` as triples. Figures are
 accuracies in percent after the last round, unless a column says otherwise: mean and deviation over the seeds.
+
+The deviation between seeds is at most one point. `gpr` takes ten steps over the graph, where FederatedScope's model
+takes two. FederatedScope's published values are those after up to 400 rounds.
+
+FedGCN's paper runs 300 rounds instead of 200, and withholds no sums. The measured run of `fedsage` had `hidden = [64]`;
+the paper's larger generator has not been run.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Three members with folders and a torch model run in one process, which has loaded torch. The .pyc files are warm. A
 garbage collection counts for the import that it interrupts; the last row shows that no cost has only moved elsewhere.
+
+Half of the time of p2pfl's own imports goes into making dataclasses that a group needs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The CPU time of an idle virtual hour of four members, beside that of an earlier commit.
 
 python -m tests.benchmarks.idle_group [COMMIT_OR_FOLDER]
+
+A network with `loss`, `delay` or `lines` costs more, because it keeps pinging; see docs/how-to/simulate-a-protocol.md.
 """
 
 from __future__ import annotations

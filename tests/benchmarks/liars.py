@@ -1,6 +1,12 @@
 """Measures gossip in which a fifth of 50 peers lie about rounds, endings and models, and send harmful updates.
 
 python -m tests.benchmarks.liars [--seeds 1 2 3] [--kinds dpsgd streaming]
+
+Each peer has ten neighbours, and `byzantine` is 5. The rule `nearest` itself harms `adpsgd` and `gossip-learning`,
+because their nodes train alone until they have heard twice `byzantine` neighbours.
+
+Liars slow streaming gossip down, because their clipped changes are still added. Among 50 peers, it was not measured for
+more than four rounds.
 """
 
 from __future__ import annotations

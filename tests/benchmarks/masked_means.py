@@ -2,6 +2,16 @@
 
 The parts `adapters`, `number` and `members` are simulated. The others run `group.rounds` or a course in four real
 processes, with masks and folders. The programs take turns, and each figure is the median of the repeats.
+
+The models have the shapes of LoRA adapters, of ResNet-18 with its buffers, and of MiniLM-L6; nothing is downloaded. In
+place of training, every weight takes a random step of about 0.001, and the CPU time of that is left out. Each program's
+result is checked against the mean of these steps.
+
+gloo gets all tensors as one buffer, and has no 8 bits. hivemind's bytes are counted with `ss`, from iproute2, and its 8
+bits need numpy below 2.4. On a busy day, all programs take up to twice as long on a shared host, so compare only the
+times of one run.
+
+No single step takes over a tenth of a large mean. One number pays for the checks of differing calls and of ratios.
 """
 
 from __future__ import annotations

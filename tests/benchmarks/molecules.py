@@ -1,6 +1,12 @@
 """Studies on whole graphs: `python -m tests.benchmarks.molecules proteins FOLDER`, or `tasks FOLDER`.
 
 `proteins` takes the folder of PROTEINS in the TU format. `tasks` takes one with the tables of MoleculeNet.
+
+In `proteins`, five IID clients train `gin`. The results are means of three seeds, each at its best round by validation.
+The test has only 110 graphs. `gcfl` takes twice as long as `fedavg`, and finds clusters in mere noise.
+
+In `tasks`, each of four sites has 200 molecules of one task, and the results are means of three seeds. BBBP's AUC
+changed by less than its deviation.
 """
 
 from __future__ import annotations

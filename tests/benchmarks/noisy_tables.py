@@ -4,6 +4,8 @@ FOLDER has the public tables that TABLES names, as .csv or .csv.gz. A quarter of
 dealt to the sites. The course is the one that `p2pfl init --epsilon` writes from the first site's rows. Each figure is
 the mean of five runs. It exits with 1 if one misses its target by 0.015 AUC or 6 % RMSE, or if intervals cover too
 little.
+
+The noise differs in each run: on stroke, such a mean varies by about 0.01.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 python -m tests.benchmarks.open_course turnover    # 1,000 nodes, beside a fixed regular graph
 python -m tests.benchmarks.open_course growth      # 1,000 and 10,000 nodes
+
+`turnover` runs 50 rounds, and also splits the network for five of them. The open course sends twice as many messages as
+the fixed graph, and mixes more slowly in its first rounds. The nodes have a logistic model.
+
+tests/networks/test_open_course.py has real processes, which join one after the other. It compares their agreed model
+with a simulated closed course that has as much training, on only 359 digits.
 """
 
 from __future__ import annotations

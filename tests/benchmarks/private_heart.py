@@ -2,6 +2,8 @@
 
 `python -m tests.benchmarks.private_heart` prints the accuracy, as the mean over the hospitals. As in FLamby, each
 hospital scales its features by its own training patients, without noise. Epsilon does not cover that scaling.
+
+With `ddp`, the shared noise must suffice without one of the four sites.
 """
 
 from __future__ import annotations

@@ -2,6 +2,12 @@
 
 The network and the settings of `fashion` are those of F. Tramèr, D. Boneh: "Differentially Private Learning Needs
 Better Features (or Much More Data)", ICLR 2021, https://arxiv.org/abs/2011.11660.
+
+One backward pass gives all norms if the trainable weights are in linear layers, convolutions, embeddings, and layer or
+group normalisation, and each is used once. Other models take `torch.func`, or one pass for each example, as do
+`data.augment` and tasks with batches of their own. These ways are slower.
+
+`speed` has batches of 64 and 256. Only p2pfl's noise is cryptographically secure here.
 """
 
 from __future__ import annotations

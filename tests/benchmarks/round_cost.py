@@ -6,6 +6,12 @@ Memory is the peak of the largest peer with its own model, without Python and th
 that an event loop spends between two timers 10 ms apart. The other figures are means over the peers.
 
 TMPDIR must be on a disk, since a folder in memory counts no writes.
+
+With `--mbps`, a round takes longer than its bytes need. The links rest while all four peers compute on two cores, and
+TCP shares them unevenly.
+
+The long hold of `group.average` is Python's garbage collector, which a script avoids by calling `gc.freeze()` after its
+imports. In a course, SQLite syncs five more times than the column `fsyncs` shows.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Runs examples/several_gpus/finetune.py under torchrun, and exits with 1 unless it is as good as FedAvg by hand.
 
 One site has two FSDP2 ranks, one has two DDP ranks, and the others one process. It downloads the model.
+
+A run has 16 steps, with dropout. Matrix products are computed in `float32`, and rounded to `bfloat16`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Both train adapters on the same generated short messages, average them, and test the mean. Times are CPU seconds of one
 thread, medians of runs that alternate. Loading and tokenising are not counted.
+
+The manual's numbers are medians of three runs.
 """
 
 from __future__ import annotations

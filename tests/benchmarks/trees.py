@@ -2,6 +2,10 @@
 
 FOLDER has the UCI tables adult.csv.gz (label `income`, and `test` = 1 for the test rows), credit.csv.gz (label
 `default`) and abalone.csv (label `rings`). The sites are equal parts of the training rows, sorted by the first column.
+
+p2pfl and XGBoost both grow 100 trees of depth 6, or 4 for abalone; the forest has 50 of depth 10. `min_rows` and
+`holdout` are 0, except with the defaults. Traffic counts both directions. Much of the CPU time is a fixed cost, so the
+ratio is worst on small tables.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Measures the methods of tuning: `python -m tests.benchmarks.tuning [branin] [bohb] [fedex] [fts]`."""
+"""Measures the methods of tuning: `python -m tests.benchmarks.tuning [branin] [bohb] [fedex] [fts]`.
+
+In the studies on generated tables, the measured examples also guide the tuning. The methods follow these papers:
+
+- `tpe`: Bergstra and others, 2011, https://papers.nips.cc/paper/4443-algorithms-for-hyper-parameter-optimization.
+- `gp`: Snoek and others, 2012, https://arxiv.org/abs/1206.2944.
+- `hyperband`: Li and others, 2018, https://arxiv.org/abs/1603.06560.
+- `forest`: SMAC (Hutter and others, 2011). But it learns ranks, and takes the best of 1,000 random points instead of a
+  local search.
+- `bohb`: Falkner and others, 2018, https://arxiv.org/abs/1807.01774, with `tpe` instead of the paper's density model.
+"""
 
 from __future__ import annotations
 

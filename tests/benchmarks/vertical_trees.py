@@ -1,6 +1,9 @@
 """Vertical trees with `send = "bins"` on the credit table, with and without noise, beside XGBoost on the joined table.
 
 python -m tests.benchmarks.vertical_trees FOLDER  # which has credit.csv.gz
+
+Three parties hold different columns, and the bins replace Paillier encryption. A `column_epsilon` lowers the AUC
+partly because bins then come from public ranges instead of quantiles.
 """
 
 from __future__ import annotations

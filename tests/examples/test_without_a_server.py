@@ -32,6 +32,6 @@ def test_the_page_shows_the_stored_runs_and_they_have_the_rates_of_the_command()
     page = (FOLDER.parents[2] / "docs/explanation/benchmarks.md").read_text("utf-8")
     assert table(runs) in page
     tried = {name: len(method.rates) for name, method in METHODS.items() if len(method.rates) != 2}
-    assert tried == {"one-node": 4, "gossip-1000": 3, "gossip-10": 1, "gossip-1000-signs": 1}  # as the page says
+    assert tried == {"one-node": 4, "gossip-1000": 3, "gossip-10": 1, "gossip-1000-signs": 1}  # as its docstring says
     planned = {(name, rate) for name, method in METHODS.items() for rate in method.rates}
     assert {(run.method, run.rate) for run in runs if run.seed == 1} == planned

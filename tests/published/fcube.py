@@ -12,6 +12,8 @@ SCAFFOLD changes the control variates of clients with the wrong sign and forgets
 for FedAdagrad and FedAdam are the same but for the last line.
 
 `python -m tests.published.fcube` plays all 50 rounds with three seeds.
+
+The first two rounds depend on the random first model and data.
 """
 
 from __future__ import annotations

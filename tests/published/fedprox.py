@@ -17,6 +17,9 @@ the authors' program on our data, to tell what is due to the data.
 `python -m tests.published.fedprox` plays the first 50 rounds on three draws. `--rounds 200` plays all of them,
 `--stragglers 0.9` only a part of the table, and `--by-hand` the authors' program in place of p2pfl. The first 8 rounds
 are played with the tests.
+
+With 90 % stragglers, FedAvg trains on a single device in each round. So its loss in rounds 41 to 50 ranged from 0.53
+to 5.84 on ten more draws.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ As in the authors' program, each hospital scales its features by its own trainin
 together, they are scaled by all training patients. Both programs begin with the same model, and draw other batches.
 
 `python -m tests.published.flamby` plays all seeds and prints every figure beside ours.
+
+FLamby's Cyclic never hands the model on, so it is compared with one client that trains alone.
 """
 
 from __future__ import annotations

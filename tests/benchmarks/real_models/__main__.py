@@ -2,6 +2,32 @@
 
 It exits with 1 if a bound is missed, or if the seeds do not show that masks cost at most the margin.
 It downloads ResNet-18 and MiniLM, and needs `apt-get install dataset-fashion-mnist wordnet-base`.
+
+The examples are dealt to three sites at random, and each site holds out a fifth of its own. The models are tested on
+further examples.
+
+Each seed gives a masked and an unmasked run, with the same data and initial weights. By default there are 10 seeds, and
+15 for the GPT, whose runs vary much. The command computes how far the masked runs end behind, as a paired 95 %
+confidence interval (Student's t). It compares that with a margin of 0.02 in accuracy, or 5 % of the unmasked loss.
+
+The verdict is `pass` if the whole interval is below the margin, and `fail` if it is above or a score is not finite.
+Otherwise, or with fewer than five seeds, it is `cannot tell`. The command exits with 1 unless the verdict is `pass` and
+both of these hold for every seed:
+
+- In every round, the masked result is within 1e-4 of the float64 weighted mean of the sites' updates, relative to its
+  length. With `--bits`, which sets `course.secagg.bits`, that limit is 1e-2 for 16 bits, 0.15 for 8 and 1.6 for 4.
+- The pooled and the unmasked run each gain 0.3 in accuracy, or halve the loss.
+
+The models, with the data of all sites and the optimizer:
+
+- `resnet`: `microsoft/resnet-18` on 280 images of Fashion-MNIST, with AdamW at 3e-4.
+- `minilm`: all of `all-MiniLM-L6-v2` on 280 short definitions from WordNet, of four topics, with AdamW at 2e-5.
+- `lora`: the same with adapters, and with the optimizer that `init` writes.
+- `gpt`: `transformer` with two layers of width 32, on 70,000 characters of Shakespeare, with AdamW at 0.01 and 40 steps
+  in a round.
+- `lstm`: an LSTM on packed rows of words from 2,100 definitions, with AdamW at 0.01.
+
+On one thread of a 2 GHz Xeon, a seed of `lstm` takes about a CPU minute.
 """
 
 from __future__ import annotations

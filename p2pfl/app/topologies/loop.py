@@ -272,8 +272,9 @@ class CourseLoop:
     def note_training(self, *, is_first: bool) -> None:
         if is_first:  # The wait for the others is no part of this script's pace.
             self._report.timer.begin_work()
-        # Idle buffers would lie beside the gradients and activations. One stays, since the update needs it at once.
-        release_idle(but=1)
+        # Idle buffers would lie beside the gradients and activations. One stays, since the update needs it at once,
+        # and in gossip a second one for the mixture. New memory for these would add to the CPU time of each round.
+        release_idle(but=1 if self._course.has_server else 2)
         self._hooks.remove()
         if self._training is not None:
             self._hooks.begin(self._training, continues=self.common is self._trained)

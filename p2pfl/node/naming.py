@@ -116,7 +116,8 @@ def without_ids(event: Event, members: Membership) -> str:
         if start in sentence and (name := called(member.id, members)):
             name = f"{name} ({start})" if member.id == blamed else name
             label = f"{known_name(member.id, members)} ({start})"
-            pattern = rf"{re.escape(label)}|(?<![\w/]){re.escape(start)}\b"
+            # An id in a path or after --gone is there to be typed, and a name would not work in its place.
+            pattern = rf"{re.escape(label)}|(?<![\w/])(?<!--gone ){re.escape(start)}\b"
             sentence = name.join(re.split(pattern, sentence))
     return sentence
 

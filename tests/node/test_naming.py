@@ -39,6 +39,7 @@ async def test_a_peer_has_its_own_name_or_its_listed_address_also_when_dead(name
         for event in (PeerLost(ID, peer.label), LeaderElected(1, 2), UpdateMissing(1, "seat 2", "late", "late")):
             line = without_ids(event, node.members)
             assert expected in line and "seat" not in line and ID[:10] not in line
+        assert without_ids(PeerLost(ID, f"type --gone {ID[:10]}"), node.members).endswith(f"--gone {ID[:10]}")
 
 
 @pytest.mark.parametrize(

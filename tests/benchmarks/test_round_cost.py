@@ -35,7 +35,7 @@ def test_every_figure_of_a_group_is_measured(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the counters are those of Linux")
-@pytest.mark.full
+@pytest.mark.costly
 @pytest.mark.parametrize("program", ["star", "secagg"])
 def test_every_figure_of_a_star_is_measured(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

@@ -1,12 +1,12 @@
 """A member's side of the steps. It tells the leader of its call, and ends the call with a result.
 
-A call passes through four stages:
+A call passes through four states:
 
 1. Open. The program enters `calling`, and waits in `Program._outcome`.
 2. Reported. The task `report` sends the call's status to the leader, and again whenever that changes.
 3. Added. The leader asks for the value, and the handlers in adder.py give it.
 4. Ended. No message of the leader brings the result. The group commits a new state, and `settle` finds the result in
-   it. Only a call that enters no step is ended by one of the leader's requests at the end of this file.
+   it. Only a call that gets no new result is ended by one of the leader's requests at the end of this file.
 
 The program, `report` and the handlers run in different tasks. They share the open call, and wake each other with
 `Node.notify_change`.

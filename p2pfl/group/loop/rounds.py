@@ -247,7 +247,7 @@ class GroupRounds(Generic[ModelT]):
 
     @property
     def _calls(self) -> LoopCalls:
-        assert isinstance(self._backend, LoopCalls), "only peers overlap their rounds, or lose a mean"
+        assert isinstance(self._backend, LoopCalls), "only peers overlap their rounds, or enter RoundLost"
         return self._backend
 
     async def _repeat(self, lost: RoundLost) -> RoundTraining | None:

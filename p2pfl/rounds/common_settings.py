@@ -92,7 +92,6 @@ class CommonSettings:
     private = Setting[tuple[str, ...]](())
     personal = Setting("none")
     finetune_epochs = Setting(0)
-    stragglers = Setting(0.0)
     sampler = Setting("uniform")
 
     # With a server

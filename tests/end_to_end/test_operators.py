@@ -160,9 +160,10 @@ async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do
         async with node(tmp_path / "a", *joins) as client:
             assert await client.end() == 2
             assert f"--gone {lost} for seat 1" in client.stderr
-    async with node(tmp_path / "hub", *leads, "--gone", lost) as hub, node(tmp_path / "a", *joins):
+    async with node(tmp_path / "hub", *leads, "--gone", lost, "north") as hub, node(tmp_path / "a", *joins):
         await hub.row("resumed")
         await hub.row("round", participants=1)
+    assert "--gone north frees no seat" in hub.stderr and f"--gone {lost} frees" not in hub.stderr
 
 
 @pytest.mark.costly

@@ -255,6 +255,8 @@ class Founder:
             node.add(allocator, SourceServer(sources_of(config)))
             node.members.given_up = allocator.given_up
             self.seat_allocator = allocator
+            if not config.shape.settings.is_elected:  # among peers, --gone also takes the addresses of hosts
+                allocator.warn_of_unknown_gone()
         else:
             self.display.line(f"note: only node {course.hub[:10]}, which began this run, can give seats to new nodes")
         self.display.lines(topology_notes(config), "note: ")

@@ -175,6 +175,7 @@ class ScriptMeeting:
             journal = Journal(self.home.disk, self.home.facts.run)
             self._seats = SeatAllocator("", self.course.shape.seats, 0, {}, node.members, journal, self._options.gone)
             self._seats.linked = lambda peer_id: node.peer(peer_id).connected
+            self._seats.warn_of_unknown_gone()
         node.notify_change()
 
     async def _wanted_seat(self) -> int | None:

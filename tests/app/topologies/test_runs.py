@@ -187,12 +187,13 @@ def test_the_advice_for_a_lost_folder_works(star):
     assert codes(star.site(1, "a")) == [1]
     advice = logs("site-1").partition("start the server again with ")[2].split()[:2]
     kill(server)
-    server = star.server(*advice)
+    server = star.server(*advice, "north")
     sites[1] = star.site(1, "a")
     until(Path("held-1").exists)
     release()
     check(sites, "a")
     assert codes(server) == [0]
+    assert logs("server").count("frees no seat") == logs("server").count("--gone north frees no seat") == 1
 
     rmtree("state-1")
     server = star.server()

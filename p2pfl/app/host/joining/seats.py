@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
@@ -24,6 +25,8 @@ __all__ = [
     "Decline", "Join", "OwnSeat", "SeatAllocator", "SeatAnswer", "SiteDeclined", "claim_seat", "hub_seat",
     "store_holders",
 ]  # fmt: skip
+
+log = logging.getLogger("p2pfl.app")
 
 _MAX_NAMED = 3
 _MAX_SEAT = 2**31 - 1
@@ -148,6 +151,16 @@ class SeatAllocator:
         }
         self._vacated = {int(seat) for seat in kept if seat != _LAST} - self._holders.keys()
         self._holders[self.own_seat] = "this node"
+        self._stored_ids = [str(holder) for seat, holder in kept.items() if seat != _LAST and holder]
+
+    def warn_of_unknown_gone(self) -> None:
+        """Name each word of `--gone` that frees no seat. It is not refused, since a restart repeats its command."""
+        for start in self.gone:
+            if not any(holder.startswith(start) for holder in self._stored_ids):
+                log.warning(
+                    "--gone %s frees no seat, since no holder's id begins so; it takes the start of an id, not a name",
+                    start,
+                )
 
     @Join.handler
     async def join(self, request: Join, peer: Peer) -> SeatAnswer:

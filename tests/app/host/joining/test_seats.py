@@ -57,6 +57,16 @@ async def test_a_seat_that_may_have_voted_is_marked_even_for_the_successor_of_a_
     assert await was_taken("c", 1)
 
 
+async def test_a_word_of_gone_that_frees_no_seat_is_named(tmp_path, caplog):
+    def started(*gone):
+        members = Membership(Member("allocator", "", ()))
+        return SeatAllocator("right", 4, 0, {}, members, Journal(Folder(tmp_path), "run"), gone)
+
+    await seat(started(), "abcdef", name="north")
+    started("abc", "north").warn_of_unknown_gone()
+    assert [each.partition(",")[0] for each in caplog.messages] == ["--gone north frees no seat"]
+
+
 async def test_all_seats_taken() -> None:
     seat_allocator = allocator(2)
     await seat(seat_allocator, "a")

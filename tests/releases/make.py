@@ -651,6 +651,13 @@ def noise(release: Release) -> None:
             raise SystemExit("the run with noise has failed")
 
 
+def script_jobs(release: Release) -> None:
+    """Three standing sites and an analyst, with a finished job of a script and one whose sites were killed."""
+    with release.python(str(HERE.resolve() / "make_script_jobs.py"), f"{ADDRESS}:7711") as process:
+        if process.wait():
+            raise SystemExit("the jobs of the script have failed")
+
+
 def incomes() -> str:
     """A table with German numbers. Its first row alone does not show the decimal mark."""
     draw = random.Random(4)
@@ -701,7 +708,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, results, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, script_jobs, results, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -151,7 +151,7 @@ class Processes(dict[str, SiteClient]):
         self.arguments: dict[str, list[str]] = {}
 
     def __enter__(self) -> Self:
-        founder, address = next(iter(self.frames)), f"127.0.0.1:{free_port()}"
+        founder, address = next(iter(self.frames)), self.founders_address()
         try:
             self.add(founder, self.frames[founder], "--name", founder, "--listen", address)
             self.until(self[founder].sites)
@@ -166,6 +166,9 @@ class Processes(dict[str, SiteClient]):
     def __exit__(self, *_: object) -> None:
         for name in list(self.running):
             self.kill(name)
+
+    def founders_address(self) -> str:
+        return f"127.0.0.1:{free_port()}"
 
     def command(self, name: str, *arguments: str) -> str:
         """The output of `p2pfl` in a member's folder."""

@@ -23,7 +23,6 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.run_opening import load_training
 from p2pfl.app.host.running import print_saved_report
 from p2pfl.app.host.seat_run import SeatRun
-from p2pfl.app.host.server_memory import check_server_memory
 from p2pfl.app.host.service.newcomer_port import join_lines
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import terms_of
@@ -137,9 +136,10 @@ class TrainerNode:
         probed.model_bytes = 4 * setup.model.layout.numel if setup.kind.trains else 0  # float32
         if not setup.kind.trains:
             return SeatRun(*parts)
-        check_server_memory(setup, enrolled.kept.mark.seat, self._vetting.warn)
         from p2pfl.app.host.model_run import ModelRun  # noqa: PLC0415 - loads torch
+        from p2pfl.app.host.server_memory import check_server_memory  # noqa: PLC0415 - loads torch
 
+        check_server_memory(setup, enrolled.kept.mark.seat, self._vetting.warn)
         seat_run = ModelRun(*parts, self._code, self._config, self._started_ns)
         self._compute = seat_run.compute
         return seat_run

@@ -87,11 +87,11 @@ def test_a_course_outlives_the_nodes_that_began_it(tmp_path: Path) -> None:
         (sites[0].home / "course.json").symlink_to(tmp_path / "course.json")
         sites[0].start("--course", "course.json")
         sites[1].join(sites[0])
-        sites[1].wait_for("round 5 ended")
+        sites[1].wait_for("round 5 has ended")
         for seat in range(2, 8):
             sites[seat].join(sites[seat - 1])
         for site in sites[:8]:
-            site.wait_for(r"round (\d\d\d|[6-9]\d) ended")
+            site.wait_for(r"round (\d\d\d|[6-9]\d) has ended")
         for site in sites[:4]:
             site.process.kill()
         sites[8].join(sites[5])

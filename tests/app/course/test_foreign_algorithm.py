@@ -142,6 +142,7 @@ TRUSTED = {  # by module, the origin of the tables that it reads
     "app.host.joining_sites": "the name of an algorithm that has been read before",
     "app.host.own_files": "a course that has been read before",
     "app.simulation.arguments": "a user's program",
+    "app.simulation.scripts.settings": "a user's program, options or course file",
     "app.topologies.course": "a course that has been read before",
     "app.topologies.options": "the name of an algorithm that has been read before",
     "studies.consent.review": "peers, checked there",

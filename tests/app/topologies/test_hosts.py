@@ -102,7 +102,7 @@ async def test_a_training_node_logs_and_leaves_the_generators_alone(hosts, capsy
     before = states()
     async with one, other:
         await all_of(one.finished(), other.finished())
-    assert states() == before and not capsys.readouterr().out and "round 2 ended" in caplog.text
+    assert states() == before and not capsys.readouterr().out and "round 2 has ended" in caplog.text
 
 
 def test_join_follows_the_variables_of_its_host_or_refuses_them(monkeypatch):

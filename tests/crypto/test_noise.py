@@ -215,7 +215,7 @@ def test_a_failed_handshake_is_dead() -> None:
     responder.read_message(initiator.write_message())
     message = responder.write_message()
     with pytest.raises(HandshakeFailed, match="cannot be decrypted"):
-        initiator.read_message(message[:-1] + b"?")
+        initiator.read_message(message[:-1] + bytes([message[-1] ^ 1]))
     with pytest.raises(HandshakeFailed, match="follows an error"):
         initiator.read_message(message)
     with pytest.raises(HandshakeFailed, match="follows an error"):

@@ -41,6 +41,7 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import is_import_path, is_named
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.first_model import FirstModel
+from p2pfl.rounds.steering import steering_of
 from p2pfl.topology.file import Member, loads
 
 __all__ = ["Founder"]
@@ -255,7 +256,9 @@ class Founder:
             node.add(allocator, SourceServer(sources_of(config)))
             node.members.given_up = allocator.given_up
             self.seat_allocator = allocator
-            if not config.shape.settings.is_elected:  # among peers, --gone also takes the addresses of hosts
+            has_warned = steering_of(node) is not None  # a script's server gives its seats before the course begins
+            takes_addresses = config.shape.settings.is_elected  # among peers, --gone may also name hosts
+            if not has_warned and not takes_addresses:
                 allocator.warn_of_unknown_gone()
         else:
             self.display.line(f"note: only node {course.hub[:10]}, which began this run, can give seats to new nodes")

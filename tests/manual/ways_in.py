@@ -152,13 +152,14 @@ def four_sites(home: Path, site: str, *servers: str) -> None:
     if servers:
         exchange_ids(terminals[:4], terminals[4])
     ends = set()
-    for _ in range(2):
+    for is_finished in (False, True):
         with ExitStack() as started:
             processes = [started.enter_context(each.start(line)) for each, line in zip(terminals, lines, strict=True)]
-            for server in terminals[4:]:
-                server.see("round|finished run")  # or the sites would wait for one that has failed
+            for server in terminals[4:]:  # or the sites would wait for one that has failed
+                server.see("a site to name its run" if is_finished else "round")
             ends |= {terminal.see(r"model \w{16}  test accuracy \S+\n") for terminal in terminals[:4]}
-            assert all(process.wait(SECONDS) == 0 for process in processes)
+            ending = processes[:4] if is_finished else processes  # the server then waits for the next run
+            assert all(process.wait(SECONDS) == 0 for process in ending)
     assert len(ends) == 1, ends
     print(end := ends.pop())
     assert float(end.split()[-1]) > 0.7

@@ -104,6 +104,14 @@ def comparable(settings):
     return {"course.weights": "equal", **settings} if course_of(settings).scales_changes else settings
 
 
+def damped(settings):
+    """With the usual tau, an adaptive server turns the last bit of a float into a difference of 1e-5."""
+    is_adaptive = getattr(course_of(settings).config().course, "server_optimizer", "") in ("adagrad", "adam", "yogi")
+    if is_adaptive and "course.tau" not in settings:
+        return {"course.server_tau": 0.02, **settings}
+    return settings
+
+
 def is_paced(settings):
     """Whether the order of events decides the model. A script's trainings take other times than p2pfl's own."""
     by_time = ("pace", "fragments", "quorum", "over_selection", "deadline_seconds", "enough", "success_fraction")
@@ -115,7 +123,7 @@ def is_paced(settings):
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_an_algorithm_trains_a_script_as_it_trains_a_course_or_is_refused(name):
     try:
-        settings = comparable({"course.name": name})
+        settings = damped(comparable({"course.name": name}))
         models, _ = by_script(settings)
     except ConfigError as error:
         assert "course.name" in str(error)
@@ -144,6 +152,8 @@ VALUES = {
     "secagg.clip": [0.01],
     "server_schedule": ["cosine"],
     "server_schedule_rounds": [2],
+    "server_tau": [0.05],
+    "tau": [0.05],
     "most_examples": [20],
     "goal": [2],
     "staleness_tolerance": [0],
@@ -240,7 +250,8 @@ def base_for(algorithm, name):
 def test_a_setting_takes_effect_for_a_script_or_is_refused_or_noted(algorithm, name, value, caplog):
     try:
         base = base_for(algorithm, name)
-        settings = comparable({**base, f"course.{name}": value})
+        settings = damped(comparable({**base, f"course.{name}": value}))
+        base = damped(base)
         models, seconds = by_script(settings)
     except ConfigError as error:
         assert "course." in str(error)

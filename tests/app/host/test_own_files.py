@@ -123,7 +123,8 @@ async def test_each_course_of_the_manual_uses_all_rows_of_each_host(tmp_path, ca
     tables = dict(MANUAL[name])
     data = {"cox": trial, "vertical-boost": party}.get(tables["course"]["name"], table)
     topology = {"family": "ring"} if "file" in tables.get("topology", {}) else tables.get("topology", {})
-    tables["topology"] = topology if topology.get("open") else topology | {"n": min(4, topology.get("n", 4))}
+    most = 5 if topology.get("family") == "regular" else 4  # there, each node has four neighbours
+    tables["topology"] = topology if topology.get("open") else topology | {"n": min(most, topology.get("n", most))}
     tables["course"] = {
         key: value for key, value in tables["course"].items() if key not in ("endless", "round_seconds")
     }

@@ -11,7 +11,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import fetched_script
 from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions, without_seed
@@ -275,7 +274,8 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
 
 def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
     """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
-    return with_settings(config, {"topology.parameters": without_seed(CourseShape(config).topology_parameters)})
+    parameters = without_seed(CourseShape(config).topology_parameters)
+    return {**config, "topology": {**config.get("topology", {}), "parameters": parameters}}
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

@@ -53,8 +53,8 @@ class Terminal:
         path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
         self._environment = {**os.environ, "PATH": path, "PYTHONPATH": "", "XDG_DATA_HOME": str(folder / "share")}
 
-    def type(self, line: str, *, by_name: bool = False) -> str:
-        """The output of a command that has ended well, without a warning.
+    def type(self, line: str, *, by_name: bool = False, warns: tuple[str, ...] = ()) -> str:
+        """The output of a command that has ended well, with no warnings but those that begin as in `warns`.
 
         `by_name`: the system finds and starts it, so it is no fork.
         """
@@ -63,7 +63,11 @@ class Terminal:
             words, cwd=self.folder, env=self._environment, capture_output=True, text=True, timeout=SECONDS, check=False
         )
         assert done.returncode == 0, done.stdout + done.stderr
-        assert_no_warning(done.stdout + done.stderr)
+        printed = done.stdout + done.stderr
+        for start in warns:
+            assert f"WARNING: {start}" in printed, printed
+            printed = printed.replace(f"WARNING: {start}", "", 1)
+        assert_no_warning(printed)
         return done.stdout
 
     def _with_python(self, line: str) -> list[str]:
@@ -126,7 +130,8 @@ def on_this_host(text: str, addresses: list[str]) -> str:
 
 
 def demo(home: Path) -> None:
-    print(Terminal(home).type("python -m p2pfl.examples.demo").splitlines()[-2])
+    of_the_kill = ("a site is in one masked sum and not in another", "not every member was counted")
+    print(Terminal(home).type("python -m p2pfl.examples.demo", warns=of_the_kill).splitlines()[-2])
 
 
 def comparison(home: Path) -> None:

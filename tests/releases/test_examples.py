@@ -82,7 +82,7 @@ def test_a_program_runs_unchanged(
         subprocess.run([sys.executable, f"examples/{name}"], check=True)
     elif name == "demo.py":  # it starts five hosts
         with forking_group_leaders(*NODE), pytest.raises(SystemExit) as end:
-            runpy.run_path(f"examples/{name}", run_name="__main__")
+            runpy.run_path(str(tmp_path / "examples" / name), run_name="__main__")  # Python's __file__ is absolute too
         assert end.value.code == 0
     else:
         monkeypatch.setattr("logging.config.dictConfig", lambda config: None)  # uvicorn's would close pytest's streams

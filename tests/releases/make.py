@@ -23,6 +23,7 @@ import time
 import tomllib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from copy import copy
 from io import BytesIO
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -361,15 +362,40 @@ def address(process: Popen[str]) -> str:
     return str(row(process, kind="node")["addresses"][0])  # type: ignore[index]
 
 
-def killed(release: Release, course: str, *clients: str, trust: tuple[str, ...] = (), listen: bool = False) -> None:
-    """Play a course, and kill all nodes in the middle of it."""
+@contextmanager
+def nodes_of(
+    release: Release, course: str, *clients: str, trust: tuple[str, ...] = (), listen: bool = False
+) -> Iterator[list[Popen[str]]]:
+    """The nodes of a course, which all have the same table. They are killed at the end of the block."""
     (release.home / PEOPLE).write_text(people())
     (release.home / "course.toml").write_text(course)
     with ExitStack() as running:
         first = running.enter_context(release.node("first", "--course", "course.toml", *LISTENING, *trust))
         options = ("--peers", address(first), "--data.source", PEOPLE, *trust, *(LISTENING if listen else ()))
-        stop_midway(release.home, [first, *(running.enter_context(release.node(name, *options)) for name in clients)])
-    release.play(UNINTERRUPTED)
+        yield [first, *(running.enter_context(release.node(name, *options)) for name in clients)]
+
+
+def killed(release: Release, course: str, *clients: str, trust: tuple[str, ...] = (), listen: bool = False) -> None:
+    """Play a course, and kill all nodes in the middle of it."""
+    with nodes_of(release, course, *clients, trust=trust, listen=listen) as nodes:
+        stop_midway(release.home, nodes)
+    uninterrupted(release, course, *clients, listen=listen)
+
+
+def uninterrupted(release: Release, course: str, *clients: str, listen: bool = False) -> None:
+    """Keep the model with which other hosts end the course.
+
+    A simulation would not do: it divides the table, while since 0.8.0 each host trains on all of its rows.
+    """
+    kept = release.home / "runs/uninterrupted"
+    kept.mkdir(parents=True)
+    elsewhere = copy(release)
+    with tempfile.TemporaryDirectory() as home:
+        elsewhere.home = Path(home)
+        with nodes_of(elsewhere, course, *clients, listen=listen) as nodes:
+            for process in nodes:
+                process.communicate()
+        shutil.copy(elsewhere.home / "first/runs/run/model.safetensors", kept)
 
 
 def stop_midway(home: Path, nodes: list[Popen[str]]) -> None:
@@ -519,7 +545,7 @@ def invitations(release: Release) -> None:
         (release.home / "invitation.txt").write_bytes(invitation)
         with release.python("-m", "p2pfl", "join", invitation.decode(), "--data", PEOPLE, *common, folder="ann") as ann:
             stop_midway(release.home, [first, ann])
-    release.play(("simulate", "first/course.toml", "--run", "uninterrupted"))
+    uninterrupted(release, INVITED, "ann")
 
 
 def predictions(release: Release) -> None:

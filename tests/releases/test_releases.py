@@ -32,6 +32,7 @@ from tests.releases.kit import (
     FIFTH,
     FIRST,
     FOURTH,
+    NINTH,
     RELEASES,
     SECOND,
     SEVENTH,
@@ -123,11 +124,11 @@ class TestARunOfHostsThatWereKilled:
         ("release", "sample"),
         [
             *product([FIRST, SECOND], ["elected"]),
-            *product([FOURTH, SEVENTH, EIGHTH], ["masked_peers"]),
+            *product([FOURTH, SEVENTH, EIGHTH, NINTH], ["masked_peers"]),
             (FIFTH, "open_peers"),
             *(full(each, "elected") for each in RELEASES[2:]),
             *(full(each, "masked_peers") for each in (FIFTH, SIXTH)),
-            *(full(each, "open_peers") for each in (FOURTH, SEVENTH, EIGHTH)),
+            *(full(each, "open_peers") for each in (FOURTH, SEVENTH, EIGHTH, NINTH)),
         ],
         ids=lambda value: Path(value).name,
     )
@@ -308,7 +309,7 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
     assert not equal(model(Path("runs/new/model.safetensors")), then)
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH], ids=["6", "7", "8"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH], ids=["6", "7", "8", "9"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
     """Format 6 knows things by their places. Format 7 ignores the order of triples and of a party's rows."""
@@ -337,7 +338,9 @@ def assert_evaluates_as_before(capsys: pytest.CaptureFixture[str], *options: str
 class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
-    @pytest.fixture(autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH, EIGHTH], ids=lambda each: each.name)
+    @pytest.fixture(
+        autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH, EIGHTH, NINTH], ids=lambda each: each.name
+    )
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
 
@@ -361,7 +364,7 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH), full(EIGHTH)])
+    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH), full(EIGHTH), full(NINTH)])
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -377,7 +380,7 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH], ids=lambda release: release.name)
+@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH], ids=lambda each: each.name)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "6aaa190f"
+RELEASE = "0c5b4165"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -168,6 +168,20 @@ async def test_a_client_with_a_lost_key_or_an_outdated_course_is_told_what_to_do
 
 @pytest.mark.costly
 @pytest.mark.sockets
+async def test_among_peers_an_address_in_gone_is_not_taken_for_a_wrong_id(tmp_path: Path) -> None:
+    leads, joins = hosting(tmp_path)
+    among_peers = ("--course.coordinator", "elect", "--topology.n", "3", "--gone", "127.0.0.1:1")
+    async with (
+        node(tmp_path / "hub", *leads, *among_peers) as first,
+        node(tmp_path / "a", *joins, "--listen", "127.0.0.1:0"),
+        node(tmp_path / "b", *joins, "--listen", "127.0.0.1:0"),
+    ):
+        await first.row("round")
+    assert "frees no seat" not in first.stderr
+
+
+@pytest.mark.costly
+@pytest.mark.sockets
 async def test_min_clients_does_not_wait_for_a_client_that_is_declared_gone(tmp_path: Path) -> None:
     leads, joins = hosting(tmp_path, 3, "--course.min-clients", "2", "--course.rejoin-seconds", "0")
     async with node(tmp_path / "a", *joins):

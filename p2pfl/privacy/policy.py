@@ -122,6 +122,11 @@ class Policy:
         return self.require in ("secure-sum", "all-sites")
 
     @property
+    def requires_noise(self) -> bool:
+        """Whether `require` demands differential privacy."""
+        return self.require == "noise"
+
+    @property
     def row_rule(self) -> str:
         """The rule that forbids totals of single rows; empty if there is none, or if `single_rows` allows them."""
         given = "min_rows" if self.min_rows is not None and self.min_rows > 1 else ""
@@ -146,7 +151,7 @@ class Policy:
     @property
     def noise_rule(self) -> str:
         """A rule that demands noise; empty if there is none."""
-        return 'require = "noise"' if self.require == "noise" else next(reversed(self.epsilon_rules), "")
+        return 'require = "noise"' if self.requires_noise else next(reversed(self.epsilon_rules), "")
 
     @property
     def takes_record_noise(self) -> bool:
@@ -156,7 +161,7 @@ class Policy:
     @property
     def hiding_rules(self) -> list[str]:
         """The rules that a site breaks if its values leave without masks or noise."""
-        noise = ['require = "noise"'] if self.require == "noise" else []
+        noise = ['require = "noise"'] if self.requires_noise else []
         return [*self.sum_rules, *noise, *self.epsilon_rules]
 
     def allows_column(self, name: str) -> bool:

@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.text import decode_text, toml_value
 
-__all__ = ["POLICY", "example_rule", "policy_of", "read_policy"]
+__all__ = ["POLICY", "example_rule", "policy_of", "read_policy", "rule_name"]
 
 log = logging.getLogger("p2pfl.privacy")
 POLICY = Path("policy.toml")
@@ -51,7 +51,7 @@ def policy_of(given: dict[str, Any]) -> Policy:
     """The policy in a table. A key may be spelt like its option, and a list may be a single text."""
     kinds, rules = get_type_hints(Policy), {}
     for key, value in given.items():
-        name = key.lower().replace("-", "_")
+        name = rule_name(key)
         require(not isinstance(value, dict), f"[{key}] is a table, but a policy has none; remove that line")
         if name not in kinds:
             raise unknown("the rule", key, kinds)
@@ -66,6 +66,11 @@ def policy_of(given: dict[str, Any]) -> Policy:
             example = f"{name} = {' or '.join(map(toml_value, choices))}" if choices else example_rule(name)
             raise ConfigError(f"{key} is {value!r}; write it as in {example}") from error
     return Policy(**{"min_rows": MIN_ROWS, **rules})
+
+
+def rule_name(key: str) -> str:
+    """The field of Policy for a key of a file."""
+    return key.lower().replace("-", "_")
 
 
 def example_rule(name: str) -> str:

@@ -70,6 +70,10 @@ class Steering:
         self.why_no_hooks = ""
         """Continues a sentence about the optimizer's steps. Empty if p2pfl can hook into them."""
         self.watched = WatchedSteps()
+        self.claims: Callable[[], bytes] = bytes
+        """Gives the site's claims for the masked sum of its update; see sums/claims.py."""
+        self.given_model = ""
+        """At a masked client: the hash of the last model as the server has sent it, and so without personal layers."""
         self.scales_changes = False
         """Whether the sites of gossip scale their changes by their weights; see `ScriptCourse.scales_changes`."""
         self.patience = 0.0

@@ -7,7 +7,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pfl.app.course.run_files import SITE_STATE
-from p2pfl.app.host.service.network_access import accepted_last, hub_key, hub_options, invited, leading_words
+from p2pfl.app.host.service.network_access import (
+    SITE_IDENTITY,
+    accepted_last,
+    hub_key,
+    hub_options,
+    invited,
+    leading_words,
+)
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Hidden, Repeated
@@ -42,7 +49,7 @@ def serve_command(arguments: list[str]) -> int:
     words, rest = leading_words(arguments)
     values = {**hub_options(), "name": "founder"}
     if not wants_help(rest) and (words or accepted_last()):
-        values = {**invited(" ".join(words)), "identity": Path(".p2pfl/site.key")}
+        values = {**invited(" ".join(words)), "identity": SITE_IDENTITY}
     elif "--dial-only" in rest:
         del values["listen"]
     options = parse(ServeOptions, rest, "p2pfl serve", ServeOptions(**values), _HELP)

@@ -63,6 +63,8 @@ class SiteMinimums:
     terms: str = ""
     """What decides the site's answers besides the question, such as the hash of its course. The masks of an exact sum
     cancel out only among sites with the same terms."""
+    claims: bytes = b""
+    """What the server has told this site. No other member of the sum may have been told otherwise; see claims.py."""
 
     def __post_init__(self) -> None:
         require(

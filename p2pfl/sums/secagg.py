@@ -39,6 +39,7 @@ import msgspec
 from p2pfl.crypto.aead import TAG_BYTES
 from p2pfl.crypto.masks import SCALAR_BYTES, Binding, MaskCipher
 from p2pfl.errors import AggregationAborted, ConfigError
+from p2pfl.sums.claims import CLAIM_BYTES, are_consistent
 from p2pfl.sums.encoding import Ring, SumEncoding, unpacked_ranges
 from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
 
@@ -137,7 +138,8 @@ class AggregationSession:
 class AdvertisedKeys:
     """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order.
 
-    One more byte follows. Its bits are HAS_AES, ASKS_FOR_COVER, NEEDS_ALL_SITES and IS_IDLE.
+    The client's claims follow, if it has any; see claims.py. The bits of the last byte are HAS_AES, ASKS_FOR_COVER,
+    NEEDS_ALL_SITES and IS_IDLE.
     """
 
     peer: str
@@ -147,7 +149,11 @@ class AdvertisedKeys:
     @property
     def parts(self) -> tuple[bytes, bytes, bytes]:
         """Key for shares, key for masks, nonce."""
-        return self.keys[:KEY_BYTES], self.keys[KEY_BYTES : 2 * KEY_BYTES], self.keys[2 * KEY_BYTES : -1]
+        return self.keys[:KEY_BYTES], self.keys[KEY_BYTES : 2 * KEY_BYTES], self.keys[2 * KEY_BYTES : 3 * KEY_BYTES]
+
+    @property
+    def claims(self) -> bytes:
+        return self.keys[3 * KEY_BYTES : -1]
 
     @property
     def has_aes(self) -> bool:
@@ -162,7 +168,8 @@ class AdvertisedKeys:
     def check(self, session: AggregationSession, verifies: Verifies) -> None:
         """Raise AggregationAborted unless the peer has signed these keys for exactly this session, model and terms."""
         statement = session.advertised(self.keys)
-        if len(self.keys) != 3 * KEY_BYTES + 1 or not verifies(self.peer, statement, self.signature):
+        is_whole = len(self.keys) > 3 * KEY_BYTES and len(self.claims) % CLAIM_BYTES == 0
+        if not is_whole or not verifies(self.peer, statement, self.signature):
             raise AggregationAborted(
                 "has not signed these keys for this session, model and terms", culprits=(self.peer,)
             )
@@ -228,6 +235,8 @@ class SessionRoster:
         keys = [key for advert in self.adverts for key in advert.parts]
         if len(set(keys)) < len(keys):
             raise AggregationAborted("two clients of the list have the same key")
+        if not are_consistent(advert.claims for advert in self.adverts):
+            raise AggregationAborted("the server has given the sites of this sum different models or pooled results")
         self.session = session
         self.ranges = b""
         """The packed ranges of the sum, once they are known. A sum with shared noise has none."""

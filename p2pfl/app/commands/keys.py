@@ -32,8 +32,8 @@ class IdOptions:
     """Print a node's peer id, for allow lists. Peer ids are public. The key is created if it does not exist."""
 
     file: Positional[Path] = _OF_COURSES
-    """A key file, or a script such as train.py or -m package.train. The default is the key of a server, or of a node
-    with a course."""
+    """A key file, a script such as train.py or -m package.train, or site.toml for the service of this folder. The
+    default is the key of a server, or of a node with a course."""
     folder: Path | None = None
     """The folder of a script, if its command or its Group names one; by default state."""
     renew: bool = False
@@ -75,7 +75,19 @@ def id_command(arguments: list[str]) -> int:
     return 0
 
 
+def _key_of_service(folder: Path) -> Path:
+    """It is never created here, since a founder has another file than the members that it invites."""
+    from p2pfl.app.host.service.network_access import HUB_IDENTITY, SITE_IDENTITY  # noqa: PLC0415 - loads the node
+
+    for file in (folder / SITE_IDENTITY, folder / HUB_IDENTITY):
+        if file.exists():
+            return file
+    raise ConfigError(f"no service has run in {folder.absolute()}, so it has no id yet; start `p2pfl serve` there")
+
+
 def _key_file(options: IdOptions, *, is_module: bool) -> Path:
+    if options.file.name == "site.toml":
+        return _key_of_service(options.file.parent)
     is_script = is_module or options.file.suffix == ".py"
     if not (is_script or options.folder):
         return options.file

@@ -14,9 +14,9 @@ from p2pfl.data.names import as_setting, in_order
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import WEAK_EPSILON
-from p2pfl.rounds.secure_settings import HOOD
+from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, SECAGG
 from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
-from p2pfl.sums.thresholds import FEWEST_MASKED, plan
+from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, complete_threshold, plan
 from p2pfl.text import name_key
 
 __all__ = [
@@ -206,12 +206,35 @@ def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
             binding=False,
         )
     yield from _cohort(policy, terms, site)
+    yield from _lone_server(policy, terms)
     if terms.inequality and not (policy.unequal_sums or noise_suffices(policy, terms, site)):
         yield Breach(
             "unequal_sums",
             f"{terms.inequality} makes the members of a masked sum train differently, so a sum can be nearly this "
             "site's own update; ask the hub to remove it, or allow it with --unequal-sums",
         )
+
+
+def _lone_server(policy: Policy, terms: Terms) -> Iterator[Breach]:
+    """Without the consistency step, only a high threshold keeps a server from naming other survivors to each site."""
+    if terms.sums != SECAGG or not policy.sum_rules:
+        return
+    resilience = terms.secagg.resilience(SECAGG)
+    sites = terms.seats - (not (terms.settings.server_trains or terms.settings.is_elected))
+    # The server chooses the list, so each length counts. In a sum of three, no site accepts that one is lost.
+    sizes = range(FEWEST_MASKED + 1, min(sites, MOST_COMPLETE) + 1)
+    if sites > MOST_COMPLETE:
+        cause, other = f"with over {MOST_COMPLETE} sites", ""
+    elif any(3 * complete_threshold(size, resilience) <= 2 * size for size in sizes):
+        cause, other = f"with course.secagg.dropouts = {resilience.dropouts:g}", ", or for dropouts of at most 0.3"
+    else:
+        return
+    rule = policy.sum_rules[0]
+    yield Breach(
+        rule,
+        f"the policy has {rule}, but course.privacy is {SECAGG!r}, and {cause}, a server that cheats can then unmask "
+        f'this site; ask the hub for course.privacy = "{CONSISTENT}"{other}',
+    )
 
 
 def _all_sites(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:

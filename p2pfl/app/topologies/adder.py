@@ -35,6 +35,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
+from p2pfl.sums.claims import are_consistent, subject_of
 from p2pfl.sums.trees.numbers import for_true_mean
 from p2pfl.text import plain
 
@@ -232,7 +233,10 @@ class ScriptAdder:
     def _shortage(self, plan: _PlannedCall) -> CallOutcome | None:
         """The failure of a call that too few sites can make, or None while that may still change."""
         place = plan.blank.place
-        failed = replace(plan.blank, failure=f"it needs {plan.needed} sites with a weight, and has {len(plan.adding)}")
+        needed = f"{plan.needed} sites with a weight"
+        if not are_consistent(each.told.model for each in plan.callers.values()):
+            needed += " and the same global model"
+        failed = replace(plan.blank, failure=f"it needs {needed}, and has {len(plan.adding)}")
         others = [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
         if _do_scripts_differ(plan, others):  # No wait would mend that.
             return replace(failed, cause="calls differ")
@@ -314,7 +318,7 @@ def _usual_call(place: ScriptPlace, callers: Callers) -> tuple[CallOutcome, Call
     is_provisional = any(each.told.exit and each.told.exit.is_forced for each in callers.values())
     idle = tuple(seat for seat in seats if not callers[seat].told.adds)
     blank = CallOutcome(place, call, idle=idle, is_provisional=is_provisional)
-    adding = {seat: callers[seat] for seat in seats if callers[seat].told.adds}
+    adding = _with_usual_model({seat: callers[seat] for seat in seats if callers[seat].told.adds})
     # Calls without a name are matched by their order alone. If a site has made another number of them in the round
     # before, its value may be another quantity, so it stays out; see group/calls/comparison.py.
     counts = Counter(each.told.unnamed_before for each in callers.values() if each.told.unnamed_before is not None)
@@ -323,6 +327,14 @@ def _usual_call(place: ScriptPlace, callers: Callers) -> tuple[CallOutcome, Call
     [(count, _)] = counts.most_common(1)
     adding = {seat: each for seat, each in adding.items() if each.told.unnamed_before == count}
     return replace(blank, unnamed_before=count), adding
+
+
+def _with_usual_model(adding: Callers) -> Callers:
+    """The sites without those that have another model than most, as a straggler may. No sum with them is unmasked."""
+    usual: dict[bytes, bytes] = {}
+    for model, _ in Counter(each.told.model for each in adding.values()).most_common():
+        usual.setdefault(subject_of(model), model)
+    return {seat: each for seat, each in adding.items() if each.told.model in usual.values()}
 
 
 def _with_common_types(variants: set[PooledCall]) -> PooledCall:

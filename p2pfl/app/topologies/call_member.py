@@ -73,12 +73,15 @@ class CallMember(HoldingMember):
         self._floors = replace(floors, admits=self._admits)
         self._on_held = on_held
         self._open: tuple[ScriptPlace, GroupCall] | None = None
+        self._claims = b""  # of the open call
         self._begun: BeginCall | None = None  # of the present session
         self._secret = signer_of(self._node).draw(KEY_BYTES)
         self._has_dominated = False
         self._promises = meeting.home.read(_PROMISES, dict[str, str]) or {}  # the sites of each revealed sum
 
-    def open(self, place: ScriptPlace, call: GroupCall) -> None:
+    def open(self, place: ScriptPlace, call: GroupCall, claims: bytes) -> None:
+        """`claims`: see received.py."""
+        self._claims = claims
         call.basis = signer_of(self._node).draw(KEY_BYTES).hex()
         self._open = place, call
 
@@ -134,7 +137,7 @@ class CallMember(HoldingMember):
         except SessionsExceeded as error:
             self._fail(PolicyError(str(error)))
             raise
-        floors = replace(self._floors, server="" if peer.id == self._node.id else peer.id)
+        floors = replace(self._floors, server="" if peer.id == self._node.id else peer.id, claims=self._claims)
         tree_sum = tree_sum_of(self._meeting.home.facts.run, request, needs_all_sites=floors.needs_all_sites)
         client = Client(tree_sum.session, signer_of(self._node), floors)
         vector = CallVector(self._node, call, tree_sum, client, floors, self._secret, warns=not self._has_dominated)

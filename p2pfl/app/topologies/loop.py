@@ -28,6 +28,7 @@ from p2pfl.app.topologies.means import MeanRecord
 from p2pfl.app.topologies.messages import LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.optimizer_hooks import OptimizerHooks
 from p2pfl.app.topologies.program import CourseProgram
+from p2pfl.app.topologies.received import GivenModel
 from p2pfl.app.topologies.repeats import UnendedRound, ask_if_needed
 from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, Trainings
 from p2pfl.app.topologies.updates import SentUpdate, TrainedRound, UpdateSender
@@ -267,7 +268,24 @@ class CourseLoop:
         self._program.names.begin_round()
 
     def note_loaded(self, model: GlobalModel) -> None:
-        """A course keeps no record of the model that the script has."""
+        """Bind the script's masked pooled calls to the global model that it has now; see received.py."""
+        course = self._course
+        start = self._start
+        # Between two rounds of a hierarchy's root, the sites below each edge server have a model of their own.
+        is_of_edge = start.rounds % course.trainings != 0 and start is not self._final.model
+        is_shared = course.has_server and course.is_masked and not is_of_edge
+        self._program.received.model = self._given(start) if is_shared else None
+
+    def _given(self, model: SiteModel) -> GivenModel:
+        digest = model.given if self._course.shape.ends_with_own_models else None
+
+        async def hashed() -> str:
+            nonlocal digest
+            if digest is None:
+                digest = await offload(self.form.layout.numel, self.form.layout.hash, model.content)
+            return digest
+
+        return GivenModel(model.rounds, hashed)
 
     def note_training(self, *, is_first: bool) -> None:
         if is_first:  # The wait for the others is no part of this script's pace.

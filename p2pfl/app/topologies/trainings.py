@@ -26,6 +26,8 @@ class SiteModel(NamedTuple):
 
     content: TreeBytes
     rounds: int
+    given: str = ""
+    """See `Steering.given_model`. Only a course with personal layers needs it."""
 
 
 class SiteUpdate(NamedTuple):
@@ -86,8 +88,9 @@ class Trainings:
 
     async def site_model(self, weights: Mapping[str, Floats], rounds: int) -> SiteModel:
         """A model of the course in the layout of the script's tree. It shares the memory of `weights`."""
+        given = self._seat.steering.given_model
         content = await offload(self._vector.layout.numel, self._vector.content, weights)
-        return SiteModel(content, rounds)
+        return SiteModel(content, rounds, given)
 
     async def fit(
         self, params: Floats, spec: TrainSpec, round: int, correction: Correction | None = None

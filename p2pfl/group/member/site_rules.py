@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.group.places.variables import HostSettings
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.policy_reader import read_policy
+from p2pfl.privacy.policy_reader import POLICY, read_policy
 
-__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy"]
+__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy", "site_policy"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +79,13 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
     if policy.sessions_per_hour and not has_folder:
         raise PolicyError("the policy has sessions_per_hour, whose count must survive a restart; pass a folder")
     return policy
+
+
+def site_policy(folder: Path) -> Policy | None:
+    """The policy that a group would find in this working folder; None if there is none. Raises ConfigError."""
+    named = HostSettings.here().policy
+    file = folder / (named or POLICY)
+    return given_policy(file) if named or file.exists() or file.is_symlink() else None
 
 
 def given_policy(path: object) -> Policy:

@@ -40,7 +40,7 @@ from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
-from p2pfl.sums.vectors import chunks_hash
+from p2pfl.sums.vectors import chunks_hash, hash_of
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
@@ -98,6 +98,9 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._runs = True
         node.spawn(self._leave_at_last())
         await super().run(node)
+        steering = steering_of(node)
+        if steering is not None:
+            steering.given_model = await hash_of(self._final.numpy())
 
     async def _leave_at_last(self) -> None:
         """Erase the secrets when the node has stopped, which cancels this task."""
@@ -157,7 +160,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         params = await self._model(request.round, request.params, peer)
         received = await offload(strategy.down.numel, strategy.down.vector, params)
         model = await self._learner.digest_of_sent(received, params)
-        is_script = steering_of(node) is not None
+        steering = steering_of(node)
+        is_script = steering is not None
+        if steering is not None:
+            steering.given_model = model
         basis = script_basis(request.run, request.round, request.lost_sums, model) if is_script else model
         session = AggregationSession(request.run, request.round, request.session, basis, self._secrecy.terms)
         is_new = self._pledge is None or self._pledge.client.session != session
@@ -237,8 +243,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
         signer = signer_of(server.node)
-        client = self.client_type(session, signer, floors)
         steering = steering_of(server.node)
+        if steering is not None:
+            floors = replace(floors, claims=steering.claims())
+        client = self.client_type(session, signer, floors)
         is_cut = steering is None or "most_examples" not in steering.lifted_limits
         weight = self._secrecy.weight(update.num_examples, is_cut=is_cut)
         trained, base = vectors

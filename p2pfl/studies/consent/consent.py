@@ -1,4 +1,4 @@
-"""Answers with and without a site show that site's own totals. So it must consent, and its min_rows binds.
+"""Results with and without a site show that site's own totals, or its update. So it must consent, and min_rows binds.
 
 Each site in a job names in its yes whose consent it needs, and sends nothing before these sites have signed it.
 """
@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -21,26 +22,53 @@ from p2pfl.studies.consent.review import OpenRefusal, course_of
 from p2pfl.studies.consent.site_sets import exposed_sites
 from p2pfl.studies.jobs.jobs import LeftOut, StudyJob
 from p2pfl.studies.jobs.objections import Objection
+from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.standing_aside import StandsAside
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.tables.columns.persons import persons_in
 
-__all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "SiteConsent", "allows_lone_categories"]
+__all__ = ["ConsentWords", "SiteConsent", "allows_lone_categories", "consent_words"]
 
-OWN_TOTALS = Objection(
+_OWN_TOTALS = Objection(
     "sites",
     "the answer can show this site's own totals, with answers from other sets of sites, or in a category that fewer "
     "than three sites have",
     "covered",
 )
-LEFT_OUT_TERMS = (
-    "The job",
-    "  - It leaves this site out. Nothing of this site's data is sent, and this site gets no result.",
-    "  - Subtracted from an answer that has this site, its result shows this site's own totals.",
-)
+_OWN_UPDATE = Objection("sites", "with jobs of other sets of sites, this one can show this site's updates and numbers")
+_LEFT_OUT = "It leaves this site out. Nothing of this site's data is sent, and this site gets no result."
 _Group = tuple[str, bytes]  # a column, and the places of the few rows of a group that have it
+
+
+class ConsentWords(NamedTuple):
+    """Says what a job can show of a site whose consent it needs."""
+
+    objection: Objection
+    """The one that a person overrules by consenting."""
+    wait: str
+    """Follows the name of that site."""
+    if_left_out: str
+
+    @property
+    def left_out_terms(self) -> tuple[str, ...]:
+        return "The job", f"  - {_LEFT_OUT}", f"  - {self.if_left_out}"
+
+
+def consent_words(job: StudyJob) -> ConsentWords:
+    """The words for a question, or for a script."""
+    if is_script(job.tables):
+        return ConsentWords(
+            _OWN_UPDATE,
+            "must consent, as the job can show its own update",
+            "Subtracted from a job that has this site, its results show this site's updates and pooled numbers.",
+        )
+    return ConsentWords(
+        _OWN_TOTALS,
+        "must consent, as the answer can show its own totals",
+        "Subtracted from an answer that has this site, its result shows this site's own totals.",
+    )
 
 
 class SiteConsent:
@@ -56,6 +84,14 @@ class SiteConsent:
         self, record: JobRecord, data: ServedData, config: Config[Any]
     ) -> tuple[tuple[str, ...], list[Objection]]:
         """The sites that must consent to a job, and this site's objections to that. Raises OpenRefusal."""
+        return self._needs(record, partial(self._has_approved, job=record.job, data=data, config=config))
+
+    def script_needs(self, record: JobRecord) -> tuple[tuple[str, ...], list[Objection]]:
+        """`needs` for a script. No study covers one."""
+        return self._needs(record, has_approved=lambda site: False)
+
+    def _needs(self, record: JobRecord, has_approved: Callable[[str], bool]) -> tuple[tuple[str, ...], list[Objection]]:
+        """The site's own records say who is exposed. The job's `left_out` says only who gets to hear of the job."""
         job, federation = record.job, self._federation
         sites, earlier = frozenset(job.sites), [*self._earlier(record)]
         answered = {frozenset(each.job.sites) for each in earlier if each.is_accepted}
@@ -64,6 +100,8 @@ class SiteConsent:
         needs, objections = [], []
         for site in sorted(exposed):
             name = federation.name_of(site)
+            if site in serving and serving[site].may_be_left_out:
+                continue
             if site in sites:
                 needs.append(site)
             elif site in serving and site not in job.absent:
@@ -74,13 +112,13 @@ class SiteConsent:
             elif site in serving:
                 # Only the site itself knows its small groups, and whether it has just ended the study.
                 must_answer = federation.is_online(site) or _has_groups(job)
-                if must_answer or not self._has_approved(site, job, data, config):
+                if must_answer or not has_approved(site):
                     needs.append(site)
-            elif sites not in answered and not self._has_approved(site, job, data, config):
+            elif sites not in answered and not has_approved(site):
                 gone = f"{name} no longer serves these data, and with earlier answers this one can show its totals"
                 objections.append(Objection("sites", gone))
         if self._store.node in {*needs, *record.needed}:
-            objections.append(OWN_TOTALS)
+            objections.append(consent_words(job).objection)
         return tuple(needs), objections
 
     def _has_approved(self, site: str, job: StudyJob, data: ServedData, config: Config[Any]) -> bool:

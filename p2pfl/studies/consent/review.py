@@ -20,6 +20,7 @@ from p2pfl.studies.jobs.job_limits import excess_work
 from p2pfl.studies.jobs.jobs import StudyJob
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.runner import JobRunner, LocalJob
+from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.store import JobRecord
 from p2pfl.studies.rows.row_record import RowSets
 from p2pfl.studies.rows.served_data import ServedData
@@ -100,8 +101,8 @@ def member_objections(
         yield from unless_budget(Objection("submitter_may_lead", leads))
     joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
     # A job of an earlier release waits as it did then, and its stored approval keeps its meaning. See consent.py.
-    # That of a script has no consents either.
-    if job.left_out is None and joined and {*job.sites} != (last := {*joined[-1].job.sites}):
+    is_older = job.left_out is None and not is_script(job.tables)
+    if is_older and joined and {*job.sites} != (last := {*joined[-1].job.sites}):
         differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
         shown = f"the last job had other sites, and the two results can show the share of {differing}"
         yield Objection("sites", shown, "covered")

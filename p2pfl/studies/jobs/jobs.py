@@ -51,6 +51,8 @@ class DataOffer(Struct, frozen=True):
     is_noise_only: bool = False
     digest: _Name = ""
     """Set if a script is offered in place of a data set: the SHA-256 of its file."""
+    may_be_left_out: bool = False
+    """The site's consent in advance; see ScriptRules. The site signs its offers, so this counts while it is away."""
 
     @property
     def answers(self) -> str:

@@ -21,12 +21,13 @@ from p2pfl.group.places.job import JOB
 from p2pfl.group.places.placing import stand_in, unplaced
 from p2pfl.group.places.variables import USUAL_FOLDER
 from p2pfl.privacy.host_ledgers import HostLedgers
-from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
+from p2pfl.studies.scripts.job_policy import JobPolicy
 from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
 from p2pfl.studies.scripts.served_script import EDITED, digest_of_file
 from p2pfl.studies.training.plan import FINISHED, LOG, OUTCOME, PLAN, PUBLISHED, RELEASED, ScriptPlan, TrainingOutcome
+from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["host_of", "main"]
 
@@ -48,7 +49,7 @@ class _ServiceHost:
     def placed(self, options: GroupOptions) -> GroupOptions:
         plan = self.plan
         require(options.node is None, "a job cannot use a node of your own; let the Group make its node")
-        require(options.policy is None, "the script passes policy=, but a job has that of site.toml; leave it out")
+        require(options.policy is None, "the script passes policy=, but a job has that of its site; leave it out")
         # All runs share the folder with the job's key, so a script's own folders become a part of their names.
         own_folder = stand_in(options.folder)
         transport_type = partial(ChildTransport, self._folder, plan.keys, addresses=self._addresses)
@@ -60,10 +61,14 @@ class _ServiceHost:
             peers=self._addresses,
             listen=(self._addresses[plan.seat],),
             securing={"allow": plan.keys},
-            policy=msgspec.convert(plan.policy, Policy),
+            policy=msgspec.convert(plan.policy, JobPolicy),
             patience=math.inf,  # the services stop all scripts if a site stays away, and resume them when it is back
-            job=JobService(transport_type, self._await_others),
+            job=JobService(transport_type, self._await_others, self._record_of_sums),
         )
+
+    def _record_of_sums(self) -> SumRecord:
+        """That of the ledger's data, since each job has a new folder."""
+        return self.ledgers.sums(run=self._folder.name, node=self.plan.keys[self.plan.seat])
 
     async def _await_others(self) -> None:
         self._ended_groups += 1

@@ -81,12 +81,13 @@ class ScriptJobs:
     async def run(self, record: JobRecord, review: ScriptReview) -> bytes:
         """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises JobScriptFailed."""
         script = review.script
+        script.read_policy()  # the job may have waited for days
         local = SiteJob(
             node=self._node,
             id=record.id,
             job=record.job,
             folder=record.folder,
-            policy=script.rules.policy,
+            policy=script.policy,
             ledgers=script.ledgers,
             keys=record.keys,
             ended=record.ended,

@@ -5,21 +5,22 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Collection
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
+from p2pfl.group.member.site_rules import checked_policy, site_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
-from p2pfl.privacy.policy import Policy
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
 from p2pfl.studies.jobs.jobs import DataOffer, StudyJob
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.script_request import ScriptRequest, offered_name
 from p2pfl.studies.jobs.store import JobRecord
+from p2pfl.studies.scripts.job_policy import JobPolicy, stricter_policy
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
-from p2pfl.text import toml_value
+from p2pfl.sums.minimums import ALL_SITES
 
 __all__ = ["EDITED", "ScriptReview", "ServedScript", "digest_of_file"]
 
@@ -58,9 +59,31 @@ class ServedScript:
         self.folder = folder.absolute()
         self.file = self.folder / Path(rules.path).expanduser()
         self.ledgers = HostLedgers(ledgers.expanduser().absolute(), rules.ledger)
+        self.title = f"[scripts.{name}]"
         self.offered_digest = digest_of_file(self.file)
         if not self.offered_digest:
-            raise ConfigError(f"site.toml, [scripts.{name}]: {self.file} cannot be read; correct its path")
+            raise ConfigError(f"site.toml, {self.title}: {self.file} cannot be read; correct its path")
+        self.policy: JobPolicy
+        self.read_policy()
+
+    def read_policy(self) -> None:
+        """Read policy.toml again, as a `Group` on a host does at each start. Raises ConfigError if no job keeps it."""
+        rules = self.rules
+        of_file = site_policy(self.folder)
+        if of_file is not None:
+            try:
+                checked_policy(of_file, is_masked=True, has_folder=True)
+            except ConfigError as error:
+                cure = "A rule that is meant for a data set belongs below its [data.NAME.policy] in site.toml"
+                raise ConfigError(f"{self.title} of site.toml cannot keep policy.toml: {error}. {cure}") from error
+        policy = stricter_policy(of_file, rules.policy, rules.written)
+        if policy.require == "all-sites":
+            subject = f"site.toml, {self.title}: the policy has {ALL_SITES}"
+            require(
+                bool(rules.partners), f"{subject}, but nothing says who these are; list the other sites in partners"
+            )
+            require(not rules.may_be_left_out, f"{subject}, which may_be_left_out contradicts; remove one of the two")
+        self.policy = policy
 
     @property
     def is_edited(self) -> bool:
@@ -75,26 +98,22 @@ class ServedScript:
             self.name,
             version=0,
             columns=arguments,
-            rules=self._policy_rules(),
+            rules=self.policy.lines,
             epsilon_left=self._epsilon_left(),
-            is_noise_only=bool(self.rules.policy.noise_rule),
+            is_noise_only=bool(self.policy.noise_rule),
             digest=self.offered_digest,
+            may_be_left_out=self.rules.may_be_left_out,
         )
 
-    def _policy_rules(self) -> tuple[str, ...]:
-        policy = self.rules.policy
-        given = (each.name for each in fields(Policy) if getattr(policy, each.name) != each.default)
-        return tuple(f"{name} = {toml_value(getattr(policy, name))}" for name in given)
-
     def _epsilon_left(self) -> float | None:
-        policy = self.rules.policy
+        policy = self.policy
         if not policy.example_epsilon_max:
             return None
         with self.ledgers.of_data(0, create=False, unit="example") as ledger:
             return max(0.0, policy.example_epsilon_max - ledger.spent.epsilon(policy.epsilon_delta))
 
     def review(self, record: JobRecord, federation: Federation, records: Collection[JobRecord]) -> ScriptReview:
-        """Hold a job against the rules. Raises OpenRefusal."""
+        """Hold a job against the rules. Raises OpenRefusal, and ConfigError as `read_policy` does."""
         job = record.job
         # First, so that a member who may not submit learns nothing else.
         objections = list(member_objections(record, self.rules, federation, records))
@@ -103,8 +122,8 @@ class ServedScript:
             given = checked_arguments(request.words, self.rules.arguments)
         except ConfigError as error:
             raise OpenRefusal(str(error)) from error
-        if len(job.sites) < (fewest := self.rules.policy.floors.fewest(has_reader=True)):  # its script would wait
-            raise OpenRefusal(f"its policy needs {fewest} sites in a sum, and the job has {len(job.sites)}; add sites")
+        self.read_policy()
+        self._check_sites(job, federation)
         digest = request.digests[job.sites.index(federation.signer.peer_id)]
         if digest != digest_of_file(self.file):
             raise OpenRefusal(EDITED)
@@ -115,6 +134,18 @@ class ServedScript:
         difference = request.difference([federation.name_of(site) for site in job.sites])
         terms = self._terms(job, federation, digest, arguments, difference)
         return ScriptReview(self, request, arguments, terms, tuple(objections), difference)
+
+    def _check_sites(self, job: StudyJob, federation: Federation) -> None:
+        """Raise OpenRefusal unless the policy allows sums of these sites. To the script, they are all that exist."""
+        fewest = self.policy.floors.fewest(has_reader=True)
+        if len(job.sites) < fewest:  # its script would wait
+            raise OpenRefusal(f"its policy needs {fewest} sites in a sum, and the job has {len(job.sites)}; add sites")
+        if self.policy.require != "all-sites":
+            return
+        # `member_objections` has refused all others. A name that stands for no member is a partner that the job lacks.
+        for partner in self.rules.partners or ():
+            if federation.ids_of([partner]).isdisjoint(job.sites):
+                raise OpenRefusal(f"its policy has {ALL_SITES}, and the job lacks its partner {partner}; add that site")
 
     def _terms(
         self, job: StudyJob, federation: Federation, digest: str, arguments: tuple[str, ...], difference: str
@@ -127,14 +158,14 @@ class ServedScript:
         ]
         if difference:
             of_job.append(difference)
-        policy = self.rules.policy
+        policy = self.policy
         masks = "only under masks" if policy.sum_rules else "under masks, unless the script turns them off"
         leaving = [
             f"Updates and pooled numbers leave {masks}. The partners learn each sum.",
             "The first weights of one site go to the partners without a mask.",
             f"The submitter, {federation.name_of(job.submitter)}, gets the global model and all pooled numbers.",
             "The script's output and its errors stay at this site.",
-            f"The policy is: {'; '.join(self._policy_rules())}",
+            f"The policy is: {'; '.join(policy.lines)}",
         ]
         if (left := self._epsilon_left()) is not None:
             leaving.append(f"Before this job, the ledger {self.rules.ledger} had an epsilon of {left:.3g} left.")

@@ -14,7 +14,7 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, P2pflError, PolicyError, require
 from p2pfl.node.node import Node
-from p2pfl.studies.consent.consent import LEFT_OUT_TERMS, OWN_TOTALS, SiteConsent, allows_lone_categories
+from p2pfl.studies.consent.consent import SiteConsent, allows_lone_categories, consent_words
 from p2pfl.studies.consent.design_holds import DesignHolds
 from p2pfl.studies.consent.review import (
     JobReview,
@@ -30,6 +30,7 @@ from p2pfl.studies.jobs.jobs import (
     SignedText,
     SiteDecision,
 )
+from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.runner import JobRunner
 from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.standing_aside import (
@@ -120,18 +121,23 @@ class JobFlow:
 
     async def _decide_on_script(self, record: JobRecord) -> ScriptReview:
         """As `_decide`. No study covers a script."""
-        if (script := self._scripts.get(record.job.data)) is None:
-            raise OpenRefusal(f"it does not offer the script {record.job.data!r}")
-        review = script.review(record, self._federation, self._store.records.values())
+        review = self._script_of(record).review(record, self._federation, self._store.records.values())
         if self._node.id in record.keys or record.ending is not None:
             return review
-        ruling = StudyRuling(review.objections)
+        needs, of_sites = self._consent.script_needs(record)
+        ruling = StudyRuling((*review.objections, *of_sites))
         if ruling.is_held(record):
             self._ask(record, ruling, terms=review.terms, objections=ruling.texts)
         else:
             key = Identity.load_or_create(record.folder / KEY).peer_id
-            self.say(record, "yes", key=key, terms=review.terms)
+            self.say(record, "yes", key=key, needs=needs, terms=review.terms)
         return review
+
+    def _script_of(self, record: JobRecord) -> ServedScript:
+        script = self._scripts.get(record.job.data)
+        if script is None:
+            raise OpenRefusal(f"it does not offer the script {record.job.data!r}")
+        return script
 
     async def _run_course(self, record: JobRecord) -> None:
         standing = self._studies.standing(record)
@@ -190,22 +196,37 @@ class JobFlow:
             await self._node.change()
 
     async def give_consent(self, record: JobRecord) -> None:
-        """Consent as soon as an approved study or a person allows it."""
+        """Consent as soon as the site's rules, an approved study or a person allow it."""
         try:
-            async with self.deciding:
-                data, config = await asyncio.to_thread(self._consent.review, record, self._data)
+            words = consent_words(record.job)
+            rule = await self._consent_rule(record, words.objection)
             while self._views.owes_consent(record):
                 stored, seen = record.stored, self._node.changes
-                ruling = self._studies.ruling(record, config, (OWN_TOTALS,))
-                if not ruling.is_held(record) or allows_lone_categories(record, data):
+                ruling = rule()
+                if not ruling.is_held(record):
                     self.say(record, "consents", within=stored.within or ruling.within)
-                elif OWN_TOTALS.text not in stored.objections:
-                    terms = stored.terms or LEFT_OUT_TERMS
-                    self._ask(record, ruling, terms=terms, objections=(*stored.objections, OWN_TOTALS.text))
+                elif words.objection.text not in stored.objections:
+                    terms = stored.terms or words.left_out_terms
+                    self._ask(record, ruling, terms=terms, objections=(*stored.objections, words.objection.text))
                 else:
                     await self._node.change(seen)
         except Exception as error:  # noqa: BLE001 - no job may stop the service
             self._fail(record, error)
+
+    async def _consent_rule(self, record: JobRecord, objection: Objection) -> Callable[[], StudyRuling]:
+        """Gives the present ruling on a consent, which changes if a study is approved. Raises what refuses the job."""
+        if is_script(record.job.tables):
+            # Only a site that has not yet heard of this one's consent in advance asks for it.
+            left = () if self._script_of(record).rules.may_be_left_out else (objection,)
+            return partial(StudyRuling, left)
+        async with self.deciding:
+            data, config = await asyncio.to_thread(self._consent.review, record, self._data)
+
+        def rule() -> StudyRuling:
+            ruling = self._studies.ruling(record, config, (objection,))
+            return replace(ruling, left=()) if allows_lone_categories(record, data) else ruling
+
+        return rule
 
     def _stand_aside(self, record: JobRecord, error: StandsAside) -> None:
         """Let the question go on without this site, or else refuse it with a cure."""
@@ -273,8 +294,9 @@ class JobFlow:
         """Overrule the objections to a job that waits for a person. Raises ConfigError."""
         if self._views.owes_consent(record):
             self._require_held(record)
-            self._store.audit("approved", job=record.id, objections=(OWN_TOTALS.text,))
-            self.say(record, "consents", approved=(*record.stored.approved, OWN_TOTALS.text))
+            objection = consent_words(record.job).objection.text
+            self._store.audit("approved", job=record.id, objections=(objection,))
+            self.say(record, "consents", approved=(*record.stored.approved, objection))
         elif record.stored.is_paused and self._views.is_held(record):
             self._store.audit("approved", job=record.id, objections=record.stored.objections)
             record.change(approved=(*record.stored.approved, *record.stored.objections))

@@ -7,10 +7,11 @@ from contextlib import suppress
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.errors import ConfigError
-from p2pfl.studies.consent.consent import OWN_TOTALS
+from p2pfl.studies.consent.consent import consent_words
 from p2pfl.studies.consent.site_studies import SiteStudies
 from p2pfl.studies.jobs.jobs import (
     JobView,
+    StudyJob,
 )
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
 from p2pfl.studies.jobs.standing_aside import (
@@ -62,11 +63,14 @@ class JobViews:
                 yield from filter(None, [ScriptRequest.read(record.job).difference(names)])
         awaited = _awaited(record) & federation.members if record.ending is None else ()
         if offline := {member for member in awaited if not federation.is_online(member)}:
-            yield from self._cures_of_absence(offline, {*record.job.sites})
+            yield from self._cures_of_absence(offline, record.job)
 
-    def _cures_of_absence(self, offline: set[str], sites: set[str]) -> Iterator[str]:
+    def _cures_of_absence(self, offline: set[str], job: StudyJob) -> Iterator[str]:
+        sites = {*job.sites}
         if left_out := offline - sites:
             yield f"An answer without {', '.join(sorted(map(self._federation.name_of, left_out)))} needs consent there."
+            if is_script(job.tables):
+                yield "For later outages, a site can consent in advance, with may_be_left_out = true in site.toml."
         can_choose = not left_out and len(sites - offline) >= FEWEST_MASKED
         yield f"Wait until the offline sites are back{', or choose the others with `at`' * can_choose}."
         yield "If one is gone for good, the founder or its successor runs `p2pfl remove`, and you ask again."
@@ -90,7 +94,7 @@ class JobViews:
             elif (member in record.job.sites and member not in record.keys) or record.is_paused_at(member):
                 waits[member] = self._studies.awaited_approval(record, member) or "has not decided"
             elif member in record.needed - record.consenting:
-                waits[member] = "must consent, as the answer can show its own totals"
+                waits[member] = consent_words(record.job).wait
         return {federation.name_of(member): why for member, why in waits.items()}
 
     def is_held(self, record: JobRecord) -> bool:
@@ -98,7 +102,8 @@ class JobViews:
         if record.stored.is_paused:
             return record.ending is None and not {*record.stored.objections} <= {*record.stored.approved}
         if self.owes_consent(record):
-            return OWN_TOTALS.text in record.stored.objections and OWN_TOTALS.text not in record.stored.approved
+            objection = consent_words(record.job).objection.text
+            return objection in record.stored.objections and objection not in record.stored.approved
         is_undecided = self._own in record.job.sites and self._own not in record.keys
         return record.ending is None and is_undecided and record.has_said(self._own, "asks")
 

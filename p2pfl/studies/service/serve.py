@@ -20,6 +20,7 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
 from p2pfl.errors import P2pflError, UserError, require
+from p2pfl.group.member.site_rules import site_policy
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.link.tcp.sockets import start_unix_server
@@ -27,6 +28,8 @@ from p2pfl.studies.jobs.jobs import JobView
 from p2pfl.studies.service.approval_page import approval_page
 from p2pfl.studies.service.service import SiteService
 from p2pfl.studies.sites.control import socket_address
+from p2pfl.studies.sites.site_file import MemberRules
+from p2pfl.studies.sites.site_notes import founder_notice, unused_rules
 
 __all__ = ["ServingSite", "controlled"]
 
@@ -70,7 +73,10 @@ class ServingSite:
                 if data.source.is_file() and not filecmp.cmp(data.source, data.file):
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             for name, script in service.scripts.items():
-                display.line(f"offering the script {name} ({script.offered_digest[:12]}) under the rules in site.toml")
+                rules = "; ".join(script.policy.lines)
+                display.line(f"offering the script {name} ({script.offered_digest[:12]}), with the policy {rules}")
+            for line in self._gaps():
+                display.line(line)
             if service.federation.kept.founder == self.node.id:
                 display.line("admit each site and analyst with `p2pfl invite --name NAME` in this folder")
             display.line(self._without_founder())
@@ -87,6 +93,20 @@ class ServingSite:
             folder = service.store.folder / _LISTENING
             folder.mkdir(exist_ok=True)
             await open_port(node, self._options, Journal(Folder(folder), _LISTENING), self._display.line)
+
+    def _gaps(self) -> list[str]:
+        """The lines of site_notes.py that apply to this site."""
+        service = self.service
+        site = service.site
+        of_file = site_policy(Path.cwd()) if site.data else None
+        lines = [] if of_file is None else list(unused_rules(of_file, site.data))
+        if service.federation.kept.founder == self.node.id and not site.managers:  # it invites all others itself
+            return lines
+        tables: dict[str, MemberRules] = {f"[data.{name}]": rules for name, rules in site.data.items()}
+        tables |= {script.title: script.rules for script in service.scripts.values()}
+        policies = [each.policy for each in site.data.values()] + [each.policy for each in service.scripts.values()]
+        notice = founder_notice(tables, demands_masks=any(each.sum_rules for each in policies), own=self.node.id)
+        return [*lines, notice] if notice else lines
 
     def _without_founder(self) -> str:
         """A line that says what this member does if the founder is gone, and how to change that."""

@@ -257,9 +257,9 @@ class SiteService:
         offers = script_sites(views, name, at)
         request = ScriptRequest.of(words, offers, [self.federation.name_of(site) for site in offers])
         versions = (0,) * len(offers)
-        return self._add(
-            StudyJob(request.course, name, tuple(offers), versions, self.node.id, 0, now, now + expires_seconds)
-        )
+        job = StudyJob(request.course, name, tuple(offers), versions, self.node.id, 0, now, now + expires_seconds)
+        left_out = tuple(LeftOut(site, "not_chosen") for site in self.federation.offers(name) if site not in offers)
+        return self._add(msgspec.structs.replace(job, left_out=left_out))
 
     def _add(self, job: StudyJob) -> str:
         while (signed := SignedText.of(job, self.federation.signer)).id in self.store.records:  # the clock stood still

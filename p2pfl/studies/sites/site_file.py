@@ -18,7 +18,7 @@ from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.member.site_rules import checked_policy
 from p2pfl.privacy.host_ledgers import USUAL_DATA
 from p2pfl.privacy.policy import MIN_ROWS, Policy
-from p2pfl.privacy.policy_reader import policy_of, read_policy
+from p2pfl.privacy.policy_reader import policy_of, read_policy, rule_name
 from p2pfl.studies.sites.script_arguments import argument_rules
 from p2pfl.studies.training.process_group import TrainingLimits
 from p2pfl.text import decode_text, toml_value
@@ -84,6 +84,10 @@ class ScriptRules(MemberRules):
     """An `ArgumentRule` for each one that a submitter may set."""
     approved_for: tuple[str, ...] = ()
     """The submitters whose jobs need no approval."""
+    may_be_left_out: bool = False
+    """Consent in advance to jobs whose sites differ from those of others, so that they can show this site's update."""
+    written: tuple[str, ...] = ()
+    """The rules that stand in its table for the policy, which has defaults for all others. This is no key."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -145,9 +149,12 @@ def read_site_file(folder: Path) -> SiteFile:
         for name, table in scripts.items():
             place = f", [scripts.{name}]"
             _check_name(name, "script")
+            rules = table.get("policy", {})
             policy = _popped_policy(table, f"scripts.{name}")
             arguments = argument_rules(table.pop("arguments", {}))
-            site.scripts[name] = replace(_table(ScriptRules, table), policy=policy, arguments=arguments)
+            written = tuple(map(rule_name, rules))
+            script = _table(ScriptRules, table)
+            site.scripts[name] = replace(script, policy=policy, arguments=arguments, written=written)
     except ConfigError as error:
         raise ConfigError(f"{SITE_FILE}{place}: {error}") from error
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
@@ -170,7 +177,7 @@ def _popped_policy(table: dict[str, Any], title: str) -> Policy:
 
 
 def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
-    known = get_type_hints(kind).keys() - {"export"}
+    known = get_type_hints(kind).keys() - {"export", "written"}
     for key in given.keys() - known:
         raise unknown("the key", key, known)
     for key in given.keys() & _LISTS:

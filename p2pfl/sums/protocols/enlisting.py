@@ -123,6 +123,7 @@ class ListedClient(ABC):
             NEEDS_ALL_SITES: self._floors.needs_all_sites,
             IS_IDLE: not self._scale,
         }
+        keys += self._floors.claims
         keys += bytes([sum(bit for bit, is_set in flags.items() if is_set)])
         self.advert = AdvertisedKeys(self.me, keys, self._signer.sign(self.session.advertised(keys)))
 

@@ -28,12 +28,13 @@ if TYPE_CHECKING:
     from p2pfl.app.host.service.process_options import ProcessOptions  # which loads numpy
 
 __all__ = [
-    "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "accept", "accepted_from", "accepted_last", "address_for_others",
-    "as_arguments", "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options", "invited",
-    "leading_words", "new_invitation", "offer", "offered", "up_to_date",
+    "HUB_IDENTITY", "HUB_KEY", "HUB_PORT", "SITE_IDENTITY", "accept", "accepted_from", "accepted_last",
+    "address_for_others", "as_arguments", "by_ip_address", "directions", "find_invitation", "hub_key", "hub_options",
+    "invited", "leading_words", "new_invitation", "offer", "offered", "up_to_date",
 ]  # fmt: skip
 
 HUB_IDENTITY = Path(".p2pfl/hub.key")
+SITE_IDENTITY = Path(".p2pfl/site.key")  # of a service that has joined by an invitation
 HUB_KEY = Path(".p2pfl/network.key")
 HUB_PORT = 7700
 _OFFERED = Path(".p2pfl/invitation")

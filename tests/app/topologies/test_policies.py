@@ -1,25 +1,32 @@
-"""Each rule of a policy, in each topology, for an update and for a pooled call. A wiretap decides what has left.
+"""Each rule of a policy, in each place, for an update and for a pooled call. A wiretap decides what has left.
 
 Only the site `GUARDED` has the policy, so no other node keeps a rule for it.
 """
 
 import asyncio
 import dataclasses
+import tempfile
 from collections import defaultdict
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.errors import P2pflError, PolicyError
+from p2pfl.errors import ConfigError, P2pflError, PolicyError
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.link.memory.link import MemoryLink
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.neighbourhood import JoinSum
+from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Masked, Seeds
+from p2pfl.text import toml_value
 from p2pfl.wire.codec import decode, unpack
+from tests.studies.kit import in_memory
+from tests.studies.scripts.in_process import run_scripts_as_tasks
+from tests.studies.scripts.kit import APPROVED, list_script
 
 pytestmark = pytest.mark.slow
 GUARDED = 1
@@ -29,6 +36,7 @@ TOPOLOGIES = {
     "star": {"nodes": 5, "topology.family": "star"},
     "hierarchy": {"nodes": 10, "topology.family": "hierarchy"},
     "gossip": {"nodes": 5, "topology.family": "full"},
+    "job": {"nodes": 5},
 }
 KINDS = ("update", "pooled")
 SECURE = {"require": "secure-sum"}
@@ -131,9 +139,7 @@ def tapped(topology, kind, case, monkeypatch, times=1):
     """Give each site's value so many times, and return the tap."""
     tap = Tap(monkeypatch, taps_neighbourhoods=(topology, kind) == ("gossip", "update"))
 
-    async def site():
-        is_guarded = simulated_host().plan.index == GUARDED
-        policy = p2pfl.Policy(**case.policy) if is_guarded else None
+    async def site(is_guarded, policy=None):
         try:
             async with asyncio.timeout(PATIENCE_SECONDS), p2pfl.Group(policy=policy, masked=case.is_masked) as group:
                 if is_guarded:
@@ -147,15 +153,40 @@ def tapped(topology, kind, case, monkeypatch, times=1):
             if is_guarded:
                 tap.error = error
 
+    async def simulated_site():
+        is_guarded = simulated_host().plan.index == GUARDED
+        await site(is_guarded, p2pfl.Policy(**case.policy) if is_guarded else None)
+
+    if topology == "job":
+        run_scripts_as_tasks(monkeypatch, lambda name: site(name == f"site{GUARDED}"))
+        with tempfile.TemporaryDirectory() as home:
+            run_virtual(as_job(Path(home), case.policy))
+        return tap
     settings = {"train_seconds": 1, **TOPOLOGIES[topology]}
     if topology == "gossip" and not case.is_weighed:
         settings["course.weights"] = "equal"
-    p2pfl.simulate(site, settings=settings)
+    p2pfl.simulate(simulated_site, settings=settings)
     return tap
+
+
+async def as_job(home, policy):
+    """The guarded site has its rules only in policy.toml. Without a file, a job has min_rows = 10."""
+    names = [f"site{index}" for index in range(TOPOLOGIES["job"]["nodes"])]
+    for index, name in enumerate(names):
+        list_script(home / name, f"{APPROVED}\npartners = {names}")
+        rules = {"min_rows": 1, **(policy if index == GUARDED else {})}
+        (home / name / "policy.toml").write_text("\n".join(f"{rule} = {toml_value(rules[rule])}" for rule in rules))
+    try:
+        async with in_memory(home, dict.fromkeys((*names, "anna"))) as sites:
+            await sites["anna"].submit_script("fit", [])
+            await asyncio.sleep(PATIENCE_SECONDS + 10)
+    except ConfigError as error:  # the service has not started
+        assert any(rule in str(error) for rule in policy)
 
 
 @pytest.mark.costly(
     but=[f"{each}-{kind}-unequal_sums among tiny weights" for each in ("star", "gossip") for kind in KINDS]
+    + ["job-update-noise"]
 )
 @pytest.mark.parametrize("rule", BREACHES)
 @pytest.mark.parametrize("kind", KINDS)

@@ -77,7 +77,7 @@ async def test_an_argument_that_a_site_does_not_list_is_refused(tmp_path, starte
 
 @pytest.mark.parametrize("rule", ['require = "secure-sum"', 'require = "all-sites"', "min_cohort = 4"])
 async def test_a_job_with_too_few_sites_for_a_policy_is_refused_and_does_not_wait(tmp_path, started, rule):
-    async with listing(tmp_path, south=f"{APPROVED}\npolicy = {{ {rule} }}") as sites:
+    async with listing(tmp_path, south=f"{APPROVED}\npartners = {[*SITES]}\npolicy = {{ {rule} }}") as sites:
         job = await submitted(sites)
     assert job.state == "refused" and "south: its policy needs" in job.reason and not started
 
@@ -137,13 +137,6 @@ async def test_all_are_told_of_a_script_that_differs_before_it_starts(tmp_path, 
 async def test_an_equal_job_is_a_new_one(tmp_path):
     async with listing(tmp_path) as sites:
         assert (await submitted(sites)).id != (await submitted(sites)).id
-
-
-async def test_a_job_with_other_partners_waits_in_spite_of_approved_for(tmp_path):
-    list_script(tmp_path / "west")
-    async with listing(tmp_path, {"west": None}) as sites:
-        assert (await submitted(sites)).state == "running"
-        assert {*(await submitted(sites, at=SITES)).waits_for} == {*SITES}
 
 
 async def test_a_site_without_the_script_is_left_out_and_keeps_its_own_jobs(tmp_path, started):

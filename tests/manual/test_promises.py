@@ -58,6 +58,14 @@ def test_each_cell_has_a_sentence_and_names_its_tests() -> None:
     assert not wrong, "\n".join(wrong)
 
 
+def test_the_threat_model_takes_ten_minutes_to_read() -> None:
+    """Proofs and special cases belong on the pages that it links to. This counts the words that a reader sees."""
+    page = (ROOT / "docs/explanation/threat-model.md").read_text(encoding="utf-8")
+    seen = re.sub(r"\]\([^)]*\)", "]", MARKER.sub("", page))
+    words = [each for each in seen.split() if re.search(r"\w", each)]
+    assert len(words) <= 1500
+
+
 def test_defaults_are_those_of_the_code() -> None:
     defaults = {each.name: each.default for kind in (LogisticSettings, BoostSettings) for each in fields(kind)}
     told = {row["Setting in `[course]`"].strip("`"): row[DEFAULT] for row in rows() if DEFAULT in row}

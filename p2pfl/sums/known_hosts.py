@@ -2,7 +2,7 @@
 
 Any peer can start further nodes, and a leader chooses who is on a list. So a member counts only the hosts that its own
 user has listed. *Unlisted* members add their values too, but their shares are taken to be the leader's.
-docs/explanation/threat-model.md has the argument.
+docs/explanation/group-secrets.md has the argument.
 """
 
 from __future__ import annotations

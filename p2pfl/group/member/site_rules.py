@@ -17,7 +17,7 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import POLICY, read_policy
 
-__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy", "site_policy"]
+__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy", "policy_file", "site_policy"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +81,17 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
     return policy
 
 
-def site_policy(folder: Path) -> Policy | None:
-    """The policy that a group would find in this working folder; None if there is none. Raises ConfigError."""
+def policy_file(folder: Path) -> Path | None:
+    """The file that a group would read in this working folder; None if there is none. Raises ConfigError."""
     named = HostSettings.here().policy
     file = folder / (named or POLICY)
-    return given_policy(file) if named or file.exists() or file.is_symlink() else None
+    return file if named or file.exists() or file.is_symlink() else None
+
+
+def site_policy(folder: Path) -> Policy | None:
+    """The policy in that file. Raises ConfigError."""
+    file = policy_file(folder)
+    return None if file is None else given_policy(file)
 
 
 def given_policy(path: object) -> Policy:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.member.site_rules import checked_policy, site_policy
+from p2pfl.group.member.site_rules import checked_policy, policy_file, site_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
 from p2pfl.studies.jobs.jobs import DataOffer, StudyJob
@@ -64,11 +65,15 @@ class ServedScript:
         if not self.offered_digest:
             raise ConfigError(f"site.toml, {self.title}: {self.file} cannot be read; correct its path")
         self.policy: JobPolicy
+        self.may_be_left_out = False
+        """Whether the site consents in advance. It does not while its policy contradicts that, or cannot be read."""
+        self._offered_policy = ""  # the digest of its file
         self.read_policy()
 
     def read_policy(self) -> None:
         """Read policy.toml again, as a `Group` on a host does at each start. Raises ConfigError if no job keeps it."""
         rules = self.rules
+        self.may_be_left_out = False
         of_file = site_policy(self.folder)
         if of_file is not None:
             try:
@@ -84,15 +89,24 @@ class ServedScript:
             )
             require(not rules.may_be_left_out, f"{subject}, which may_be_left_out contradicts; remove one of the two")
         self.policy = policy
+        self.may_be_left_out = rules.may_be_left_out
+
+    def _digest_of_policy(self) -> str:
+        file = policy_file(self.folder)
+        return "" if file is None else digest_of_file(file)
 
     @property
     def is_edited(self) -> bool:
-        """Whether the file differs from the last offer."""
-        return digest_of_file(self.file) not in ("", self.offered_digest)
+        """Whether the file or the policy differs from the last offer."""
+        is_script_edited = digest_of_file(self.file) not in ("", self.offered_digest)
+        return is_script_edited or self._digest_of_policy() != self._offered_policy
 
     def offer(self) -> DataOffer:
         """The offer of the present file. Its `columns` are the arguments that a submitter may set."""
         self.offered_digest = digest_of_file(self.file) or self.offered_digest
+        self._offered_policy = self._digest_of_policy()
+        with suppress(ConfigError):  # each job is refused then, with the reason
+            self.read_policy()
         arguments = tuple(f"{name} ({rule})" for name, rule in self.rules.arguments.items())
         return DataOffer(
             self.name,
@@ -102,7 +116,7 @@ class ServedScript:
             epsilon_left=self._epsilon_left(),
             is_noise_only=bool(self.policy.noise_rule),
             digest=self.offered_digest,
-            may_be_left_out=self.rules.may_be_left_out,
+            may_be_left_out=self.may_be_left_out,
         )
 
     def _epsilon_left(self) -> float | None:

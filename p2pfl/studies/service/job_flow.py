@@ -217,7 +217,7 @@ class JobFlow:
         """Gives the present ruling on a consent, which changes if a study is approved. Raises what refuses the job."""
         if is_script(record.job.tables):
             # Only a site that has not yet heard of this one's consent in advance asks for it.
-            left = () if self._script_of(record).rules.may_be_left_out else (objection,)
+            left = () if self._script_of(record).may_be_left_out else (objection,)
             return partial(StudyRuling, left)
         async with self.deciding:
             data, config = await asyncio.to_thread(self._consent.review, record, self._data)

@@ -1,6 +1,7 @@
 """A server that tells its sites different things. A wiretap decides whether any masks have come off."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -19,6 +20,7 @@ from p2pfl.sums.claims import are_consistent
 from p2pfl.sums.exact.messages import bulk
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.wire.tensor import Tensors
+from tests.app.simulation.test_scripts import outage
 from tests.app.topologies.test_policies import Tap
 
 STAR = {"nodes": 4, "topology.family": "star"}
@@ -81,6 +83,14 @@ def test_sites_with_different_models_do_not_unmask_a_pooled_call(setup, cheats, 
     assert set(results) == {None if cheats else 0.5}
 
 
+async def with_zeros_as_results(self, requests, take, honest=CallSum.ask):
+    """Only the first site gets the true result."""
+    for peer, request in list(requests.items())[1:]:
+        if isinstance(request, AnswerCall):
+            requests[peer] = replace(request, content=bulk(bytes(request.content.nbytes)))
+    await honest(self, requests, take)
+
+
 def without_own_checks(session):
     """The server's own code would notice the contradiction too, and ask no site."""
 
@@ -118,12 +128,6 @@ def test_sites_with_different_results_unmask_nothing(setup, following, monkeypat
     tap = Tap(monkeypatch, taps_neighbourhoods=False)
     told = {}
 
-    async def with_zeros_for_all_but_one(self, requests, take, honest=CallSum.ask):
-        for peer, request in list(requests.items())[1:]:
-            if isinstance(request, AnswerCall):
-                requests[peer] = replace(request, content=bulk(bytes(request.content.nbytes)))
-        await honest(self, requests, take)
-
     async def site(group):
         async def pool():
             told[group.node.id] = await group.average(0.5)
@@ -134,10 +138,28 @@ def test_sites_with_different_results_unmask_nothing(setup, following, monkeypat
         await pool()
         return await (group.sum(1) if following == "call" else train(group))
 
-    monkeypatch.setattr(CallSum, "ask", with_zeros_for_all_but_one)
+    monkeypatch.setattr(CallSum, "ask", with_zeros_as_results)
     simulated(site, setup)
     [victim] = [each for each, result in told.items() if result]
     assert len(told) > 1 and not any(victim in ids for ids in tap.unmasked.values())
+
+
+@pytest.mark.slow
+def test_a_restart_does_not_forget_a_result(monkeypatch, tmp_path):
+    tap = Tap(monkeypatch, taps_neighbourhoods=False)
+
+    async def site():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(200), p2pfl.Group() as group:
+                await group.average(0.5)
+                tap.unmasked.clear()
+                await asyncio.sleep(30)
+                await train(group)
+
+    monkeypatch.setattr(CallSum, "ask", with_zeros_as_results)
+    restarts = outage(tmp_path, *(f"{site},{change}" for change in ("20,0", "21,1") for site in range(4)))
+    outcome = p2pfl.simulate(site, settings={"train_seconds": 1, **STAR, **restarts})
+    assert all(each.restarts == 1 for each in outcome.sites) and not tap.unmasked
 
 
 CALL = PooledCall("sum", "", program._text(FlatTree.of(1)))

@@ -101,6 +101,14 @@ async def test_a_job_that_waits_for_a_site_goes_on_once_that_consents_in_advance
         await ended(sites, job)
 
 
+async def test_a_policy_that_is_tightened_ends_the_consent_in_advance(tmp_path):
+    async with after_a_job_of_four(tmp_path, f"{APPROVED}\nmay_be_left_out = true") as sites:
+        (tmp_path / "west" / "policy.toml").write_text('require = "all-sites"')
+        await asyncio.sleep(5)
+        await submitted(sites, at=SITES)
+        assert await asked(sites) == ["west"]
+
+
 async def test_the_others_decide_for_a_site_that_no_longer_lists_the_script(tmp_path):
     async with after_a_job_of_four(tmp_path) as sites:
         await sites.stop("west")

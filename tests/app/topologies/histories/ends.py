@@ -1,24 +1,34 @@
 """Judges when a run ends, what each site ends with, and how long the sites wait."""
 
+import errno
+import os
+import re
 from itertools import pairwise
 
 import numpy as np
 
-from tests.app.topologies.histories.plan import FEWEST_MASKED, IDLE_SECONDS, ROUNDS
+from tests.app.topologies.histories.plan import DIAL_SECONDS, FEWEST_MASKED, IDLE_SECONDS, ROUNDS
 from tests.app.topologies.histories.record import Breach, Note, is_close, rounds_in
 
 _NOT_FINAL = r"final model|training ends after|was stopped after"
 _SHORTAGE_SECONDS = 60  # for which too few sites wait, before their loops end
-_DIAL_SECONDS = 35  # the longest pause between two dials, and a handshake
+_ADVICE = r"(?i)start.* again|restart"
+
+
+def judge_end_of_run(record):
+    yield from _judge_leavers(record)
+    yield from _judge_length(record)
+    yield from _judge_final_models(record)
 
 
 def judge_ends(record):
+    """Judges the whole scripts, with all their runs."""
     for note in record.of("crash"):
         yield Breach("crash", note)
     for site in record.plan.sites:
         yield from _judge_exit(record, site)
-    yield from _judge_length(record)
-    yield from _judge_final_models(record)
+    for note in record.of("error", "refused"):
+        yield from _judge_error(record, note)
     yield from _judge_waits(record)
 
 
@@ -28,33 +38,52 @@ def _has_missed_the_end(record, site):
     ends = [note.time for note in record.of("final") if note.site != site]
     for fault in plan.faults:
         is_hit = site in fault.nodes or fault.kind == "split"
-        back = fault.end + min(_DIAL_SECONDS, fault.end - fault.begin)  # the pauses grow with the outage
+        back = fault.end + min(DIAL_SECONDS, fault.end - fault.begin)  # the pauses grow with the outage
         if is_hit and fault.kind != "cut" and any(time < back for time in ends):
             return True
     return False
 
 
-def _is_stranded(record, note):
-    """Whether all other sites have ended by now, apart from those that have missed the end like this one."""
-    ended = {each.site for each in record.of("end", "error") if each.time <= note.time and each.site != note.site}
+def _is_stranded(record, time):
+    """Whether only an operator can help by now: all sites have exited, apart from those that have missed an end."""
+    if record.plan.does_server_stay:
+        return False
+    ended = {note.site for note in record.of("end") if note.time < time}
     return bool(ended) and all(_has_missed_the_end(record, site) for site in record.plan.sites if site not in ended)
 
 
 def _judge_exit(record, site):
     plan = record.plan
-    if not record.of("end", "error", "waiting", site=site) and not record.of("crash"):
+    if not record.of("end", "waiting", site=site) and not record.of("crash"):
         yield Breach("never ends", Note(plan.horizon, site, 0, "missing"))
+    for note in record.of("stranded", site=site):
+        if not _is_stranded(record, note.time):
+            yield Breach("waits although others could help", note)
+        elif not re.search(_ADVICE, note.text):
+            yield Breach("a late site is not told to start another script again", note)
     for note in record.of("waiting", site=site):
-        if plan.column.servers or not _is_stranded(record, note):  # a server was started again for this site
-            yield Breach("never ends", note)
-        elif not note.text:
-            yield Breach("waits without saying so", note)
-    for note in record.of("error", "refused", site=site):
-        faults = sum(fault.begin <= note.time for fault in plan.faults)
-        is_split = any(fault.kind == "split" and fault.begin <= note.time for fault in plan.faults)  # loses several
-        if faults <= 1 and not (is_split and note.kind == "refused") and not _is_stranded(record, note):
+        is_behind = any(each.run > note.run for each in record.of("final"))
+        yield Breach("locked out of a later run" if is_behind else "never ends", note)
+
+
+def _judge_error(record, note):
+    plan = record.plan
+    faults = [fault for fault in plan.faults if fault.begin <= note.time and fault.kind != "stop"]
+    disks = [fault for fault in faults if fault.kind == "disk" and note.site in fault.nodes]
+    if note.site not in plan.sites:
+        [start] = record.of("serves", site=note.site, start=note.start)
+        if not any(fault.begin <= start.time < fault.end for fault in disks):  # a node refuses to start on a full disk
+            yield Breach("a server stops", note)
+    elif not (disks and os.strerror(errno.ENOSPC) in note.text):  # a site may stop, if it says why
+        is_split = any(fault.kind == "split" for fault in faults)  # loses several
+        is_single = len({(fault.kind, fault.begin) for fault in faults}) <= 1  # a restart of all sites is one fault
+        if is_single and not (is_split and note.kind == "refused"):
             yield Breach("error under a single fault", note)
-    for note in record.of("left", site=site):
+
+
+def _judge_leavers(record):
+    plan = record.plan
+    for note in record.of("left"):
         is_early = rounds_in(note.model) < ROUNDS
         if plan.column.settings and is_early and not plan.faults and not record.was_warned(note, r"finish\(\)"):
             yield Breach("a site that leaves is not told of finish()", note)
@@ -121,10 +150,10 @@ def _is_called_final(record, note):
 
 
 def _judge_waits(record):
-    progress = record.of("start", "mean", "pooled", "refused", "final", "end")
+    progress = record.of("start", "mean", "pooled", "refused", "final", "saved", "closed", "end")
     for before, note in pairwise(progress):
         idle = sum(_can_go_on(record, time) for time in np.arange(before.time, note.time))
-        if idle > IDLE_SECONDS and not _is_stranded(record, note):
+        if idle > IDLE_SECONDS and not _is_stranded(record, note.time):
             yield Breach("long idle wait", note, f"nothing since {before.time:.2f}")
 
 
@@ -133,6 +162,8 @@ def _can_go_on(record, time):
     plan = record.plan
     if not any(fault.begin <= time < fault.end for fault in plan.faults):
         return True
+    if plan.patience:
+        return False
     fault, *others = plan.faults
     if others or fault.kind != "kill" or fault.nodes[0] not in plan.sites or plan.column.has_fixed_size:
         return False

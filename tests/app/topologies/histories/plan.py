@@ -1,5 +1,6 @@
-"""Draws a history from a seed: the sites, their weights, how their loops end, and the faults."""
+"""Draws a history from a seed: the sites, their weights, how their loops end, their runs, and the faults."""
 
+import math
 from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
@@ -10,6 +11,10 @@ TRAINING_SECONDS = 0.5  # at most; short, so that most faults hit a protocol and
 IDLE_SECONDS = 130  # a group waits a minute for sites that have left, and two for its own leave
 OUTAGE_SECONDS = (1, 3, 8, 20, 45, 45, IDLE_SECONDS + 30)  # around the grace periods of 5 and 30 seconds
 FEWEST_MASKED = 3
+DIAL_SECONDS = 35  # the longest pause between two dials, and a handshake
+_SLOW_PACE = 30  # so many times longer trainings let a site return and catch up within a few rounds
+_SAVING_SECONDS = (0, 0, 0.5, 3, 8, 45)  # around the grace periods too
+_LOADING_SECONDS = (0, 0, 0.5, 3, 20)  # below the 30 seconds for which a new run among peers waits for a host
 
 
 class Column(NamedTuple):
@@ -20,6 +25,8 @@ class Column(NamedTuple):
     """Roughly, without faults. It only spreads the faults over the run."""
     servers: tuple[str, ...] = ()
     has_fixed_size: bool = False
+    runs: tuple[int, ...] = ()
+    """The numbers of runs to draw from. With any, the column has all that `_draw_series` adds, and the real server."""
 
     @property
     def is_masked(self):
@@ -28,6 +35,11 @@ class Column(NamedTuple):
     @property
     def is_gossip(self):
         return bool(self.settings) and not self.servers
+
+    @property
+    def optimizer(self):
+        """The name of an algorithm whose server has a state; else empty."""
+        return self.settings.get("course.name", "")
 
     @property
     def samples(self):
@@ -42,12 +54,18 @@ COLUMNS = {
     "torus": Column({"topology.family": "torus"}, 9, 2.4, has_fixed_size=True),
     "sampled": Column({"topology.family": "star", "unmasked": True, "course.fraction": 0.7}, 4, 1.3, ("server",)),
 }
+COLUMNS |= {f"{name}-runs": column._replace(runs=(2, 2, 3)) for name, column in COLUMNS.items()}
+COLUMNS |= {
+    name: COLUMNS["star"]._replace(settings={"topology.family": "star", "course.name": name}, runs=(1, 1, 2))
+    for name in ("fedavgm", "fedopt")
+}
 
 
 class Fault(NamedTuple):
     kind: str
     """`kill` or `late`: the node is down. `freeze`: its packets are held back. `split`: the nodes lose their links to
-    all others. `cut`: one link of the node breaks."""
+    all others. `cut`: one link of the node breaks. `disk`: the node can write no new file. `stop` is never drawn:
+    the node has stopped with an error, and an operator has not started it again yet."""
     nodes: tuple[int, ...]
     """The indexes of sites, or -1 - the seat of a server."""
     begin: float
@@ -71,6 +89,13 @@ class Plan:
     is_interrupted: bool = False
     """Whether the leaver catches Ctrl-C in its second training. Otherwise it breaks after its first round."""
     faults: list[Fault] = field(default_factory=list)
+    runs: int = 1
+    savings: dict[int, float] = field(default_factory=dict)
+    """By site: the seconds that it works before it leaves a `Group`."""
+    loadings: dict[int, float] = field(default_factory=dict)
+    """By site: the seconds that it works between two runs."""
+    patience: float = 0
+    min_clients: int = 0
 
     @property
     def column(self):
@@ -89,14 +114,23 @@ class Plan:
         return {site for site in self.sites if self.weights[site]}
 
     @property
+    def does_server_stay(self):
+        return bool(self.column.servers) and self.runs > 1
+
+    @property
+    def own_seconds(self):
+        """The most that a site works in one run outside of its loop."""
+        return max(self.savings.values(), default=0) + max(self.loadings.values(), default=0)
+
+    @property
     def reopening(self):
-        """The time at which an operator starts the server again, if a site has not ended. The run is long over then."""
-        return max((fault.end for fault in self.faults), default=0) + 2 * IDLE_SECONDS
+        """When an operator starts the server or one script again, if a site has not ended. All runs are long over."""
+        return max((fault.end for fault in self.faults), default=0) + 2 * IDLE_SECONDS * self.runs
 
     @property
     def horizon(self):
         """The time after which a site counts as waiting for ever."""
-        return self.reopening + IDLE_SECONDS
+        return self.reopening + IDLE_SECONDS * self.runs
 
     def cluster_of(self, site):
         """The sites below the same server or edge server."""
@@ -126,11 +160,64 @@ def draw_plan(topology, seed):
         plan.is_interrupted = rng.random() < 0.5
     elif rng.random() < 0.6:
         _draw_stop(plan, rng)
-    for _ in range(rng.choices(range(4), [1, 6, 4, 3])[0]):
-        fault = _draw_fault(plan, rng)
-        if not any(_collide(fault, other) for other in plan.faults):
-            plan.faults.append(fault)
+    if column.runs:
+        _draw_series(plan, rng)
+        fault_count = rng.choices(range(3), [3, 3, 1])[0]  # beside the one that a series mostly has
+    else:
+        fault_count = rng.choices(range(4), [1, 6, 4, 3])[0]
+    for _ in range(fault_count):
+        _add(plan, _draw_fault(plan, rng))
     return plan
+
+
+def _draw_series(plan, rng):
+    """Adds runs, the sites' work around them, patience, and one of the faults that only such columns have."""
+    plan.runs = rng.choice(plan.column.runs)
+    if rng.random() < 0.3:
+        plan.trainings = [round(_SLOW_PACE * seconds, 2) for seconds in plan.trainings]
+    if rng.random() < 0.7:
+        plan.savings = {site: rng.choice(_SAVING_SECONDS) for site in rng.sample(plan.sites, 2)}
+        plan.loadings = {site: rng.choice(_LOADING_SECONDS) for site in rng.sample(plan.sites, 2)}
+    draw = rng.choice([None, _draw_missed_end, _draw_missed_end, _draw_restart, _draw_restart, _draw_full_disk])
+    if plan.leaver is None and rng.random() < (0.7 if draw is _draw_restart else 0.15):  # all would wait for a leaver
+        plan.patience = rng.choice([3600, math.inf])
+    if draw is not None:
+        draw(plan, rng)
+
+
+def _draw_missed_end(plan, rng):
+    """A site is away from late in a run. The longest outage also spans the next run, if that begins without it."""
+    begin = _draw_time(plan, rng, earliest=0.5)
+    seconds = rng.choice(OUTAGE_SECONDS[-4:])
+    _add(plan, Fault(rng.choice(["kill", "kill", "freeze"]), (rng.choice(plan.sites),), begin, begin + seconds))
+    if plan.column.servers == ("server",) and not plan.patience and rng.random() < 0.6:  # gossip has no such setting
+        plan.min_clients = FEWEST_MASKED
+
+
+def _draw_restart(plan, rng):
+    """All sites are killed at once, and return one by one."""
+    begin = _draw_time(plan, rng)
+    seconds = rng.choice(OUTAGE_SECONDS)
+    for site in plan.sites:
+        _add(plan, Fault("kill", (site,), begin, begin + seconds * rng.uniform(0.5, 1)))
+
+
+def _draw_full_disk(plan, rng):
+    node = rng.choice(plan.sites)
+    if plan.column.servers and rng.random() < 0.7:
+        node = rng.randrange(plan.nodes.start, 0)
+    begin = _draw_time(plan, rng)
+    _add(plan, Fault("disk", (node,), begin, begin + rng.choice(OUTAGE_SECONDS)))
+
+
+def _draw_time(plan, rng, earliest=0.0):
+    """A moment at which some run is in progress, if no fault has delayed it. `earliest`: a share of that run."""
+    # The start and the end together take about as long as a round, and a call half as long.
+    rounds = plan.stop_after + 1 + (plan.pools_before + plan.pools_after) / 2
+    slowness = max(0, max(plan.trainings) - TRAINING_SECONDS)
+    seconds = rounds * plan.column.round_seconds + plan.stop_after * slowness
+    earlier_runs = rng.randrange(plan.runs) if plan.column.runs else 0
+    return earlier_runs * (seconds + plan.own_seconds) + rng.uniform(max(0.01, earliest * seconds), seconds)
 
 
 def _draw_stop(plan, rng):
@@ -148,16 +235,24 @@ def _draw_fault(plan, rng):
         nodes = tuple(rng.sample(plan.nodes, len(plan.nodes) // 2))
     elif plan.column.servers and rng.random() < 0.4:
         nodes = (rng.randrange(plan.nodes.start, 0),)
-    # The start and the end together take about as long as a round, and a call half as long.
-    rounds = plan.stop_after + 1 + (plan.pools_before + plan.pools_after) / 2
-    begin = rng.uniform(0.01, rounds * plan.column.round_seconds)
+    begin = _draw_time(plan, rng)
     if plan.faults and rng.random() < 0.4:  # hits the recovery from the fault before
         begin = plan.faults[-1].end + begin / 2
     if kind == "late":
         begin = 0
     seconds = 0 if kind == "cut" else rng.choice(OUTAGE_SECONDS)
-    return Fault(kind, nodes, round(begin, 2), round(begin + seconds, 2))
+    return Fault(kind, nodes, begin, begin + seconds)
+
+
+def _add(plan, fault):
+    fault = fault._replace(begin=round(fault.begin, 2), end=round(fault.end, 2))
+    if not any(_collide(fault, other) for other in plan.faults):
+        plan.faults.append(fault)
 
 
 def _collide(one, other):
-    return one.nodes == other.nodes and one.begin <= other.end and other.begin <= one.end
+    if one.nodes != other.nodes:
+        return False
+    if {one.kind, other.kind} == {"disk", "kill"} and one.nodes[0] < 0:
+        return True  # a server warns that it would forget the rounds that it could not save, and then repeats them
+    return one.begin <= other.end and other.begin <= one.end

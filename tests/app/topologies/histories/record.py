@@ -38,15 +38,20 @@ class Note:
     counted: bool | None = None
     local: list[int] | None = None
     text: str = ""
+    run: int = 0
+    """The one that the site's script is in. A server's notes all have 0."""
+    parameter: float | None = None
+    """The part of the model that the server's optimizer moves."""
 
     def __str__(self):
-        facts = {name: getattr(self, name) for name in ("round", "contributors", "counted", "local")}
+        facts = {name: getattr(self, name) for name in ("round", "contributors", "counted", "local", "parameter")}
         if self.model is not None:
             facts["model"] = "|".join("".join(map(str, sorted(sites_in(row)))) for row in self.model)
         if self.result is not None:
             facts["result"] = self.result[0].round(3).tolist()
         shown = " ".join(f"{name}={value}" for name, value in facts.items() if value is not None)
-        return f"{self.time:7.2f} node {self.site} {self.kind} {shown} {self.text}".rstrip()
+        where = f"node {self.site} run {self.run}" if self.site >= 0 else f"node {self.site}"
+        return f"{self.time:7.2f} {where} {self.kind} {shown} {self.text}".rstrip()
 
 
 class Breach(NamedTuple):
@@ -66,6 +71,10 @@ class Record:
     def of(self, *kinds, **fields):
         found = (note for note in self.notes if note.kind in kinds)
         return [note for note in found if all(getattr(note, name) == value for name, value in fields.items())]
+
+    def of_run(self, run):
+        """The history of one run. A script that is started again passes through the runs that it has finished."""
+        return Record(self.plan, [note for note in self.notes if note.run == run or note.kind == "start"])
 
     def was_warned(self, note, pattern, since=0.0):
         """Whether this start of the site's script has had such a warning."""

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, ExitStack
+from functools import partial
+from operator import call
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.compute_options import make_compute
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 __all__ = ["TrainerNode"]
 
 log = logging.getLogger("p2pfl.app")
+Saving = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
 
 class TrainerNode:
@@ -83,8 +87,11 @@ class TrainerNode:
     def _enrolment(self, config: Config[Any] | None) -> Enrolment:
         return Enrolment(self.node, self._options, config, self._data, self._display, self._vetting, self._code)
 
-    async def run(self, up: AbstractAsyncContextManager[object] | None = None) -> RunFolder:
-        """Run the course to its end. Returns the run folder. `up`: ends the node, if it has been started already."""
+    async def run(self, up: AbstractAsyncContextManager[object] | None = None, saving: Saving = call) -> RunFolder:
+        """Run the course to its end. Returns the run folder. `up`: ends the node, if it has been started already.
+
+        `saving`: calls the function that writes the final model and the report. It may do so again after a failure.
+        """
         node = self.node
         with ExitStack() as held:
             try:
@@ -113,7 +120,7 @@ class TrainerNode:
                 return enrolled.kept.folder  # the search counts it as a failed trial
             finally:
                 await self._compute.close()
-            await seat_run.report(ran)
+            await saving(partial(seat_run.report, ran))
         for failure in seat_run.failures():
             if enrolled.kept.mark.search:  # the next trial has other settings
                 log.warning("%s", failure)

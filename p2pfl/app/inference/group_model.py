@@ -37,7 +37,7 @@ from p2pfl.text import joined
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["StoredModel", "stored_model"]
+__all__ = ["StoredModel", "agreed_members", "stored_model"]
 
 _FROZEN = (
     "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
@@ -210,7 +210,7 @@ def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
         return "the final model", []
     if shape.settings.finish != "agree":
         return "this site's own last model", []
-    members = max(1, _agreed_members(folder))
+    members = max(1, agreed_members(folder))
     if not is_final(members, shape.seats):
         description = "this site's own last model" if members == 1 else "the last model of a minority"
         return description, [EndedInMinority(members, shape.seats).sentence]
@@ -220,7 +220,7 @@ def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
     return "the final model", []
 
 
-def _agreed_members(folder: Path) -> int:
+def agreed_members(folder: Path) -> int:
     """The number of sites in the mean with which a node in gossip has ended; 0 if it has ended with none."""
     if not (folder / "model.safetensors").exists():
         return 0
@@ -232,7 +232,7 @@ def _with_final_model(path: Path, chosen: Path) -> Path:
     """The run folder of the site whose model most sites have agreed on, if a path has several sites. Else `chosen`."""
     folders = (folder for member in members_in(path) for folder in course_runs(member))
     of_same_run = [folder for folder in folders if folder.parent.name == chosen.parent.name]
-    return max([chosen, *of_same_run], key=_agreed_members)
+    return max([chosen, *of_same_run], key=agreed_members)
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,12 @@ class FinalWeights:
             weights = self._layout.views(self._concluded)
         self.model = await self._trainings.site_model(weights, self.rounds)
         shape = self._course.shape
-        if not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
+        if self._seat.lacks_final_model:
+            self._program.warn(
+                "the run has finished without this site, which keeps its own model and lacks a final model, since no "
+                "site may hand out its own; get one with `p2pfl export` at another site"
+            )
+        elif not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
             self._tell_of_own_model()
         return self.model
 

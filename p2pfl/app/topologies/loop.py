@@ -30,7 +30,7 @@ from p2pfl.app.topologies.optimizer_hooks import OptimizerHooks
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.received import GivenModel
 from p2pfl.app.topologies.repeats import UnendedRound, ask_if_needed
-from p2pfl.app.topologies.trainings import AskedTraining, SiteModel, Trainings
+from p2pfl.app.topologies.trainings import AskedTraining, OptimizerAsks, SiteModel, Trainings
 from p2pfl.app.topologies.updates import SentUpdate, TrainedRound, UpdateSender
 from p2pfl.app.topologies.vector import CourseVector
 from p2pfl.errors import require
@@ -102,6 +102,7 @@ class CourseLoop:
         # The script's present round.
         self._round = -1
         self._training: AskedTraining | None = None  # It is None if a restart only repeats the round.
+        self._asks: OptimizerAsks | None = None  # A repeated round has them too, since its local state counts.
         self._seats_in_mean: tuple[int, ...] | None = None  # It is None until `round_mean` has the round's outcome.
 
         # A lost mean.
@@ -228,8 +229,10 @@ class CourseLoop:
         self._training = None if self._program.shortage else self._trainings.due
         self.common = await self._newest_model()
         self._seats_in_mean = None
+        self._asks = None
         if self._training is None:
             return None
+        self._asks = self._training.asks
         number = self.common.rounds
         if self._trained is not None and self._trained.rounds == number:
             self.common = self._trained  # The mean of that round was lost; see `_trains_further`.
@@ -253,6 +256,7 @@ class CourseLoop:
         unended = self._unended.start_before(self.common.rounds)
         if unended is not None:
             self.common = unended
+            self._asks = self._unended.asks_of(unended.rounds) or self._asks
             return unended.rounds
         # No call waits for this site before the first mean, or after the run. In a sampled round, it has lost its turn.
         if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
@@ -294,8 +298,8 @@ class CourseLoop:
         # and in gossip a second one for the mixture. New memory for these would add to the CPU time of each round.
         release_idle(but=1 if self._course.has_server else 2)
         self._hooks.remove()
-        if self._training is not None:
-            self._hooks.begin(self._training, continues=self.common is self._trained)
+        if self._asks is not None:
+            self._hooks.begin(self._asks, continues=self.common is self._trained)
 
     # -- the wait for a model, at the start of a round and after its update ------------------------------------------
 
@@ -414,7 +418,7 @@ class CourseLoop:
             # Both sums then have all sites. A server that called a sum lost to one site would read its second training.
             return False
         # An algorithm that measures the steps of a training needs them to begin at the server's model.
-        return self._training is None or self._training.correction is None
+        return self._training is None or self._training.asks.correction is None
 
     def _keep_trained(self, read: Callable[[], FlatTree[Any]]) -> None:
         """Copy the script's weights, which `GroupRounds` is about to overwrite. Only a lost round pays for a copy."""

@@ -12,8 +12,10 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from p2pfl.app.course.building.seats import build_topology
+from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.messages import NewsTaken
+from p2pfl.app.topologies.record import RunHome
 from p2pfl.app.topologies.results import ScriptResults
 from p2pfl.atomic import sync_descriptor
 from p2pfl.errors import RemoteProtocolError
@@ -24,7 +26,7 @@ from p2pfl.rounds.steering import MadeMean
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["MeanBook", "MeanRecord"]
+__all__ = ["MeanBook", "MeanRecord", "StoredMeans"]
 
 _MEANS = "means.jsonl"
 
@@ -70,21 +72,19 @@ class AskRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sit
     round: int
 
 
-class MeanBook:
-    """The role that keeps the record: at the hub, and in gossip at each site."""
+class StoredMeans:
+    """The record in the folder of a run."""
 
-    def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:
+    def __init__(self, course: ScriptCourse, home: RunHome) -> None:
         """Raises JournalError."""
         self.rounds = 0
         """See MeanRecord."""
-        self._meeting = meeting
-        self._results = results
-        self._node = meeting.node
-        self._course = meeting.course
-        self._tree = build_topology(meeting.course.config()).union
-        self._edge_rounds = meeting.course.shape.settings.edge_rounds or 1
+        self._course = course
+        self._home = home
+        self._tree = build_topology(course.config()).union
+        self._edge_rounds = course.shape.settings.edge_rounds or 1
         self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
-        for line in bytes(meeting.home.disk.read(_MEANS) or b"").splitlines():
+        for line in bytes(home.disk.read(_MEANS) or b"").splitlines():
             with suppress(ValueError):  # a line that a crash has cut belongs to a round that was not committed
                 self._remember(msgspec.json.decode(line, type=_Entry))
 
@@ -95,6 +95,48 @@ class MeanBook:
         if len(self._course.coordinators) <= 1:
             return 0
         return self._tree.parent(seat) or 0
+
+    def record_for(self, seat: int, round: int) -> MeanRecord:
+        empty = MeanRecord(rounds=self.rounds)
+        if (own := self._entries.get((self.server_of(seat), round))) is None:
+            return self._without_entry(round)
+        top = own
+        while self._course.has_server and top.maker and (top.round + 1) % self._edge_rounds == 0:
+            above = self._entries.get((self.server_of(top.maker), top.round // self._edge_rounds))
+            if above is None or top.maker not in above.seats:
+                return empty
+            top = above
+        return MeanRecord(own.seats, own.ids, self._sites_in(top), top.weight, self.rounds)
+
+    def _without_entry(self, round: int) -> MeanRecord:
+        return MeanRecord(rounds=self.rounds)
+
+    def _sites_in(self, entry: _Entry) -> int:
+        last_of_edges = (entry.round + 1) * self._edge_rounds - 1
+        count = 0
+        for seat in entry.seats:
+            if seat in self._course.sites:
+                count += 1
+            elif (below := self._entries.get((seat, last_of_edges))) is not None:
+                count += self._sites_in(below)
+        return count
+
+    def _remember(self, entry: _Entry) -> None:
+        """A round that is made again after a crash replaces its entry."""
+        self._entries[entry.maker, entry.round] = entry
+        if entry.maker == self._home.facts.seat:
+            self.rounds = (entry.round + 1) * self._course.trainings
+
+
+class MeanBook(StoredMeans):
+    """The role that keeps the record: at the hub, and in gossip at each site."""
+
+    def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:
+        """Raises JournalError."""
+        super().__init__(meeting.course, meeting.home)
+        self._meeting = meeting
+        self._results = results
+        self._node = meeting.node
 
     def is_reachable(self, seat: int) -> bool:
         """Whether this hub has links to all edge servers above a site."""
@@ -119,37 +161,12 @@ class MeanBook:
             return await self._meeting.ask_hub(AskRecord(round))
         return self.record_for(self._meeting.seat, round)
 
-    def record_for(self, seat: int, round: int) -> MeanRecord:
-        empty = MeanRecord(rounds=self.rounds)
-        if (own := self._entries.get((self.server_of(seat), round))) is None:
-            seats = self._results.seats_in_mean(round)  # format 8 has only the history
-            return replace(empty, seats=seats, ids=self._ids_at(seats))
-        top = own
-        while self._course.has_server and top.maker and (top.round + 1) % self._edge_rounds == 0:
-            above = self._entries.get((self.server_of(top.maker), top.round // self._edge_rounds))
-            if above is None or top.maker not in above.seats:
-                return empty
-            top = above
-        return MeanRecord(own.seats, own.ids, self._sites_in(top), top.weight, self.rounds)
-
-    def _sites_in(self, entry: _Entry) -> int:
-        last_of_edges = (entry.round + 1) * self._edge_rounds - 1
-        count = 0
-        for seat in entry.seats:
-            if seat in self._course.sites:
-                count += 1
-            elif (below := self._entries.get((seat, last_of_edges))) is not None:
-                count += self._sites_in(below)
-        return count
+    def _without_entry(self, round: int) -> MeanRecord:
+        seats = self._results.seats_in_mean(round)  # format 8 has only the history
+        return MeanRecord(seats, self._ids_at(seats), rounds=self.rounds)
 
     def _ids_at(self, seats: tuple[int, ...]) -> tuple[str, ...]:
         return tuple(member.id for member in map(self._node.members.last_at, seats) if member is not None)
-
-    def _remember(self, entry: _Entry) -> None:
-        """A round that is made again after a crash replaces its entry."""
-        self._entries[entry.maker, entry.round] = entry
-        if entry.maker == self._meeting.seat:
-            self.rounds = (entry.round + 1) * self._course.trainings
 
     async def _write(self, entry: _Entry) -> None:
         def append() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl.app.topologies.course import ScriptCourse
-from p2pfl.app.topologies.trainings import AskedTraining
+from p2pfl.app.topologies.trainings import OptimizerAsks
 from p2pfl.compute.array_functions import Correction
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.learn.training.corrected import MeasuredSteps
@@ -24,12 +24,12 @@ class OptimizerHooks:
         self._earlier = WatchedSteps()  # of the training that the present one continues
         steering.why_no_hooks = _why_no_hooks(model)
 
-    def begin(self, asked: AskedTraining, *, continues: bool) -> None:
+    def begin(self, asks: OptimizerAsks, *, continues: bool) -> None:
         """`continues`: whether the script trains on from its own weights, after a lost mean."""
         self._earlier = self._steering.watched if continues else WatchedSteps()
-        correction = asked.correction
-        if correction is None and (asked.momentum or self._may_read_steps):
-            correction = Correction({}, 0.0, momentum=asked.momentum)
+        correction = asks.correction
+        if correction is None and (asks.momentum or self._may_read_steps):
+            correction = Correction({}, 0.0, momentum=asks.momentum)
         if correction is not None:
             self._steps = MeasuredSteps(self._model.tree, *correction)
 

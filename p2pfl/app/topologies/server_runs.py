@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pfl.app.runs.run_folder import name_aside
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.app.topologies.finished_runs import FinishedRuns
 from p2pfl.app.topologies.meeting import ANEW, objection_to
 from p2pfl.app.topologies.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.app.topologies.record import RunHome, homes_in
@@ -30,7 +31,7 @@ class ServerRuns:
     def __init__(self, folder: Path, course: ScriptCourse, *, is_fresh: bool) -> None:
         self.folder = folder
         self.course = course
-        self._is_fresh = is_fresh
+        self.is_fresh = is_fresh
         self.beginners: dict[str, set[Peer]] = {}
         """By the name of a stored run: the sites that would begin it anew under --fresh."""
         homes = homes_in(folder)
@@ -50,7 +51,7 @@ class ServerRuns:
     def interrupted(self) -> RunHome | None:
         """The run in which this node was last, unless that is done. With --fresh, only the sites can tell."""
         homes = homes_in(self.folder)
-        if self._is_fresh or not homes:
+        if self.is_fresh or not homes:
             return None
         latest = RunHome(homes[0])
         return latest if latest.facts.run and not latest.facts.is_done else None
@@ -62,7 +63,7 @@ class ServerRuns:
         facts = self.named(name).facts
         if request.resumes and request.resumes != facts.run:
             return f"the server has lost this site's run {name!r}, or set it aside; restore its folder, or {ANEW}"
-        if not facts.run or (self._is_fresh and not request.resumes):
+        if not facts.run or (self.is_fresh and not request.resumes):
             return ""
         if said := disagreement(self.course.settings, facts.settings):
             return f"the server has the run {name!r} with other settings ({said}); restore them, or {ANEW}"
@@ -74,16 +75,16 @@ class ServerRuns:
         return ""
 
     def for_site(self, request: SeatScript, name: str, peer: Peer) -> RunHome | None:
-        """The run for a site without a `refusal`; None while --fresh waits for the other sites."""
+        """The run for a site without a `refusal`; None if it has finished, or while --fresh waits for other sites."""
         home = self.named(name)
-        if self._is_fresh and home.facts.run and not request.resumes:
+        if self.is_fresh and home.facts.run and not request.resumes:
             beginners = self.beginners.setdefault(name, set())
             beginners.add(peer)
             if sum(each.connected for each in beginners) < len(self.course.sites):
                 return None  # a site that is in that run may only be slower to dial
             return self._anew(name)
-        if home.facts.is_done and request.seat is not None:  # or it would end again before that site has its model
-            home.update(owed=(request.seat,))
+        if home.facts.has_left:  # `FinishedRuns` gives the site all that it needs
+            return None
         return _begun(home, name)
 
     def for_edge(self, news: RunNews, name: str) -> RunHome | None:
@@ -93,7 +94,7 @@ class ServerRuns:
         stored = map(RunHome, homes_in(self.folder))  # 0.8.0 has stored no name at an edge
         home = next((each for each in stored if each.facts.run == news.run), self.named(name))
         if home.facts.run not in ("", news.run):
-            require(self._is_fresh, f"the server has begun the run in {home.path} anew; add --fresh here too")
+            require(self.is_fresh, f"the server has begun the run in {home.path} anew; add --fresh here too")
             return self._anew(name)
         return None if home.facts.is_done else _begun(home, name)
 
@@ -115,9 +116,10 @@ def _begun(home: RunHome, name: str) -> RunHome:
 class Lobby:
     """The role of a server or an edge server that is in no run. It learns which one comes next."""
 
-    def __init__(self, node: Node, runs: ServerRuns, *, is_edge: bool) -> None:
+    def __init__(self, node: Node, runs: ServerRuns, finished: FinishedRuns, *, is_edge: bool) -> None:
         self._node = node
         self._runs = runs
+        self._finished = finished
         self._is_edge = is_edge
         self._next: RunHome | None = None
         self._news: RunNews | None = None  # the server's last
@@ -143,9 +145,12 @@ class Lobby:
 
     @SeatScript.handler
     async def seat_script(self, request: SeatScript, peer: Peer) -> ScriptSeated:
-        """Nobody gets a seat here. The site asks again, and then meets the server in its run."""
+        """Only a finished run has its seats here. For any other, the site asks again, and meets the server in it."""
         if self._is_edge or request.run is None or self._next is not None:
             return ScriptSeated()
+        late = None if self._runs.is_fresh else self._finished.seat_for(request, peer)
+        if late is not None:
+            return late
         if refusal := self._runs.refusal(request, request.run):
             return ScriptSeated(refusal=refusal)
         self._next = self._runs.for_site(request, request.run, peer)

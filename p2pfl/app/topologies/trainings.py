@@ -18,7 +18,7 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload
 from p2pfl.sums.trees.layout import TreeBytes
 
-__all__ = ["AskedTraining", "SiteModel", "SiteUpdate", "Trainings"]
+__all__ = ["AskedTraining", "OptimizerAsks", "SiteModel", "SiteUpdate", "Trainings"]
 
 
 class SiteModel(NamedTuple):
@@ -39,6 +39,14 @@ class SiteUpdate(NamedTuple):
     steps: float = 0.0
 
 
+class OptimizerAsks(NamedTuple):
+    """What an algorithm asks of the script's optimizer in one training."""
+
+    correction: Correction | None
+    momentum: float
+    """The one that the algorithm gives to SGD; 0 if it leaves that to the script."""
+
+
 @dataclass(eq=False)
 class AskedTraining:
     """One call of the course's training function."""
@@ -46,9 +54,7 @@ class AskedTraining:
     start: SiteModel
     received: Floats
     """The course's own vector, of which `start` is a view. Nobody writes to it."""
-    correction: Correction | None
-    momentum: float
-    """The one that the algorithm gives to SGD; 0 if it leaves that to the script."""
+    asks: OptimizerAsks
     is_open: bool = True
     """Whether the course still waits for an answer. It stops when it has one, and when it gives the round up."""
     update: SiteUpdate | None = None
@@ -61,7 +67,8 @@ class AskedTraining:
 
     def check_scale(self, scale: float) -> None:
         """Raise ConfigError if the site may not scale its change so; see `ScriptCourse.scales_changes`."""
-        is_corrected = self.correction is not None and bool(self.correction.drift or self.correction.proximal)
+        correction = self.asks.correction
+        is_corrected = correction is not None and bool(correction.drift or correction.proximal)
         require(
             scale == 1 or not is_corrected,
             "the algorithm of course.name corrects the gradients, and would misread changes that the sites scale by "
@@ -97,8 +104,11 @@ class Trainings:
     ) -> tuple[Floats, float, dict[str, float], float]:
         """The course's training function. A training that no script makes has the weight 0."""
         start = await self.site_model(self._vector.layout.views(params), round)
-        asked = AskedTraining(start, params, correction, spec.momentum)
+        asked = AskedTraining(start, params, OptimizerAsks(correction, spec.momentum))
+        # Before the training and after it, since its mean would follow at once, and be that of this site alone.
+        await self._await_company()
         await self._await_script(asked)
+        await self._await_company()
         update = asked.update or SiteUpdate(None)
         # The loop keeps `asked` for the whole round. It must not keep the update, which the course frees once saved.
         asked.update = None
@@ -106,6 +116,12 @@ class Trainings:
         if vector is None:  # The course owns the result, and the script's model shares the memory of `params`.
             vector = await offload(len(params), params.copy)
         return vector, update.weight, {}, update.steps
+
+    async def _await_company(self) -> None:
+        try:
+            await self._seat.await_company()
+        except LinkClosed:  # See `_await_script`.
+            await asyncio.Future()
 
     async def _await_script(self, asked: AskedTraining) -> None:
         """Offer a training to the loop, until the script has answered it or is known to skip it."""

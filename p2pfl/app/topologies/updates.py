@@ -15,11 +15,13 @@ from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.repeats import UnendedRound
 from p2pfl.app.topologies.trainings import AskedTraining, SiteUpdate
 from p2pfl.app.topologies.vector import CourseVector
+from p2pfl.errors import JournalError
 from p2pfl.group.loop.accidents import OwnSample
 from p2pfl.group.loop.backend import require_same_layout
 from p2pfl.group.loop.program import copy_tree
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.offload import offload
+from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.trees.flat import FlatTree
@@ -92,8 +94,7 @@ class UpdateSender:
         asked = round.asked
         if asked is None or self._seat.meeting.is_cut(round.number):
             return sent
-        if self._unended is not None:
-            await self._unended.keep(round.number, round.start)
+        await self._keep_unended(round, asked)
         update = SiteUpdate(None)
         if weight and sent.mean_weight:
             update = await self._make_update(asked, trained, weight / sent.mean_weight, steps)
@@ -104,6 +105,14 @@ class UpdateSender:
             self._seat.node.notify_change()
             sent.is_taken = True
         return sent
+
+    async def _keep_unended(self, round: TrainedRound, asked: AskedTraining) -> None:
+        if self._unended is None:
+            return
+        try:
+            await self._unended.keep(round.number, round.start, asked.asks)
+        except JournalError as error:  # The round goes on. After a crash, the local state says that it lacks it.
+            self._seat.node.emit(NotDurable(f"the start of round {round.number + 1}", str(error), disk=error.disk))
 
     async def _check(self, round: TrainedRound, trained: TreeBytes) -> None:
         await offload(self._layout.numel, self._vector.check_update, trained)
@@ -135,7 +144,10 @@ class UpdateSender:
         seat = self._seat
         if self._course.is_asynchronous:  # An update counts in some later mean, which has not been made yet.
             return MeanRecord()
-        record = await seat.result_of(seat.means.fetch(round))
+        # A server that has finished the run is no longer in it, and answers from its folder.
+        record = await seat.result_of(seat.means.fetch(round), unless=lambda: seat.missed.has_server_finished)
+        if record is None:
+            record = await seat.result_of(seat.missed.fetch_record(round))
         assert record is not None, "only an error ends that wait"
         if self._course.scales_changes:
             record = self._with_pooled_weights(record, sent)

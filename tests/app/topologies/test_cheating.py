@@ -8,6 +8,7 @@ import pytest
 
 import p2pfl
 from p2pfl.app.topologies.call_sum import CallSum
+from p2pfl.app.topologies.finished_runs import FetchFinal
 from p2pfl.app.topologies.means import AskRecord
 from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.messages import (
@@ -19,7 +20,7 @@ from p2pfl.app.topologies.messages import (
     ScriptPlace,
     ScriptStage,
 )
-from p2pfl.app.topologies.model_desk import FetchFinal, FetchMean
+from p2pfl.app.topologies.model_desk import FetchMean
 from p2pfl.app.topologies.results import packed
 from p2pfl.errors import AggregationAborted, P2pflError, TooFewMembers
 from p2pfl.sim.loop import Stalled

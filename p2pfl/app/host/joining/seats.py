@@ -23,7 +23,7 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Decline", "Join", "OwnSeat", "SeatAllocator", "SeatAnswer", "SiteDeclined", "claim_seat", "hub_seat",
-    "store_holders",
+    "store_holders", "stored_holders",
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.app")
@@ -67,6 +67,12 @@ def claim_seat(run: str, peer_id: str, wanted: int | None, taken: Collection[int
 async def store_holders(journal: Journal, holders: Mapping[int, str], last: int = 0) -> None:
     """Store the ids that have seats, for the SeatAllocator of a restart. `last`: the number of the last grant."""
     await journal.keep(JournalEntry.SEATS, {**{str(seat): holder for seat, holder in holders.items()}, _LAST: last})
+
+
+def stored_holders(journal: Journal) -> dict[int, str]:
+    """The ids that `store_holders` has stored, by seat."""
+    kept = journal.kept(JournalEntry.SEATS) or {}
+    return {int(seat): str(holder) for seat, holder in kept.items() if seat != _LAST and holder}
 
 
 class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):

@@ -74,6 +74,8 @@ class Steering:
         """Gives the site's claims for the masked sum of its update; see sums/claims.py."""
         self.given_model = ""
         """At a masked client: the hash of the last model as the server has sent it, and so without personal layers."""
+        self.awaits_company: Callable[[], bool] = lambda: False
+        """Whether a site of gossip is alone, and so holds its next training until another site is there."""
         self.scales_changes = False
         """Whether the sites of gossip scale their changes by their weights; see `ScriptCourse.scales_changes`."""
         self.patience = 0.0

@@ -88,9 +88,10 @@ class RecordGuard:
         budget = noise.budget
         require(budget.is_simulated == is_simulated, "make the RecordNoise within the script that is simulated")
         if policy.min_rows is not None and noise.rows < policy.min_rows:
-            raise PolicyError(f"min_rows is {policy.min_rows}, but the loader has {noise.rows} rows; bring more rows")
+            problem = f"min_rows is {policy.min_rows}, but the loader has {noise.rows} rows"
+            raise PolicyError(f"{problem}; bring more rows", ("min_rows",))
         if policy.noise_rule and not policy.example_epsilon_max and budget.limit.epsilon > WEAK_EPSILON:
-            raise PolicyError(f"the policy has {policy.noise_rule}, but epsilon is above {WEAK_EPSILON:g}; lower it")
+            raise self._breach(f"epsilon is above {WEAK_EPSILON:g}; lower it")
         self.charge_or_refuse()  # the steps of a former training may be in this model
         if self.noise is not None:
             self.noise.budget.leave_run()
@@ -199,17 +200,23 @@ class RecordGuard:
             raise PrivacySpent(self.noise.budget.refusal)
 
     def _check_without_noise(self, what: str, named: Iterable[tuple[str, Any]]) -> None:
-        if rule := self._policy.noise_rule:
-            raise PolicyError(
-                f"the policy has {rule}, but {what} would leave without noise; train with Opacus, pass "
-                "noise=p2pfl.RecordNoise(...), and send only the model"
+        if self._policy.noise_rule:
+            raise self._breach(
+                f"{what} would leave without noise; train with Opacus, pass noise=p2pfl.RecordNoise(...), and send "
+                "only the model"
             )
         if _is_trained_by_opacus(named):
             self._say("opacus", _PLAIN_OPACUS)
 
+    def _breach(self, how: str) -> PolicyError:
+        """The error for something that breaks the rule that demands noise."""
+        rule = self._policy.noise_rule
+        key = rule.partition(" = ")[0]
+        return PolicyError(f"the policy has {rule}, but {how}", (key,))
+
     def _uncovered(self, kind: str, what: str, cure: str) -> None:
-        if rule := self._policy.noise_rule:
-            raise PolicyError(f"the policy has {rule}, but the epsilon does not cover {what}; {cure}")
+        if self._policy.noise_rule:
+            raise self._breach(f"the epsilon does not cover {what}; {cure}")
         if kind in _OF_TRAINING and self.noise is not None:
             self.noise.budget.void(what)
         self._say(kind, f"the epsilon does not cover {what}; {cure}")

@@ -118,7 +118,8 @@ class SiteMinimums:
         if self.needs_all_sites and not weight:
             raise PolicyError(
                 f"the policy has {ALL_SITES}, but this update has the weight 0 or no privacy budget, which shows as "
-                "much as an absence; train in every round, or declare this site gone"
+                "much as an absence; train in every round, or declare this site gone",
+                ("require",),
             )
 
     def admit_share(self, weight: float, cover: float | None) -> None:

@@ -135,7 +135,7 @@ class CallMember(HoldingMember):
         try:
             self._renew(call.basis)
         except SessionsExceeded as error:
-            self._fail(PolicyError(str(error)))
+            self._fail(PolicyError(str(error), ("sessions_per_hour",)))
             raise
         floors = replace(self._floors, server="" if peer.id == self._node.id else peer.id, claims=self._claims)
         tree_sum = tree_sum_of(self._meeting.home.facts.run, request, needs_all_sites=floors.needs_all_sites)

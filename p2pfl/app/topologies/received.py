@@ -19,7 +19,8 @@ from p2pfl.sums.claims import claim, hashed
 
 __all__ = ["GivenModel", "Received"]
 
-_KEPT_ROUNDS = 2  # The results of the present round, and those of the last one, which no sum may have followed yet.
+_KEPT = 4  # results. Each travels to all members of each sum, and the next sum has usually compared it.
+_KEPT_BEFORE_LOOP = 32  # A restart reads all of these again without any sum, and the list must fit into a message.
 
 
 class GivenModel(NamedTuple):
@@ -30,14 +31,6 @@ class GivenModel(NamedTuple):
     """Hashes it. That takes time, which a script without pooled calls need not spend."""
 
 
-class _Results(NamedTuple):
-    """All results of one round, or of the stage before or after the loop."""
-
-    places: bytes = b""
-    contents: bytes = b""
-    """For these two: a hash that takes in one result after the other."""
-
-
 class Received:
     """The claims of one process. A restarted script gets its model and its results anew. There is no I/O here."""
 
@@ -45,36 +38,32 @@ class Received:
         self.model: GivenModel | None = None
         """None before the loop, and while the sites have different models by design."""
         self._needs_all_sites = needs_all_sites
-        self._results: dict[tuple[ScriptStage, int], _Results] = {}
-        self._last: ScriptPlace | None = None
+        # A lost mean repeats calls, so a place can get several answers. These are their hashes, the oldest first.
+        self._answers: dict[ScriptPlace, list[bytes]] = {}
 
-    def note_result(self, place: ScriptPlace, outcome: CallOutcome) -> None:
-        """Take in the server's answer to the call at a place."""
-        if self._last is not None and place <= self._last:  # After a lost mean, a script repeats the last calls.
-            return
-        is_late = not outcome.seats or (place.is_in_round and outcome.place != place)
+    def note_result(self, place: ScriptPlace, got: CallOutcome | None) -> None:
+        """Take in what the script gets from its call at a place. None stands for an error, or for its own value."""
         # A late site may get a failure, or a later round's result, where others had a result. With all sites in each
         # sum, none is late, and the server must not evade the comparison by such an answer.
+        is_late = got is None or (place.is_in_round and got.place != place)
         if is_late and not self._needs_all_sites:
             return
-        self._last = place
-        told = (outcome.call, outcome.content, outcome.ids, outcome.unnamed_before) if outcome.seats else None
-        before = self._results.get((place.stage, place.round), _Results())
-        places = hashed(before.places + msgspec.json.encode(place))
-        contents = hashed(before.contents + msgspec.json.encode(told))
-        self._results[place.stage, place.round] = _Results(places, contents)
+        answer = hashed(msgspec.json.encode(None if got is None else (got.call, got.content, got.ids)))
+        answers = self._answers.setdefault(place, [])
+        if answer not in answers[-1:]:
+            answers.append(answer)
         if not self._needs_all_sites:
-            self.forget_older_rounds()
+            self.forget_older()
+        elif place.stage is ScriptStage.BEFORE:
+            self.forget_older(_KEPT_BEFORE_LOOP)
 
-    def forget_older_rounds(self) -> None:
+    def forget_older(self, kept: int = _KEPT) -> None:
         """With all sites in each sum, call it only after a sum. Made-up rounds could push a result out otherwise."""
-        rounds = [key for key in self._results if key[0] is ScriptStage.LOOP]
-        for key in rounds[:-_KEPT_ROUNDS]:
-            del self._results[key]
+        self._answers = dict([*self._answers.items()][-kept:])
 
     def result_claims(self) -> bytes:
         """The claims for any masked sum. That of an update depends on the model already."""
-        return b"".join(claim(each.places, each.contents) for each in self._results.values())
+        return b"".join(claim(msgspec.json.encode(place), b"".join(got)) for place, got in self._answers.items())
 
     async def model_claim(self, *, has_left_loop: bool) -> bytes:
         """The further claim for a pooled call; empty if there is none.

@@ -111,7 +111,8 @@ class CallAdder(HoldingMember):
         self._ignored = ""  # the ticket of the last call that was reported as left out
         self._given_starts: Counter[CallId] = Counter()  # requests for first weights that were not refused
         if minimums.needs_all_sites and self.census.count < self.fewest:
-            raise PolicyError(f"the policy has {ALL_SITES}, and needs {self.fewest} hosts or more; {LIST_THE_HOSTS}")
+            problem = f"the policy has {ALL_SITES}, and needs {self.fewest} hosts or more"
+            raise PolicyError(f"{problem}; {LIST_THE_HOSTS}", ("require",))
 
     @property
     @abstractmethod
@@ -211,7 +212,7 @@ class CallAdder(HoldingMember):
         try:
             self._renew(call.basis, step)
         except SessionsExceeded as error:
-            self._end(call, PolicyError(str(error)))
+            self._end(call, PolicyError(str(error), ("sessions_per_hour",)))
             return None
         tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
         self.slicer = self._commits.slicer if request.is_sliced else None
@@ -297,7 +298,7 @@ class CallAdder(HoldingMember):
         try:
             hosts.check(members, may_fall_back=not self._minimums.forbids_fallback)
         except AggregationAborted as error:
-            self._end(call, PolicyError(f'the policy has require = "secure-sum", but {error}'))
+            self._end(call, PolicyError(f'the policy has require = "secure-sum", but {error}', ("require",)))
             return SumObjection("a sum that its policy allows")
         return None
 

@@ -107,7 +107,8 @@ class AllSitesRule:
         if answer.is_late:
             raise PolicyError(
                 f"the policy has {ALL_SITES}, but {host.name} has made sums of this run without this site; begin a new "
-                "run with another name in run=, and start this site first"
+                "run with another name in run=, and start this site first",
+                ("require",),
             )
         if answer.is_bound:
             self._bound[host.id] = link

@@ -96,7 +96,8 @@ class FirstBuffers:
         if unmixed and needs_masks:
             raise PolicyError(
                 f"the policy requires masks, but the members differ in {joined(unmixed)}, which cannot be "
-                f"averaged and would leave without a mask; {SEED_OR_KEEP}"
+                f"averaged and would leave without a mask; {SEED_OR_KEEP}",
+                ("require",),
             )
         self.exposure = BuffersShown(joined(unmixed)) if unmixed else None
 

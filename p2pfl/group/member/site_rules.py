@@ -65,19 +65,25 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
     if not policy.takes_record_noise:
         raise PolicyError(
             "the policy has epsilon_max, but a group has no client-level differential privacy; allow RecordNoise "
-            "with example_epsilon_max, or run a course with [privacy]"
+            "with example_epsilon_max, or run a course with [privacy]",
+            ("epsilon_max",),
         )
     if table_rule := "columns" if policy.columns else "person" if policy.person else "":
         raise PolicyError(
             f"the policy has {table_rule}, but a group never sees your table; keep that rule in your program, and "
-            "pass a policy without it"
+            "pass a policy without it",
+            (table_rule,),
         )
     if policy.sum_rules and not is_masked:
         raise PolicyError(
-            f"the policy has {policy.sum_rules[0]}, which needs masked sums; remove masked=False or --unmasked"
+            f"the policy has {policy.sum_rules[0]}, which needs masked sums; remove masked=False or --unmasked",
+            (policy.sum_rules[0].partition(" = ")[0],),
         )
     if policy.sessions_per_hour and not has_folder:
-        raise PolicyError("the policy has sessions_per_hour, whose count must survive a restart; pass a folder")
+        raise PolicyError(
+            "the policy has sessions_per_hour, whose count must survive a restart; pass a folder",
+            ("sessions_per_hour",),
+        )
     return policy
 
 

@@ -114,9 +114,11 @@ class SiteConsent:
                 must_answer = federation.is_online(site) or _has_groups(job)
                 if must_answer or not has_approved(site):
                     needs.append(site)
-            elif sites not in answered and not has_approved(site):
+            elif not has_approved(site):
                 gone = f"{name} no longer serves these data, and with earlier answers this one can show its totals"
-                objections.append(Objection("sites", gone))
+                objection = Objection("sites", gone)
+                if not _is_settled(objection, record, earlier):
+                    objections.append(objection)
         if self._store.node in {*needs, *record.needed}:
             objections.append(consent_words(job).objection)
         return tuple(needs), objections
@@ -166,6 +168,17 @@ class SiteConsent:
         if (key := (record.id, data.version)) not in self._groups:
             self._groups[key] = {*_small_groups(record.job, data)}
         return self._groups[key]
+
+
+def _is_settled(objection: Objection, record: JobRecord, earlier: list[JobRecord]) -> bool:
+    """Whether a person need not decide again for a site that has gone, since these sites have answered before.
+
+    Such a question repeats a set of rows. A script's job has new updates, so only a person's decision settles it.
+    """
+    same = [each for each in earlier if each.is_accepted and {*each.job.sites} == {*record.job.sites}]
+    if is_script(record.job.tables):
+        return any(objection.text in each.stored.approved for each in same)
+    return bool(same)
 
 
 def allows_lone_categories(record: JobRecord, data: ServedData) -> bool:

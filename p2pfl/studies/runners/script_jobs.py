@@ -81,7 +81,6 @@ class ScriptJobs:
     async def run(self, record: JobRecord, review: ScriptReview) -> bytes:
         """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises JobScriptFailed."""
         script = review.script
-        script.read_policy()  # the job may have waited for days
         local = SiteJob(
             node=self._node,
             id=record.id,

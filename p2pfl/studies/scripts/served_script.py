@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.calls.commits import RESILIENCE
 from p2pfl.group.member.site_rules import checked_policy, policy_file, site_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
@@ -22,6 +23,7 @@ from p2pfl.studies.sites.federation import Federation
 from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
 from p2pfl.sums.minimums import ALL_SITES
+from p2pfl.sums.thresholds import plan
 
 __all__ = ["EDITED", "ScriptReview", "ServedScript", "digest_of_file"]
 
@@ -108,11 +110,12 @@ class ServedScript:
         with suppress(ConfigError):  # each job is refused then, with the reason
             self.read_policy()
         arguments = tuple(f"{name} ({rule})" for name, rule in self.rules.arguments.items())
+        consent = ["may_be_left_out = true"] if self.may_be_left_out else []
         return DataOffer(
             self.name,
             version=0,
             columns=arguments,
-            rules=self.policy.lines,
+            rules=(*self.policy.lines, *consent),
             epsilon_left=self._epsilon_left(),
             is_noise_only=bool(self.policy.noise_rule),
             digest=self.offered_digest,
@@ -136,8 +139,7 @@ class ServedScript:
             given = checked_arguments(request.words, self.rules.arguments)
         except ConfigError as error:
             raise OpenRefusal(str(error)) from error
-        self.read_policy()
-        self._check_sites(job, federation)
+        self.check_policy(job, federation)
         digest = request.digests[job.sites.index(federation.signer.peer_id)]
         if digest != digest_of_file(self.file):
             raise OpenRefusal(EDITED)
@@ -149,17 +151,28 @@ class ServedScript:
         terms = self._terms(job, federation, digest, arguments, difference)
         return ScriptReview(self, request, arguments, terms, tuple(objections), difference)
 
-    def _check_sites(self, job: StudyJob, federation: Federation) -> None:
-        """Raise OpenRefusal unless the policy allows sums of these sites. To the script, they are all that exist."""
-        fewest = self.policy.floors.fewest(has_reader=True)
+    def check_policy(self, job: StudyJob, federation: Federation) -> None:
+        """Raise OpenRefusal unless the present policy allows sums of a job's sites. To the script, these are all."""
+        self.read_policy()
+        floors = self.policy.floors
+        fewest = floors.fewest(has_reader=True)
         if len(job.sites) < fewest:  # its script would wait
             raise OpenRefusal(f"its policy needs {fewest} sites in a sum, and the job has {len(job.sites)}; add sites")
+        # Its script would stay out of each sum. The job would then be one without this site, to which nobody consents.
+        shares = plan(len(job.sites), RESILIENCE)
+        if not floors.accepts(shares, server_holds=True):
+            raise OpenRefusal(
+                f"its min_threshold is {floors.min_threshold:g}, but {shares.threshold - 1} of the {shares.degree} "
+                "other sites could unmask it; ask that site for a lower one"
+            )
         if self.policy.require != "all-sites":
             return
         # `member_objections` has refused all others. A name that stands for no member is a partner that the job lacks.
         for partner in self.rules.partners or ():
-            if federation.ids_of([partner]).isdisjoint(job.sites):
-                raise OpenRefusal(f"its policy has {ALL_SITES}, and the job lacks its partner {partner}; add that site")
+            ids = federation.ids_of([partner])
+            if ids.isdisjoint(job.sites):
+                name = federation.name_of(min(ids)) if ids else partner
+                raise OpenRefusal(f"its policy has {ALL_SITES}, and the job lacks its partner {name}; add that site")
 
     def _terms(
         self, job: StudyJob, federation: Federation, digest: str, arguments: tuple[str, ...], difference: str

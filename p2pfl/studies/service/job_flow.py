@@ -117,6 +117,7 @@ class JobFlow:
         while not record.is_accepted:  # each decision that the exchange enters ends this wait
             await self._node.change()
         if record.ending is None:
+            review.script.check_policy(record.job, self._federation)  # the job may have waited for days
             self._conclude(record, await self._script_jobs.run(record, review))
 
     async def _decide_on_script(self, record: JobRecord) -> ScriptReview:

@@ -73,8 +73,8 @@ class ServingSite:
                 if data.source.is_file() and not filecmp.cmp(data.source, data.file):
                     display.line(f"note: {data.source.name} has changed; jobs read its old copy until you publish it")
             for name, script in service.scripts.items():
-                rules = "; ".join(script.policy.lines)
-                display.line(f"offering the script {name} ({script.offered_digest[:12]}), with the policy {rules}")
+                rules = "; ".join(script.offer().rules)
+                display.line(f"offering the script {name} ({script.offered_digest[:12]}), with {rules}")
             for line in self._gaps():
                 display.line(line)
             if service.federation.kept.founder == self.node.id:

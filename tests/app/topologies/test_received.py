@@ -186,12 +186,12 @@ def test_a_site_that_has_missed_results_agrees_with_the_others():
 def test_with_all_sites_no_made_up_round_pushes_a_result_out():
     victim, other = told(b"1", *[b"0"] * 50), told(b"2", *[b"0"] * 50)
     assert not agree(victim, other)
-    victim.forget_older_rounds()
-    assert len(victim.result_claims()) == len(told(b"0", b"0").result_claims())
+    victim.forget_older()
+    assert len(victim.result_claims()) == len(told(*[b"0"] * 4).result_claims())
 
 
-@pytest.mark.parametrize("excuse", [{"seats": ()}, {"place": ScriptPlace(ScriptStage.LOOP, 7)}])
-def test_with_all_sites_no_site_counts_as_late(excuse):
+def test_with_all_sites_no_site_counts_as_late():
+    excuse = {"place": ScriptPlace(ScriptStage.LOOP, 7)}
     assert not agree(told(b"1"), told(b"2", **excuse))
     assert agree(told(b"1", needs_all_sites=False), told(b"2", needs_all_sites=False, **excuse))
 
@@ -200,7 +200,49 @@ def test_a_repeated_call_does_not_end_the_comparison():
     repeating = told(b"2")
     place = ScriptPlace(ScriptStage.LOOP, 0, is_after_mean=True)
     repeating.note_result(place, CallOutcome(place, CALL, (1,), ("a",), b"2"))
-    assert not agree(told(b"1"), repeating)
+    assert not agree(told(b"1"), repeating) and agree(told(b"2"), repeating)
+
+
+def test_a_repeated_round_cannot_hide_another_result():
+    place = ScriptPlace(ScriptStage.LOOP, 0, is_after_mean=True)
+    sites = [told(), told()]
+    for site, content in zip(sites, (b"1", b"2"), strict=True):
+        site.note_result(place, None)
+        site.note_result(place, CallOutcome(place, CALL, (1,), ("a",), content))
+    assert not agree(*sites)
+
+
+def test_a_further_call_that_a_false_result_causes_does_not_hide_it():
+    misled = told(b"2")
+    place = ScriptPlace(ScriptStage.LOOP, 0, is_after_mean=True, calls=1)
+    misled.note_result(place, CallOutcome(place, CALL, (1,), ("a",), b"0"))
+    assert not agree(told(b"1"), misled)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_in_round", [False, True])
+def test_with_all_sites_one_site_cannot_be_left_with_its_own_value(is_in_round, monkeypatch):
+    tap = Tap(monkeypatch, taps_neighbourhoods=False)
+
+    async def with_an_excuse_for_one(self, requests, take, honest=CallSum.ask):
+        peer, request = next(iter(requests.items()), (None, None))
+        if isinstance(request, AnswerCall):
+            excused = replace(request.outcome, cause="calls differ", place=ScriptPlace(ScriptStage.LOOP, 0))
+            requests[peer] = replace(request, outcome=excused)
+        await honest(self, requests, take)
+
+    async def site(group):
+        async def pool():
+            await group.average(float(group.index))
+            tap.unmasked.clear()
+
+        if not is_in_round:
+            await pool()
+        await train(group, 2, pool)
+
+    monkeypatch.setattr(CallSum, "ask", with_an_excuse_for_one)
+    simulated(site, "all-sites")
+    assert not tap.unmasked
 
 
 @pytest.mark.parametrize("needs_all_sites", [False, True])

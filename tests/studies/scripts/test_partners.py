@@ -115,5 +115,20 @@ async def test_the_others_decide_for_a_site_that_no_longer_lists_the_script(tmp_
         (tmp_path / "west" / "site.toml").write_text("")
         await sites.start("west")
         await asyncio.sleep(5)
+        job = await submitted(sites)
+        assert await asked(sites) == [*SITES]
+        for name in SITES:
+            await approved(sites, name, job)
+        await ended(sites, job)
+        await ended(sites, await submitted(sites))
+
+
+async def test_a_set_of_sites_that_has_run_before_does_not_settle_a_later_loss(tmp_path):
+    async with after_a_job_of_four(tmp_path) as sites:
+        await ended(sites, await approved(sites, "west", await submitted(sites, at=SITES)))
+        await sites.stop("west")
+        (tmp_path / "west" / "site.toml").write_text("")
+        await sites.start("west")
+        await asyncio.sleep(5)
         await submitted(sites)
         assert await asked(sites) == [*SITES]

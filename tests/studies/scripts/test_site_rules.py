@@ -12,8 +12,8 @@ from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import policy_of
 from p2pfl.studies.scripts.job_policy import _STRICTER
 from p2pfl.studies.scripts.served_script import ServedScript
-from p2pfl.studies.sites.site_file import DataRules, read_site_file
-from p2pfl.studies.sites.site_notes import unused_rules
+from p2pfl.studies.sites.site_file import DataRules, ScriptRules, read_site_file
+from p2pfl.studies.sites.site_notes import founder_notice, unused_rules
 from tests.studies.kit import SITES, signer_of
 from tests.studies.scripts.in_process import run_scripts_as_tasks
 from tests.studies.scripts.kit import APPROVED, ScriptSites, list_script
@@ -120,6 +120,28 @@ async def test_a_policy_that_is_written_while_a_job_waits_holds_for_its_script(t
         await sites["north"].approve(job.id)
         await asyncio.sleep(20)
     assert errors == {"south": ("min_rows",)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rule", [ALL, "min_cohort = 5", "min_threshold = 0.75"])
+async def test_a_job_that_has_waited_is_refused_if_the_site_would_now_stay_out(tmp_path, started, rule):  # noqa: F811
+    for name in ("west", "absent"):
+        list_script(tmp_path / name)
+    south = f"{APPROVED}\npartners = {[*SITES, 'west', 'absent']}"
+    async with listing(tmp_path, {"west": None, "absent": None}, north="", south=south) as sites:
+        job = await submitted(sites, at=(*SITES, "west"))
+        (tmp_path / "south" / "policy.toml").write_text(rule)
+        await sites["north"].approve(job.id)
+        assert (await sites["anna"].wait(job.id, 20)).state == "refused" and "south" not in started
+
+
+def test_a_name_among_the_approved_submitters_is_the_founders_to_give():
+    ids = (signer_of("north").peer_id,)
+    for approved in (ids, ("anna",)):
+        notice = founder_notice(
+            {"[t]": ScriptRules("a.py", partners=ids, approved_for=approved)}, demands_masks=False, own=""
+        )
+        assert bool(notice) == (approved != ids)
 
 
 @pytest.mark.slow

@@ -224,7 +224,7 @@ def test_fresh_sets_an_unfinished_run_aside_only_if_no_site_is_in_it(star):
 
 
 @pytest.mark.costly
-def test_a_site_that_has_missed_the_end_of_a_fold_calls_the_server_back(star):
+def test_a_site_that_has_missed_the_end_of_a_fold_gets_it_in_the_next(star):
     Path("job.toml").write_text(Path("job.toml").read_text() + "course.rejoin_seconds = 1\n")
     star.server("--stay")
     Path("hold-a-2-1").touch()

@@ -183,6 +183,9 @@ def _draw_series(plan, rng):
         plan.patience = rng.choice([3600, math.inf])
     if draw is not None:
         draw(plan, rng)
+    if plan.column.optimizer and rng.random() < 0.5:  # only after a first step has the server a state to lose
+        begin = _draw_time(plan, rng, earliest=0.3)
+        _add(plan, Fault("kill", (-1,), begin, begin + rng.choice(OUTAGE_SECONDS)))
 
 
 def _draw_missed_end(plan, rng):

@@ -1,7 +1,7 @@
 """Judges what a site gets that returns from an outage: a place in the rounds, or all of a run that is over."""
 
 from tests.app.topologies.histories.means import LOST_MEAN
-from tests.app.topologies.histories.plan import DIAL_SECONDS, ROUNDS
+from tests.app.topologies.histories.plan import DIAL_SECONDS, FEWEST_MASKED, ROUNDS
 from tests.app.topologies.histories.record import AFTER, BEFORE, Breach, is_close, rounds_in, sites_in
 
 _CATCH_UP_SECONDS = 10  # to join a run or to pass through one, beside the site's own work
@@ -24,12 +24,15 @@ def _judge_attendance(record, number):
     ends = [rounds_in(note.model) for note in record.of("break", "finish")]
     if not means or number >= min(ends, default=ROUNDS):  # some sites may have left their loops by then
         return
-    inside = set().union(*(sites_in(note.model[number]) for note in record.of("mean", "final")))
     begin = record.of("round", round=number)[0].time
-    for site in plan.weighted - inside - {plan.leaver}:
-        if _is_healthy(record, site, begin, means[-1].time):
+    willing = plan.weighted - {plan.leaver}
+    healthy = {site for site in willing if _is_healthy(record, site, begin, means[-1].time)}
+    for site in willing:
+        holders = {note.site for note in record.of("mean", "final") if site in sites_in(note.model[number])}
+        has_enough = len(healthy & plan.cluster_of(site)) >= FEWEST_MASKED  # or its edge server may have no sum
+        if not holders and site in healthy and has_enough:
             yield Breach("a site that is back is not in a round", means[0], f"it lacks node {site}")
-        elif plan.patience and not _may_miss_despite_patience(record, site):
+        elif holders <= {site} and plan.patience and not _may_miss_despite_patience(record, site):
             yield Breach("a site is left out despite patience", means[0], f"it lacks node {site}")
 
 

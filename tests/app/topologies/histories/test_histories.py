@@ -30,6 +30,26 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
     try_seed("torus", seed)
 
 
+@pytest.mark.slow
+@pytest.mark.costly(but=["star-runs-12"])
+@pytest.mark.parametrize(
+    ("column", "seed"),
+    [
+        ("peers-runs", 1),  # a full disk at a site
+        ("peers-runs", 2),  # all sites restart, with patience
+        ("star-runs", 8),  # with course.min_clients
+        ("star-runs", 12),  # all sites restart, with endless patience
+        ("ring-runs", 5),
+        ("hierarchy-runs", 3),  # an edge server has too few sites for a sum
+        ("sampled-runs", 1),
+        ("fedavgm", 3),  # in both, the server restarts with a state
+        ("fedopt", 1),
+    ],
+)
+def test_a_series_keeps_the_contract(column, seed):
+    try_seed(column, seed)
+
+
 def model_of(rounds, shares=(0.1, 0.2, 0.3, 0.4)):
     model = np.zeros((ROUNDS, len(ALL)))
     model[:rounds] = shares
@@ -157,7 +177,7 @@ def test_only_an_outage_without_patience_keeps_a_site_out_of_a_round(back, patie
     record = true_record()
     record.plan.faults = [Fault("kill", (3,), back - 1, back)]
     record.plan.patience = patience
-    record.notes.append(Note(back, 3, 1, "enters"))
+    record.notes += [Note(back, site, 1, "enters") for site in ALL]
     record.notes = [note for note in record.notes if (note.site, note.kind, note.round) != (3, "mean", 2)]
     model = model_of(ROUNDS)
     model[2] = record.shares({0, 1, 2})

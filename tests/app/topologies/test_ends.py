@@ -206,6 +206,31 @@ def test_a_star_goes_on_at_once_after_all_sites_have_restarted(patience, tmp_pat
     assert folds.check(0, SITES) == [{*range(SITES)}] * ROUNDS and folds.ends[0][0][2] < 200
 
 
+def test_a_server_from_a_backup_learns_the_seats_that_it_has_given_since(tmp_path):
+    state, backup = tmp_path / "run" / "server" / "state", tmp_path / "backup"
+
+    class Restored(Folds):
+        async def site(self):
+            if simulated_host().plan.index == LATE:
+                await asyncio.sleep(10)
+                shutil.copytree(state, backup)
+            async with p2pfl.Group() as group:
+                await asyncio.sleep(30 - now())
+                if group.index == LATE:
+                    shutil.rmtree(state)
+                    backup.rename(state)
+                await asyncio.sleep(30)
+                async with asyncio.timeout(100):
+                    rounds = group.rounds(np.zeros((ROUNDS, SITES), np.float32), ROUNDS)
+                    async for round in rounds:
+                        round.state[round.number, group.index] += 1
+                        await round.average()
+                    self.ends[0][group.index] = rounds.state, await group.sum(1), now()
+
+    folds = Restored().run(STAR | outage(tmp_path, "server,20,0", "server,40,1"), folder=tmp_path / "run")
+    assert folds.check(0, SITES) == [{*range(SITES)}] * ROUNDS
+
+
 @pytest.mark.parametrize("full", [(0, 20), (5, 15), (15, 100)], ids=["at the start", "in a round", "at the end"])
 def test_a_full_disk_does_not_stop_the_server(full, tmp_path, monkeypatch, caplog):
     loops = []

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import groupby
 from random import Random
@@ -50,7 +50,15 @@ from p2pfl.consensus.messages import (
 from p2pfl.consensus.spread_votes import SpreadEndorse, SpreadFollow, may_spread, short_for
 from p2pfl.consensus.voter import Voter
 from p2pfl.consensus.voter_chain import VoterChain
-from p2pfl.errors import ConfigError, LinkClosed, P2pflError, RemoteError, RequestOutdated
+from p2pfl.errors import (
+    ConfigError,
+    LinkClosed,
+    LinkError,
+    P2pflError,
+    RemoteError,
+    RemoteProtocolError,
+    RequestOutdated,
+)
 from p2pfl.journal.certificate import Certificate, Contribution
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
@@ -352,7 +360,8 @@ class ConsensusDriver:
 
     async def learn(self, certificate: Certificate, peer: Peer) -> None:
         """Record a committed round that a member reports. Raises a P2pflError if it does not deliver the state."""
-        await self._call(VoterState, self._machine.learn, await self._claim(peer), certificate)
+        with _fetching_from_asker():
+            await self._call(VoterState, self._machine.learn, await self._claim(peer), certificate)
         self.informed.add(peer.id)
 
     async def learn_from_former(
@@ -422,7 +431,7 @@ class ConsensusDriver:
 
     @Endorse.handler
     async def endorse(self, request: Endorse, peer: Peer) -> Endorsed:
-        return await self._call(Endorsed, self._machine.receive, await self._claim(peer), request)
+        return await self._receive(Endorsed, await self._claim(peer), request)
 
     @SpreadFollow.handler
     async def follow_spread(self, request: SpreadFollow, peer: Peer) -> VoterState:
@@ -432,14 +441,18 @@ class ConsensusDriver:
     async def _follow(self, leader: Claim, request: Follow) -> VoterState:
         """It is no failure of this node if the leader has a newer state by the time that this one is fetched."""
         try:
-            return await self._call(VoterState, self._machine.receive, leader, request)
+            return await self._receive(VoterState, leader, request)
         except RemoteError as error:
             raise RequestOutdated(f"the leader no longer gives that round: {error}") from error
 
     @SpreadEndorse.handler
     async def endorse_spread(self, request: SpreadEndorse, peer: Peer) -> Endorsed:
         endorse = await self.spreader.gather(Endorse, request.notice, peer)
-        return await self._call(Endorsed, self._machine.receive, Claim(peer.id, await self.asker(peer)), endorse)
+        return await self._receive(Endorsed, Claim(peer.id, await self.asker(peer)), endorse)
+
+    async def _receive(self, kind: type[ResultT], leader: Claim, request: Follow | Endorse) -> ResultT:
+        with _fetching_from_asker():
+            return await self._call(kind, self._machine.receive, leader, request)
 
     @Dissent.handler
     async def note_dissent(self, request: Dissent, peer: Peer) -> VoterState:
@@ -644,6 +657,20 @@ class ConsensusDriver:
         there = {self._machine.seat, *(voter.seat for voter in self._machine.linked_voters)}
         seats = [seat for seat in self.voters if seat not in there]
         return missing_seats(node, seats, self._machine.lacking_voters)
+
+
+@contextmanager
+def _fetching_from_asker() -> Iterator[None]:
+    """The block of a handler that fetches a round. If the link falls silent or ends meanwhile, nothing has failed here.
+
+    A handler outlasts its link after a goodbye, and a silent link ends only long after `fetch_chain` has given up.
+    """
+    try:
+        yield
+    except RemoteProtocolError:
+        raise
+    except LinkError as error:
+        raise RequestOutdated(f"that round could not be fetched: {error}") from error
 
 
 def _future(ticket: Ticket) -> asyncio.Future[object]:

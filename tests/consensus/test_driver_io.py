@@ -11,8 +11,9 @@ from p2pfl.consensus.driver import ConsensusDriver, Deposed
 from p2pfl.consensus.events import LeaderElected
 from p2pfl.consensus.messages import Consult, Endorse, Endorsed, Follow, Leadership, Promised, Stand, VoterState
 from p2pfl.consensus.voter import Voter
-from p2pfl.errors import ConfigError, CourseError, JournalError, P2pflError, RemoteError
+from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, P2pflError, RemoteError
 from p2pfl.link.memory.network import MemoryNetwork
+from p2pfl.node.events import HandlerFailed
 from p2pfl.node.node import Node
 from p2pfl.sim.signer import SimulatedSigner
 from tests.consensus.certificates import RUN, certificate, committed, named, peer, sign
@@ -286,3 +287,17 @@ async def test_a_transport_that_cannot_sign_is_refused():
     node = Node(transport=MemoryNetwork().transport("a"))
     with pytest.raises(ConfigError, match="cannot sign"):
         await Stage(0, [], None, is_open=False).driver.run(node)
+
+
+@pytest.mark.parametrize("kind", [Follow, Endorse])
+async def test_a_leader_that_falls_silent_during_a_download_is_no_failure_of_its_follower(kind, caplog):
+    async def fall_silent(*_):
+        raise LinkClosed("a member has not shown in time who has voted")
+
+    async with staged(1, [0, 2]) as stage:
+        stage.write = fall_silent
+        request = Follow(1, committed(0)) if kind is Follow else Endorse(certificate(0))
+        with pytest.raises(RemoteError, match="could not be fetched"):
+            await stage.ask(0, request)
+        assert not [event for _, event in stage.log.events if isinstance(event, HandlerFailed)]
+    assert not caplog.records

@@ -16,9 +16,10 @@ from p2pfl.app.course.config import Config
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.host.running import run_roles
-from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, RunStanding
+from p2pfl.app.host.voters.archive import AskRun, RunStanding
 from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.compute.inline import Inline
+from p2pfl.consensus.archive import FetchLastRound
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import ConfigError, RemoteError, RunReplaced
 from p2pfl.learn.params import model_hash

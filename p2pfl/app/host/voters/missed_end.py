@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
-from typing import Any
 
-from p2pfl.app.host.voters.archive import AskRun, FetchLastRound, FetchLastTensor, FetchLastVoters, LastRound
+from p2pfl.app.host.voters.archive import AskRun
 from p2pfl.app.host.voters.stored_runs import GrantedSeat, genuine_seats, stored_seats
 from p2pfl.consensus.actions import Claim
-from p2pfl.consensus.chain_transfer import ShowVoters
+from p2pfl.consensus.archive import learn_last_round
 from p2pfl.consensus.driver import ConsensusDriver
-from p2pfl.consensus.replica import DescribeState, Fetch, StateDescribed
 from p2pfl.errors import LinkError, P2pflError, RemoteProtocolError, RemoteUnready, UnknownRequest
 from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.wire.message import Request
 
 __all__ = ["MissedEnd"]
 
@@ -74,15 +70,10 @@ class MissedEnd:
         return True
 
     async def _learn(self, peer: Peer, seats: tuple[GrantedSeat, ...]) -> None:
-        consensus, run = self._consensus, self._journal.run
-        last = await peer.ask(FetchLastRound(run))
-        if last.certificate.round < consensus.voter.rounds:
-            return
-        self._say(f"{peer.name} has finished this run; this node fetches the result")
-        ask = partial(_from_archive, peer, run, last)
-        await consensus.learn_from_former(last.certificate, peer, ask, self._voters(seats))
-        if consensus.voter.rounds <= last.certificate.round:
-            self._say(f"WARNING: the result that {peer.name} shows lacks the signatures of a majority, and is ignored")
+        known = self._consensus.voter.rounds
+        await learn_last_round(self._consensus, peer, self._journal.run, self._voters(seats))
+        if self._consensus.voter.rounds > known:
+            self._say(f"{peer.name} has finished this run; this node has fetched the result")
 
     def _voters(self, told: tuple[GrantedSeat, ...]) -> list[Claim]:
         """The voters of a closed course, by the hub's signatures. They may all be gone."""
@@ -92,13 +83,3 @@ class MissedEnd:
         seats = (*stored_seats(self._journal), *told)
         genuine = genuine_seats(seats, self._journal.run, grant.registrar, signer.verifies)
         return [Claim(each.holder, each.seat) for each in genuine]
-
-
-async def _from_archive(peer: Peer, run: str, last: LastRound, request: Request[Any]) -> Any:
-    """Answer a request that a member would, from the archive of one that has left."""
-    if isinstance(request, DescribeState):
-        return StateDescribed(last.manifest, None)
-    if isinstance(request, ShowVoters):
-        return await peer.ask(FetchLastVoters(run, request.round))
-    assert isinstance(request, Fetch), "a round is learnt by these three"
-    return await peer.ask(FetchLastTensor(run, request.entry))

@@ -15,6 +15,7 @@ from p2pfl.errors import CourseError
 from p2pfl.journal.certificate import Certificate
 
 __all__ = [
+    "NO_SEAT",
     "Action",
     "Blame",
     "Claim",
@@ -28,6 +29,8 @@ __all__ = [
     "Ticket",
 ]
 
+NO_SEAT = -1
+"""The seat of a node that has left the run, or that only follows it."""
 Ticket = Hashable
 """The driver's name for a request or a call. Unless it is withdrawn, one Resolve or Fail ends it."""
 

@@ -267,6 +267,11 @@ class Consensus:
         if self.voter.leader == self.seat and knows_only_first_term:
             self._begin_to_lead(1, self.voter.accepted, frozenset({self.own}))
 
+    def take_seat(self, seat: int) -> None:
+        """Become a member, after a start with NO_SEAT. So far this node has only learned, and promised nothing."""
+        self.seat = seat
+        self.own = Claim(self.own.id, seat)
+
     def stop(self) -> None:
         """Lead and campaign no more. Requests are still answered."""
         self.is_running = False

@@ -21,6 +21,7 @@ from random import Random
 from typing import Any, TypeVar, cast
 
 from p2pfl.consensus.actions import (
+    NO_SEAT,
     Action,
     Blame,
     Claim,
@@ -77,7 +78,6 @@ ResultT = TypeVar("ResultT")
 AnswerT = TypeVar("AnswerT", bound=Message)
 _OBEY_SECONDS = 5.0  # to learn about a new leader that already sends requests
 _SEATING_SECONDS = 2.0  # for the record with a newcomer's seat, which may arrive after its first request
-_NO_SEAT = -1  # of a node that has left the run
 
 Keep = Callable[[Mapping[str, int | str]], Awaitable[None]]
 """Saves a voter's state so that it survives a crash. Raises JournalError if that fails; no answer is then sent."""
@@ -308,6 +308,10 @@ class ConsensusDriver:
         """Give a node a new seat, and return it once a round has committed it. Raises Deposed."""
         return await self._call(int, self._machine.admit, peer_id)
 
+    def take_seat(self, seat: int) -> None:
+        """See Consensus.take_seat. Announce the seat afterwards."""
+        self._machine.take_seat(seat)
+
     def give_seat(self, peer_id: str, choose: Callable[[int, Collection[int]], int]) -> int:
         """See Consensus.give_seat."""
         self._look()
@@ -374,7 +378,7 @@ class ConsensusDriver:
         self._former[peer.id] = ask
         self.recall(voters)
         try:
-            await self._call(VoterState, self._machine.learn, Claim(peer.id, _NO_SEAT), certificate)
+            await self._call(VoterState, self._machine.learn, Claim(peer.id, NO_SEAT), certificate)
         finally:
             del self._former[peer.id]
 

@@ -120,11 +120,11 @@ class Founding:
     def _needed(self) -> int:
         return self.hosts.size if self._is_unanimous else self.hosts.majority
 
-    async def win(self, unlisted: str = "", waited: float = 0.0) -> None:
+    async def win(self, unlisted: str = "", waited: float = 0.0, cure: str = "") -> None:
         """Vote until this node is the founder. That never happens if another host is, or if this one is not listed.
 
         `unlisted`: what the node reports that it waits for, until it has found itself in the list. `waited`: the
-        seconds for which it has waited for links already.
+        seconds for which it has waited for links already. `cure`: ends the report that listed hosts are missing.
 
         Raises ConfigError if too many hosts have other settings, and JournalError if the vote cannot be stored.
         """
@@ -141,7 +141,7 @@ class Founding:
                 self._tell_hosts()
                 if self.has_won:
                     return
-                reword(self._awaited())
+                reword(self._awaited(cure))
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(vote_at if is_early else None):
                         await node.change(looked)
@@ -240,7 +240,7 @@ class Founding:
                 self._reported.add(event)
                 self._node.emit(event)
 
-    def _awaited(self) -> str:
+    def _awaited(self, cure: str) -> str:
         """Describe the hosts that this node waits for."""
         hosts = self.hosts
         heard = {peer: self._vote.heard[peer] for peer in self._agreeing()}
@@ -263,8 +263,8 @@ class Founding:
         if elsewhere := [*self.hosts.elsewhere, *elsewhere]:
             return f"{words}; with another value of run or gone: {joined(elsewhere)}"
         if apart := [address for address in linked.values() if address in missing]:
-            return f"{words}; starting, or with other settings or an unfinished run: {joined(apart)}"
-        return words
+            return f"{words}; starting, or with other settings or an unfinished run: {joined(apart)}{cure}"
+        return words + cure
 
 
 def _stored_promise(disk: Disk, name: str, remedy: str) -> Bid | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from p2pfl.consensus.actions import Claim
+from p2pfl.consensus.actions import NO_SEAT, Claim
 from p2pfl.consensus.consensus import Consensus
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -61,6 +61,8 @@ class MemberView:
         records = {seat: node.members.at(seat) for seat in self.other_seats}
         known = [Claim(record.id, seat) for seat, record in records.items() if record is not None]
         linked = [member for member in known if node.at(member.seat) is not None]
+        if machine.seat == NO_SEAT:  # members take any request of a node without a seat for a breach of the protocol
+            linked = []
         known += (voter for voter in self._former_voters if voter.seat in records and records[voter.seat] is None)
         if machine.is_open and (founder := node.members.reserved.get(_FOUNDER)) not in (None, node.id):
             known.append(Claim(founder, _FOUNDER))  # the chain of voters begins with it, even if it is long gone

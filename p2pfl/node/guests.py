@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from p2pfl.errors import ConfigError
 from p2pfl.link.base import Shareable
+from p2pfl.node.events import Event, Observer
 from p2pfl.node.node import Node
 from p2pfl.node.ports import Ports
+from p2pfl.node.run_links import ARCHIVE
 
-__all__ = ["guest_of"]
+__all__ = ["archive_guest_of", "guest_of"]
 
 
 @asynccontextmanager
@@ -20,10 +23,33 @@ async def guest_of(host: Node, tag: str) -> AsyncIterator[Node]:
         raise ConfigError(f"run needs a transport that groups can share, and {host.transport!r} is none; leave it out")
     guest = Node(transport=host.transport.for_guest(), name=host.members.own.name, settings=host.settings)
     guest.ports = Ports(host.ports.advertised, host.ports.listeners)
-    guest.runs.confine(tag)
     guest.observers.of_host = host.observers
+    async with _running(guest, host, tag):
+        yield guest
+
+
+@asynccontextmanager
+async def archive_guest_of(host: Node) -> AsyncIterator[Node]:
+    """Run the archive guest. It announces no address and relays nothing, and its links are no news for the user."""
+    assert isinstance(host.transport, Shareable), "the caller has checked that"
+    settings = replace(host.settings, relay=False, hole_punching=False)
+    guest = Node(transport=host.transport.for_guest(), name=host.members.own.name, settings=settings)
+    guest.members.address_of = host.members.address_of
+    guest.observers.logger = _Silent()
+    async with _running(guest, host, ARCHIVE):
+        yield guest
+
+
+class _Silent(Observer):
+    def push(self, event: Event) -> None:
+        pass
+
+
+@asynccontextmanager
+async def _running(guest: Node, host: Node, tag: str) -> AsyncIterator[None]:
+    guest.runs.confine(tag)
     if host.pauses:
         guest.announce_pauses()
     async with guest:
         with host.runs.entered(tag, guest):
-            yield guest
+            yield

@@ -175,7 +175,10 @@ class Relay:
             return link
         link = await self._dial_peer(address, expect, heard=heard)
         if (objection := node.runs.objection(link)) is not None:
-            node.hang_up(link)
+            if (archive := node.runs.archive_for(link)) is None:
+                node.hang_up(link)
+            else:
+                archive.accept(link)
             raise objection
         return link
 

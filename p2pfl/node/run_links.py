@@ -3,6 +3,9 @@
 A node has one seat and one record, so each named run has a node of its own. Its handshakes carry the tag of the run,
 and it keeps links only with nodes of that run. Such a node is alone on its host, or the guest of another node, whose
 ports it uses. A node's handshakes list the runs that it has, so the dialling end knows at once whether it is welcome.
+
+A host with a group also has an *archive guest*. If both ends have one, a link between two different runs goes to these
+guests instead of being hung up, so that each end can ask the other for the end of its run.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from typing import Protocol
 from p2pfl.errors import PeerUnreachable, require
 from p2pfl.link.base import ALL_RUNS, OWN_RUN, Link, Shareable, Transport
 
-__all__ = ["ANY_RUN", "Guest", "InOtherRun", "RunLinks"]
+__all__ = ["ANY_RUN", "ARCHIVE", "Guest", "InOtherRun", "RunLinks"]
 
 _ANY = "*"
 _MOST_RUNS = 32  # their tags must fit into a handshake
 
+ARCHIVE = "archive"
+"""The tag of the archive guest. Those of runs are hexadecimal."""
 ANY_RUN: dict[str, object] = {OWN_RUN: _ANY}
 """The caps of a node that only examines others, and so links with them whatever their run is."""
 
@@ -57,6 +62,11 @@ class RunLinks:
         return [guest for guest in self._entered.values() if guest is not None]
 
     @property
+    def archive(self) -> Guest | None:
+        """The archive guest, if this node has one."""
+        return self._entered.get(ARCHIVE)
+
+    @property
     def is_confined(self) -> bool:
         """Whether this node belongs to one named run."""
         return bool(self._own)
@@ -73,7 +83,8 @@ class RunLinks:
     @contextmanager
     def entered(self, tag: str, guest: Guest | None = None) -> Iterator[None]:
         """Have a run during the block. Its links go to `guest`, if there is one. Raises ConfigError."""
-        require(len(self._entered) < _MOST_RUNS, f"node has {_MOST_RUNS} groups, which is the most; use another node")
+        groups = len(self._entered.keys() - {ARCHIVE})
+        require(groups < _MOST_RUNS, f"node has {_MOST_RUNS} groups, which is the most; use another node")
         self._entered[tag] = guest
         self._tell(ALL_RUNS, list(self._entered))
         try:
@@ -95,20 +106,29 @@ class RunLinks:
             await guest.stop()
 
     def is_own(self, link: Link) -> bool:
-        """Whether a link that a peer has dialled is meant for this node itself."""
-        return link.remote_caps.get(OWN_RUN, "") in (self._own, _ANY)
+        """Whether a link that a peer has dialled is meant for this node itself. The archive guest takes any."""
+        return self._own == ARCHIVE or link.remote_caps.get(OWN_RUN, "") in (self._own, _ANY)
 
     def guest_for(self, link: Link) -> Guest | None:
         """The guest for which a peer has dialled a link."""
         tag = link.remote_caps.get(OWN_RUN)
-        return self._entered.get(tag) if isinstance(tag, str) else None
+        guest = self._entered.get(tag) if isinstance(tag, str) else None
+        return guest or self.archive_for(link)
+
+    def archive_for(self, link: Link) -> Guest | None:
+        """The guest that takes a link between two different runs. Both ends decide alike."""
+        return self.archive if ARCHIVE in _runs_at(link) else None
+
+    def only_hosts_others(self, link: Link, tag: str) -> bool:
+        """Whether the other end of a link had groups at its handshake, but neither it nor a guest was in this run."""
+        runs = _runs_at(link)
+        return ARCHIVE in runs and tag not in runs and link.remote_caps.get(OWN_RUN) != tag
 
     def objection(self, link: Link) -> PeerUnreachable | None:
         """The reason why the other end hangs up a link that this node has dialled; None if it keeps it."""
         if self._own in (link.remote_caps.get(OWN_RUN, ""), _ANY):
             return None
-        told = link.remote_caps.get(ALL_RUNS)
-        runs = told if isinstance(told, list) else []
+        runs = _runs_at(link)
         if self._own in runs:
             return None
         if runs or link.remote_caps.get(OWN_RUN):
@@ -117,3 +137,9 @@ class RunLinks:
             "it is running, but has not entered the group; if it runs a course, give this script that --course; if it "
             "never enters, upgrade p2pfl there"
         )
+
+
+def _runs_at(link: Link) -> list[object]:
+    """The tags that the other end has listed in its handshake."""
+    told = link.remote_caps.get(ALL_RUNS)
+    return told if isinstance(told, list) else []

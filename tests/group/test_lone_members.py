@@ -69,7 +69,7 @@ async def test_a_member_that_returns_after_the_end_says_how_to_get_the_model(num
     await sites.hosts.outcomes()
     sites.start(number)
     await asyncio.sleep(15)
-    assert "p2pfl export" in str(sites.hosts.nodes[number].waits())
+    assert "any one of them" in str(sites.hosts.nodes[number].waits())
     for other in {0, 1, 2, 3} - {number}:
         sites.start(other)
     assert await sites.hosts.outcomes() == [None] * 4

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import runpy
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.group.calls.results import GroupState
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
 from tests.releases.kit import EIGHTH, NINTH, SEVENTH, SIXTH, unpacked
+from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
 SIZE = 1024
@@ -93,6 +95,18 @@ async def test_one_host_reads_the_results_of_a_finished_run(name, rounds, moment
     assert_models(outcomes, expected(rounds, rounds, momentum))
     dropped = 2 if name == "finish" else 0  # the others had begun the next round when one member finished the loop
     assert outcomes[0][1:] == ([], 3 * rounds + dropped)
+
+
+@pytest.mark.parametrize("release", sweep([SIXTH, NINTH], [NINTH]), ids=lambda release: release.name)
+@each_finished
+async def test_one_host_hands_a_finished_run_to_a_member_that_lacks_it(name, rounds, momentum, release, tmp_path):
+    stored = StoredRun(name, tmp_path, release)
+    shutil.rmtree(stored.hosts.folder / "2")
+    for number in (1, 2):
+        stored.hosts.start(number, stored.training)
+    outcomes = await stored.hosts.outcomes(seconds=700)  # the holder stays, in case the other wants its newest run too
+    assert_models(outcomes, expected(rounds, rounds, momentum))
+    assert outcomes[0][1:] == outcomes[1][1:]
 
 
 @each_finished

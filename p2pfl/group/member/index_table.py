@@ -83,6 +83,12 @@ class IndexTable:
     def index_of(self, peer_id: str) -> int | None:
         return next((index for index, row in enumerate(self.rows) if row.holder == peer_id[:_ID_CHARACTERS]), None)
 
+    def with_holder(self, index: int, peer_id: str) -> IndexTable:
+        """The table in which this host has an index, whoever had that before."""
+        rows = list(self.rows)
+        rows[index] = rows[index]._replace(holder=peer_id[:_ID_CHARACTERS])
+        return IndexTable(tuple(rows))
+
     def granting(self, peer_id: str, claim: IndexClaim, linked: Iterable[str]) -> IndexTable:
         """The table with this host; the same one if it can have no index now. Nobody replaces the `linked` ids."""
         table = self

@@ -79,8 +79,9 @@ class OwnIndex:
         """The last committed one."""
         self.hosts: HostList | None = None
         """From the admission on."""
-        self._saved = self.table
-        self._held = self.table.index_of(site.node.id)
+        granted = IndexTable() if kept is not None and kept.get("borrowed") else self.table
+        self._saved = granted
+        self._held = granted.index_of(site.node.id)
         self._listed = marks_of(site.hosts if site.network is None or site.network.is_listed else ())[:MOST_INDEXES]
         self._read_index: int | None = None
         self._read_size = 0
@@ -156,6 +157,20 @@ class OwnIndex:
             self._saved = table
             with suppress(JournalError):  # the vote has the table too, and reports the disk
                 await self._journal.keep(JournalEntry.INDEXES, {"table": str(table)})
+
+    async def take_from_end(self, table: IndexTable, index: int | None) -> None:
+        """Take the table of a run that has ended. `index`: that of this host's address. Raises JournalError.
+
+        No leader has granted that one, so it is only *borrowed*. If the run goes on, this host claims it as a new one.
+        """
+        own_id = self._site.node.id
+        if table.index_of(own_id) is not None:
+            self.adopt(table)
+            await self.save()
+        elif self._held is None and index is not None and 0 <= index < len(table):
+            self.table = table.with_holder(index, own_id)
+            if self._journal is not None:
+                await self._journal.keep(JournalEntry.INDEXES, {"table": str(self.table), "borrowed": 1})
 
     def compare_list(self) -> None:
         """A list of one address only names a place to meet."""

@@ -65,6 +65,8 @@ class GroupAttendance:
         """`is_elsewhere`: whether the node with an id has a seat in a run of another name."""
         self.seated: SeatedMember | None = None
         """Set by `watch`."""
+        self.is_run_left: Callable[[], bool] = bool
+        """Whether the others have left the run. Its last results then arrive without them, but nobody is left out."""
         self._hosts = hosts
         self._node = hosts.node
         self._is_elsewhere = is_elsewhere
@@ -222,6 +224,8 @@ class GroupAttendance:
         present = {(host.id or host.address, str(host.reason)): self._noted(host) for host in others}
         self._absent = {key: self._absent.get(key, now) for key, now in present.items()}
         self._warned_of &= present.keys()
+        if self.is_run_left():
+            return
         for key, now in present.items():
             if key not in self._warned_of and _is_worth_warning(self._absent[key], now):
                 self._warned_of.add(key)

@@ -144,7 +144,7 @@ async def learn_last_round(consensus: ConsensusDriver, holder: Peer, run: str, v
     `voters`: see `ConsensusDriver.learn_from_former`.
     """
     last = await holder.ask(FetchLastRound(run))
-    ask = partial(_from_archive, consensus, holder, run, last)
+    ask = partial(_from_archive, holder, run, last)
     await consensus.learn_from_former(last.certificate, holder, ask, voters)
     if consensus.voter.rounds <= last.certificate.round:
         raise CourseError("its last round lacks the signatures of a majority")
@@ -155,15 +155,11 @@ async def show_last_voters(holder: Peer, run: str, request: ShowVoters) -> Voter
     return await holder.ask(FetchLastVoters(run, request.round))
 
 
-async def _from_archive(
-    consensus: ConsensusDriver, holder: Peer, run: str, last: LastRound, request: Request[Any]
-) -> Any:
+async def _from_archive(holder: Peer, run: str, last: LastRound, request: Request[Any]) -> Any:
     """Answer a request that a member would, from the archive of one that has left."""
     if isinstance(request, DescribeState):
         return StateDescribed(last.manifest, None)
     if isinstance(request, ShowVoters):
         return await show_last_voters(holder, run, request)
     assert isinstance(request, Fetch), "a round is learnt by these three"
-    # The replica has made its own node expect a large tensor, but the holder's link may belong to a guest.
-    holder.node.dispatch.schemas |= consensus.node.dispatch.schemas
     return await holder.ask(FetchLastTensor(run, request.entry))

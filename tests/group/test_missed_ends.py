@@ -14,7 +14,7 @@ from p2pfl import ConfigError, Group, RemoteError, load_run
 from p2pfl.consensus.archive import FetchLastRound, FetchLastVoters, committed_in
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.group.member.finished_runs import AskEnd, EndShown
+from p2pfl.group.member.archive import AskEnd, EndShown
 from p2pfl.group.member.missed_end import EndNotTaken
 from p2pfl.group.member.runs import KeptRun, home_in
 from p2pfl.group.status.absences import HostLeftOut
@@ -212,16 +212,20 @@ async def test_any_one_script_gives_a_late_site_all_folds_although_that_pauses_b
     folds.start(LATE)
     await asyncio.sleep(100)
     assert "start the script of any one of them again" in folds.waits(LATE)
+    folds.hosts.events.clear()
     folds.start(holder)
     await asyncio.sleep(100)
     assert "host3 to fetch the finished runs" in folds.waits(holder)
     assert [note for note in folds.hosts.told(Note) if "this script waits for host3" in str(note)]
+    assert folds.hosts.groups[holder].node.seat is None
+    sent = tmp_path / str(holder) / "sent.jsonl"
+    after_first = len(sent.read_text().splitlines())
     await folds.hosts.tasks[LATE]
     await folds.end(seconds=30)
     folds.assert_same()
     assert [folds.results[LATE, name].trained for name in folds.names] == [[]] * 3
-    sent = [json.loads(line) for line in (tmp_path / str(holder) / "sent.jsonl").read_text().splitlines()]
-    assert sum(line["what"] == "common model" and line["round"] > 4 for line in sent) >= 3
+    assert "common model" in {json.loads(line)["what"] for line in sent.read_text().splitlines()[after_first:]}
+    assert not folds.hosts.told(HostLeftOut)
 
 
 @pytest.mark.costly
@@ -279,6 +283,18 @@ async def test_a_holder_with_an_unfinished_run_goes_there_at_once(tmp_path):
 
 
 @pytest.mark.costly
+async def test_so_does_one_that_has_left_its_newest_run_alone(tmp_path):
+    folds = Folds(tmp_path)
+    await folds.finish_without_late()
+    run = KeptRun(tmp_path / "0", "b", gone=())
+    await run.keep_program_end(replace(run.program_end(), stayers=(folds.hosts.nodes[1].id,)))
+    folds.start(LATE, names=["a"])
+    folds.start(0)
+    await folds.end(seconds=200)
+    folds.assert_same("a")
+
+
+@pytest.mark.costly
 async def test_a_holder_does_not_stay_for_a_site_that_has_the_later_runs_already(tmp_path):
     folds = Folds(tmp_path)
     folds.start(0, 1, 2, 3)
@@ -314,6 +330,20 @@ async def test_a_run_goes_on_with_more_rounds_after_a_site_has_caught_up(missed,
     folds.assert_same()
     assert folds.results[LATE, "a"].trained == [3, 4, 5]
     assert not folds.hosts.told(RoundsAbandoned)
+
+
+@pytest.mark.costly
+async def test_an_earlier_end_does_not_stop_a_site_that_is_in_further_rounds(tmp_path):
+    folds = Folds(tmp_path, ["a"])
+    await folds.finish_without_late()
+    folds.rounds = 6
+    folds.start(0, 1, 2, LATE)
+    await folds.reach(LATE, "a", ROUNDS)
+    await folds.crash(1, 2)
+    await asyncio.sleep(300)
+    folds.start(1, 2)
+    await folds.end()
+    assert folds.results[LATE, "a"].trained == [3, 4, 5]
 
 
 @pytest.mark.costly
@@ -365,8 +395,8 @@ async def test_a_site_that_has_left_alone_has_not_ended_the_run_for_others(is_cu
 
 
 @pytest.mark.costly(but=["founder"])
-@pytest.mark.parametrize("late", [0, 2], ids=["founder", "follower"])
-async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_too(late, tmp_path):
+@pytest.mark.parametrize(("late", "has_run"), [(0, True), (2, True), (2, False)], ids=["founder", "follower", "new"])
+async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_too(late, has_run, tmp_path):
     folds = Folds(tmp_path, count=3)
     hosts = folds.hosts
     first, second = {0, 1, 2} - {late}
@@ -386,10 +416,14 @@ async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_to
     await asyncio.sleep(10)
     leave.set()
     await hosts.tasks[first]
-    folds.start(first, names=["b"])
     await until(lambda: (second, "a") in folds.results)
     await asyncio.sleep(30)
+    if not has_run:
+        shutil.rmtree(tmp_path / str(late))
+        del hosts.identities[late]
     folds.start(late)
+    await asyncio.sleep(30)
+    folds.start(first, names=["b"])
     await folds.end()
     assert len(hosts.told(RoundsAbandoned)) == 2
     assert folds.results[late, "a"].counts == folds.results[second, "a"].counts

@@ -1,4 +1,4 @@
-"""Asks other sites for the end of this site's run, while too few of them are in it. finished_runs.py answers.
+"""Asks other sites for the end of this site's run, while too few of them are in it. archive.py answers.
 
 A site whose script has ended the run is a *holder*. Its answer is used in one of two ways:
 
@@ -33,7 +33,7 @@ from p2pfl.errors import (
     UnknownRequest,
 )
 from p2pfl.group.calls.commits import FOUNDER, Commits
-from p2pfl.group.member.finished_runs import AskEnd, FinishedRuns, NoteEndKept, RunEnd
+from p2pfl.group.member.archive import AskEnd, GroupArchive, HolderEnd, NoteEndKept
 from p2pfl.group.member.runs import GroupSeat
 from p2pfl.group.member.site import GroupSite
 from p2pfl.node.events import Note, Trouble
@@ -66,12 +66,12 @@ class EndNotTaken(Trouble):
 class EndSearch:
     """The search of one site for the holders of its run."""
 
-    def __init__(self, site: GroupSite, finished_runs: FinishedRuns) -> None:
+    def __init__(self, site: GroupSite, archive: GroupArchive) -> None:
         self.has_holder = False
         """Whether any site has shown this member an end."""
         self._site = site
         self._node = site.node
-        self._guest = finished_runs.guest
+        self._guest = archive.guest
         self._key = site.run.key
         self._clock = asyncio.get_running_loop().time
         self._refuser = ""  # the name of the first holder that has refused this site
@@ -83,16 +83,16 @@ class EndSearch:
     async def hear_of_run(self) -> None:
         """Wait until a holder shows that the run exists."""
 
-        async def is_shown(holder: Peer, end: RunEnd | None) -> bool:
+        async def is_shown(holder: Peer, end: HolderEnd | None) -> bool:
             return True
 
         await self._ask_holders(self._first_question, is_shown)
 
     async def find_run(self, check_masked: Callable[[bool, str], None]) -> GroupSeat:
         """Wait for a holder whose last round is genuine, and return a place in its run. Raises ConfigError."""
-        found: list[tuple[Peer, RunEnd]] = []
+        found: list[tuple[Peer, HolderEnd]] = []
 
-        async def is_genuine(holder: Peer, end: RunEnd | None) -> bool:
+        async def is_genuine(holder: Peer, end: HolderEnd | None) -> bool:
             if end is None:
                 return False
             # The id of the run is stored for good, so the signatures are checked before, and not only with the state.
@@ -125,7 +125,7 @@ class EndSearch:
     # -- as a member -------------------------------------------------------------------------------------------------
 
     async def follow_holders(
-        self, commits: Commits, is_stranded: Callable[[], bool], take: Callable[[Peer, RunEnd], Awaitable[None]]
+        self, commits: Commits, is_stranded: Callable[[], bool], take: Callable[[Peer, HolderEnd], Awaitable[None]]
     ) -> None:
         """Learn the last round of each holder while this member `is_stranded`, and then pass its end to `take`."""
         consensus = commits.consensus
@@ -134,7 +134,7 @@ class EndSearch:
         def question() -> AskEnd | None:
             return AskEnd(self._key, commits.run_name, commits.state.version) if is_stranded() else None
 
-        async def learn(holder: Peer, end: RunEnd | None) -> bool:
+        async def learn(holder: Peer, end: HolderEnd | None) -> bool:
             if end is None:
                 return False
             self.has_holder = True
@@ -171,7 +171,7 @@ class EndSearch:
         return [*in_runs, *(() if self._guest is None else self._guest.peers)]
 
     async def _ask_holders(
-        self, question: Callable[[], AskEnd | None], take: Callable[[Peer, RunEnd | None], Awaitable[bool]]
+        self, question: Callable[[], AskEnd | None], take: Callable[[Peer, HolderEnd | None], Awaitable[bool]]
     ) -> None:
         """Ask each candidate once over each link, while there is a question. Returns once `take` says so.
 
@@ -200,7 +200,9 @@ class EndSearch:
             # `Node.linked_to` ends this wait, also at the guest, and so does the loss of a member or of a majority.
             await change_by(self._node, looked, min(due_at.values(), default=math.inf))
 
-    async def _ask(self, peer: Peer, request: AskEnd, take: Callable[[Peer, RunEnd | None], Awaitable[bool]]) -> bool:
+    async def _ask(
+        self, peer: Peer, request: AskEnd, take: Callable[[Peer, HolderEnd | None], Awaitable[bool]]
+    ) -> bool:
         self._asked.add(peer.id)
         async with asyncio.timeout(_ANSWER_SECONDS):
             shown = await peer.ask(request)

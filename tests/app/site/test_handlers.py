@@ -53,6 +53,7 @@ from p2pfl.consensus.founding import Founding
 from p2pfl.consensus.readmission import Readmission
 from p2pfl.consensus.spread_sums import SpreadShare, SpreadSumMember
 from p2pfl.errors import ConfigError, RemoteError, RemoteSpent
+from p2pfl.group.member.archive import GroupArchive
 from p2pfl.host.duplicate_identity import TwinGuard
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.model import build_model
@@ -129,7 +130,7 @@ OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see app/topologie
 OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk)  # a site refuses their requests; see the same file
 OF_A_RELAY = (RelayNode,)
 OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, LinkCarrier)  # they read no rows; see studies
-OF_A_VOTER = (Readmission, RunArchive)
+OF_A_VOTER = (Readmission, RunArchive, GroupArchive)  # for the last, see group/test_missed_ends.py
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
 OF_ONE_SITE = {

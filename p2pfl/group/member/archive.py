@@ -32,7 +32,7 @@ from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["AskEnd", "EndShown", "FinishedRuns", "NoteEndKept", "RunEnd", "answering"]
+__all__ = ["AskEnd", "EndShown", "GroupArchive", "NoteEndKept", "HolderEnd", "answering"]
 
 _SILENT_SECONDS = 600.0  # for a late site's script to get from one run to the next; as long as a lost host is dialled
 _SLOWEST = 1 << 17  # bytes per second; a site asks nothing while it downloads a large tensor, and is not silent
@@ -40,7 +40,7 @@ _DIAL_SECONDS = 10.0  # for the listed hosts to show who they are; one that is d
 
 
 @dataclass(frozen=True, slots=True)
-class RunEnd:
+class HolderEnd:
     """The point at which a member's script has ended a run. For the fields, see `KeptEnd`."""
 
     certificate: Certificate
@@ -55,7 +55,7 @@ class RunEnd:
 class EndShown(Message, tag="group/end-shown", reveals=Reveals.DIGESTS):
     """The answer to AskEnd. `is_refused`: the run has finished, but it neither had nor listed the asker."""
 
-    end: RunEnd | None = None
+    end: HolderEnd | None = None
     is_refused: bool = False
 
 
@@ -86,7 +86,7 @@ class _LateSite:
     kept: set[str] = field(default_factory=set)  # the keys of the runs that it has since got
 
 
-class FinishedRuns(Archive):
+class GroupArchive(Archive):
     """The role that hands out the ends in the folders of a node's groups. The groups on a user's node share one."""
 
     def __init__(self, host: Node) -> None:
@@ -162,7 +162,7 @@ class FinishedRuns(Archive):
             self._hear(self._late.setdefault(peer.id, _LateSite(peer.name)), end.nbytes)
         loops = tuple(end.program_end.loops.items())
         index = await self._index_in(end, peer)
-        return EndShown(RunEnd(end.certificate, end.seat.founder, end.is_masked, loops, end.is_final, index))
+        return EndShown(HolderEnd(end.certificate, end.seat.founder, end.is_masked, loops, end.is_final, index))
 
     @NoteEndKept.handler
     async def note_kept(self, request: NoteEndKept, peer: Peer) -> EndShown:
@@ -252,13 +252,13 @@ class FinishedRuns(Archive):
 
 
 @asynccontextmanager
-async def answering(site: GroupSite) -> AsyncIterator[FinishedRuns | None]:
+async def answering(site: GroupSite) -> AsyncIterator[GroupArchive | None]:
     """Answer for a site's folder during the block. The sites of a job leave each run together, and need no role."""
     if site.is_in_job:
         yield None
         return
     guest = site.port_owner.runs.archive
     roles = guest.roles if isinstance(guest, Node) else ()
-    role = next((each for each in roles if isinstance(each, FinishedRuns)), None) or FinishedRuns(site.port_owner)
+    role = next((each for each in roles if isinstance(each, GroupArchive)), None) or GroupArchive(site.port_owner)
     async with role.serving(site):
         yield role

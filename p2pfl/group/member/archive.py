@@ -32,7 +32,7 @@ from p2pfl.wire.codec import Body, Incoming
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["AskEnd", "EndShown", "GroupArchive", "NoteEndKept", "HolderEnd", "answering"]
+__all__ = ["AskEnd", "EndShown", "GroupArchive", "HolderEnd", "NoteEndKept", "answering"]
 
 _SILENT_SECONDS = 600.0  # for a late site's script to get from one run to the next; as long as a lost host is dialled
 _SLOWEST = 1 << 17  # bytes per second; a site asks nothing while it downloads a large tensor, and is not silent

@@ -11,6 +11,7 @@ from tests.app.topologies.histories.plan import DIAL_SECONDS, FEWEST_MASKED, IDL
 from tests.app.topologies.histories.record import Breach, Note, is_close, rounds_in
 
 _NOT_FINAL = r"final model|training ends after|was stopped after"
+_FINISHED_WITHOUT = r"has finished without this site"
 _SHORTAGE_SECONDS = 60  # for which too few sites wait, before their loops end
 _ADVICE = r"(?i)start.* again|restart"
 
@@ -145,6 +146,8 @@ def _is_called_final(record, note):
         return False
     if not record.plan.faults:
         return True
+    if record.plan.column.is_gossip and record.plan.column.is_masked and record.was_warned(note, _FINISHED_WITHOUT):
+        return False  # no site may hand out its model; this one may still train once more, for a call
     since = record.of("start", "trained", site=note.site, start=note.start)[-1].time
     return not record.was_warned(note, _NOT_FINAL, since)
 

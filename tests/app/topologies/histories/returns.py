@@ -67,10 +67,14 @@ def _judge_late_site(record, note):
     """A site that ends its loop after another has left the run gets what the run has stored. No warning replaces it."""
     column = record.plan.column
     gone = {(each.site, each.start) for each in record.of("closed") if each.time < note.time}
-    finals = [each for each in record.of("final") if (each.site, each.start) in gone]
-    if not finals or record.of("break", site=note.site):
+    if not gone or record.of("break", site=note.site):
         return
-    if not (column.is_gossip and column.is_masked) and not any(is_close(note.model, each.model) for each in finals):
+    gone_sites = {site for site, _ in gone}
+    finals = [each for each in record.of("final") if each.site in gone_sites and each is not note]
+    if column.is_gossip:  # `break` leaves a site its own model, and only its next start shows the agreed one
+        finals = [each for each in finals if not record.of("break", site=each.site, start=each.start)]
+    has_one_model = not (column.is_gossip and column.is_masked)
+    if has_one_model and finals and not any(is_close(note.model, each.model) for each in finals):
         yield Breach("a late site lacks the final model", note)
     for place in (BEFORE, AFTER):
         stored = [each.result for each in record.of("pooled", round=place) if (each.site, each.start) in gone]

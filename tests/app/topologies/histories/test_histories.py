@@ -4,7 +4,6 @@ import errno
 import math
 import os
 from dataclasses import replace
-from itertools import product
 
 import numpy as np
 import pytest
@@ -14,12 +13,12 @@ from tests.app.topologies.histories.record import AFTER, Note, Record, rounds_in
 from tests.app.topologies.histories.trial import judge, try_seed
 
 TOPOLOGIES = ["peers", "star", "hierarchy", "ring", "torus", "sampled"]
-BROKEN = [("ring", 2)]  # a site that returns to a finished ring trains alone, and never gets the final model
 ALL = {0, 1, 2, 3}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("topology", "seed"), [each for each in product(TOPOLOGIES, [1, 2, 3]) if each not in BROKEN])
+@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_a_history_keeps_the_contract(topology, seed):
     try_seed(topology, seed)
 

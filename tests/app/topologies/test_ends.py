@@ -13,7 +13,6 @@ import torch
 import p2pfl
 from p2pfl.app.simulation.scripts.member import ScriptStart
 from p2pfl.app.topologies.finished_runs import AskRunEnd, FetchFinal, FetchRecord, FetchResults, FinishedRuns
-from p2pfl.app.topologies.missed_end import MissedEnd
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.errors import ConfigError, JournalError, RemoteError
 from p2pfl.group.places.simulated import simulated_host
@@ -158,7 +157,9 @@ def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):
 
 
 @pytest.mark.costly(but=["robust"])
-@pytest.mark.parametrize("more", [{}, {"unmasked": True, "course.robust.rule": "norm-bound"}], ids=["masked", "robust"])
+@pytest.mark.parametrize(
+    "more", [{}, {"unmasked": True, "course.robust.rule": "self-centered-clipping"}], ids=["masked", "robust"]
+)
 def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_says_so(more, tmp_path, caplog):
     folds = Folds().run({"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
     model, count, _ = folds.ends[0][LATE]
@@ -166,20 +167,24 @@ def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_says_so(more, t
     assert folds.ends[1][LATE][1] == SITES
 
 
-def test_a_site_of_gossip_takes_no_end_from_a_node_that_the_run_did_not_have(tmp_path, monkeypatch):
-    givers = set()
-
+def test_a_site_of_gossip_takes_no_end_from_a_node_that_the_run_did_not_have(tmp_path, monkeypatch, caplog):
     def only_hub_at_late_site(home, holders=RunHome.holders):
         return {0: home.facts.hub} if home.facts.seat == LATE else holders(home)
 
-    async def noted(self, fetch=MissedEnd.fetch_model):
-        givers.update(peer is self._meeting.hub for peer in self._offers())
-        return await fetch(self)
+    class Doubting(Folds):
+        async def site(self):
+            index = simulated_host().plan.index
+            async with asyncio.timeout_at(1400):
+                await super().site()
+            await asyncio.sleep(1200 - now())
+            if index == 1:
+                await super().site()
 
     monkeypatch.setattr(RunHome, "holders", only_hub_at_late_site)
-    monkeypatch.setattr(MissedEnd, "fetch_model", noted)
-    Folds().run(RING | outage(tmp_path, f"{LATE},15,0", f"{LATE},200,1"))
-    assert givers == {True}
+    folds = Doubting(1)
+    with pytest.raises(TimeoutError):
+        folds.run(RING | outage(tmp_path, f"{LATE},15,0", f"{LATE},500,1"))
+    assert LATE not in folds.ends[0] and "the loop is skipped" in caplog.text
 
 
 @BOTH

@@ -282,6 +282,17 @@ def test_a_full_disk_does_not_stop_the_server(full, tmp_path, monkeypatch, caplo
     assert "cannot be written" in caplog.text
 
 
+def test_a_site_waits_for_its_seat_while_the_server_cannot_store_it(tmp_path, monkeypatch, caplog):
+    def store(self, name, content, durable, store=Folder._store):
+        if self.path.name == "course" and "seats" in name and caplog.text.count("once the disk has room") < SITES:
+            raise JournalError(f"{name} cannot be written") from OSError(errno.ENOSPC, "No space left on device")
+        store(self, name, content, durable)
+
+    monkeypatch.setattr(Folder, "_store", store)
+    assert Folds(1).run(STAR, folder=tmp_path).check(0, SITES) == [{*range(SITES)}] * ROUNDS
+    assert "gets its seat once the disk has room" in caplog.text
+
+
 @pytest.mark.parametrize("course", [{"course.name": "fedprox", "course.mu": 2.0}, {"course.name": "feddyn"}], ids=str)
 def test_a_repeated_training_has_the_terms_of_its_algorithm(course, tmp_path):
     async def site():

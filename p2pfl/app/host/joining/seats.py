@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, count
 from typing import NamedTuple
 
 from p2pfl.crypto.signing import Signer
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.training.per_seat import HostTrain, check_host_train
@@ -32,6 +33,7 @@ _MAX_NAMED = 3
 _MAX_SEAT = 2**31 - 1
 _OPEN_SEATS = 1_000_000  # keeps the numbers of seats short
 _MAX_QUOTED = 200  # characters of a peer
+_SAVE_SECONDS = 5.0  # between two attempts, since no event tells of room on a disk
 _LAST = "last"  # the key of the last grant's number among the seats
 
 
@@ -185,8 +187,22 @@ class SeatAllocator:
         was_taken = seat in self._holders or seat in self._vacated
         self._holders[seat] = peer.id
         grant = self._grant(seat, peer.id)
-        await self._save()
+        await self._save_seat_of(peer)
         return SeatAnswer(seat, grant=grant, was_taken=was_taken)
+
+    async def _save_seat_of(self, peer: Peer) -> None:
+        """Let the asker wait while the disk is full. A seat that is not stored could be given twice after a restart."""
+        for attempt in count():
+            try:
+                await self._save()
+            except JournalError as error:
+                if not (error.disk and peer.connected):
+                    raise
+                if attempt == 0:
+                    log.warning("%s; %s gets its seat once the disk has room", error, peer.name)
+                await asyncio.sleep(_SAVE_SECONDS)
+            else:
+                return
 
     def _objection(self, request: Join) -> str:
         """The reason why a node can have no seat at all; empty if it can."""

@@ -67,7 +67,8 @@ def _judge_late_site(record, note):
     """A site that ends its loop after another has left the run gets what the run has stored. No warning replaces it."""
     column = record.plan.column
     gone = {(each.site, each.start) for each in record.of("closed") if each.time < note.time}
-    if not gone or record.of("break", site=note.site):
+    gone -= {(each.site, each.start) for each in record.of("left")}  # the run went on without such a site
+    if not gone or record.of("break", site=note.site) or _is_on_one_side(record.plan, note):
         return
     gone_sites = {site for site, _ in gone}
     finals = [each for each in record.of("final") if each.site in gone_sites and each is not note]
@@ -81,6 +82,12 @@ def _judge_late_site(record, note):
         for own in record.of("pooled", "refused", site=note.site, start=note.start, round=place):
             if stored and not (own.kind == "pooled" and any(is_close(own.result, each) for each in stored)):
                 yield Breach("a late site lacks a stored result", own)
+
+
+def _is_on_one_side(plan, note):
+    """In gossip, each side of a split may end the run by itself."""
+    splits = (fault for fault in plan.faults if fault.kind == "split")
+    return plan.column.is_gossip and any(fault.begin < note.time < fault.end + DIAL_SECONDS for fault in splits)
 
 
 def _judge_lone_round(record, note):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.downloads import StateDownloads
+from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import CallStatus, ReportStatus
 from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
@@ -93,6 +94,8 @@ class CallWait:
         calls = {peer: each for peer, each in reports.items() if each.status.ticket and peer not in beyond}
         linked = {peer: self._linked(peer, reports.get(peer), is_beyond=peer in beyond) for peer in members}
         self._last = self._missing() | linked
+        if self._are_after_mean(calls):
+            self._excuse_leavers(beyond)
         needed = self._needed(calls)
         ends = deadlines(self._last, _next_call(calls), needed, self._pace.patience)
         now = self._clock()
@@ -136,6 +139,28 @@ class CallWait:
             self._first_calls.pop(peer, None)
             self._left_out.pop(peer, None)
             self.downloads.forget(peer)
+
+    def _are_after_mean(self, calls: Reports) -> bool:
+        """Whether all open calls are pooled calls of a round whose mean is committed."""
+        state = self._commits.state
+
+        def is_after_mean(call: CallId | None) -> bool:
+            if call is None or not (call.is_in_round and call.is_pooling):
+                return False
+            common = state.common(call.position.stage)
+            return common is not None and common.rounds > call.position.round
+
+        return bool(calls) and all(is_after_mean(report.status.call) for report in calls.values())
+
+    def _excuse_leavers(self, beyond: Collection[Peer]) -> None:
+        """Wait for no member that has left the loop, whatever the patience.
+
+        A restart brings it to the next round, or past the loop. It never comes back to a call after this round's mean.
+        """
+        left = self._departures.left
+        for peer, each in self._last.items():
+            if each.activity == "is missing" and (peer in beyond or peer.id in left):
+                self._last[peer] = MemberActivity("stays out", each.since)
 
     def _needed(self, calls: Reports) -> int:
         """The number of callers below which there can be no step, so that no worker counts as late."""

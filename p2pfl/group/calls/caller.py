@@ -15,7 +15,7 @@ The program, `report` and the handlers run in different tasks. They share the op
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -276,6 +276,12 @@ class GroupCaller(CallAdder):
         if not self._has_called or (state.has_loops and self.position.round == NO_ROUND):
             return "joining"
         return "taking part"
+
+    def note_ended_loops(self, stages: Collection[int]) -> None:
+        """Record that the others have ended these loops for good, so that an open call for a round gets none."""
+        call = self._open_call
+        if call is not None and call.id.operation == "join" and call.id.position.stage in stages:
+            call.has_ended = True
 
     def give_up_call(self, shortage: Shortage = "left") -> None:
         """End the open call, because too few members are there for it."""

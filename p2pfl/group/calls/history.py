@@ -130,6 +130,10 @@ class CallHistory:
         is_of_its_round = result.call.position.round == call.position.round
         return is_of_its_round and self._given.get(call.key) != result.version
 
+    def is_lost_for_good(self, call: CallId, state: GroupState) -> bool:
+        """Whether the sum of this call was lost, and the program had gone on to its end without it before a restart."""
+        return self.ended_at == state.version and any(each.call == call for each in state.lost)
+
     def phase(self, call: GroupCall, state: GroupState) -> Phase:
         """The phase of an open call."""
         if call.is_withdrawn:
@@ -242,6 +246,8 @@ class CallHistory:
         """The end of a call that too few members can still make."""
         if self.is_unseen(call.id, state):
             return self.stored(call, state)
+        if self.is_lost_for_good(call.id, state):
+            return _no_result(call.id)
         cause, cure = SHORTAGE_WORDS[call.shortage or self.shortage or "left"]
         return TooFewMembers(f"too few members are left for {call.id}: {cause}; to go on, {cure}")
 

@@ -401,7 +401,8 @@ class LoopCalls:
         shortage = self._history.shortage
         if shortage is not None:
             self.node.emit(RoundsAbandoned(end.rounds, end.count, *SHORTAGE_WORDS[shortage]))
-            self.program.end_loop(self.stage, end, shortage)
+            # If the others have ended the run by `break`, a restart must not wait for them to continue it.
+            self.program.end_loop(self.stage, end, "break" if self._member.is_left_behind else shortage)
         elif end.rounds >= end.count:
             self.program.end_loop(self.stage, end, "count")
         elif self._is_over:

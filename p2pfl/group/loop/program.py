@@ -571,12 +571,18 @@ class _CallWatch:
         is_grace_over = self._grace.is_over(is_deserted, caller.steps.patience)
         # A call that the stored state can answer needs nobody to return, so it does not wait for that period. This is
         # how one host reads a finished run alone.
-        if self._call.has_ended or caller.history.is_unseen(self._call.id, member.state):
+        if self._is_answered_by_state():
             if is_deserted:
                 return True
             if member.has_finished and self._clock() >= self._settled and self._is_alone():
                 return True
-        return is_grace_over
+        return is_grace_over or (is_deserted and member.is_left_behind)
+
+    def _is_answered_by_state(self) -> bool:
+        history = self._caller.history
+        state = self._member.state
+        call = self._call
+        return call.has_ended or history.is_unseen(call.id, state) or history.is_lost_for_good(call.id, state)
 
     def _is_alone(self) -> bool:
         member = self._member

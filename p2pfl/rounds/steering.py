@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.errors import P2pflError
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -76,6 +77,8 @@ class Steering:
         """At a masked client: the hash of the last model as the server has sent it, and so without personal layers."""
         self.awaits_company: Callable[[], bool] = lambda: False
         """Whether a site of gossip is alone, and so holds its next training until another site is there."""
+        self.has_gone_on: Callable[[Peer], bool] = lambda peer: False
+        """Whether a site of gossip has left this run, and is linked only for its next one."""
         self.scales_changes = False
         """Whether the sites of gossip scale their changes by their weights; see `ScriptCourse.scales_changes`."""
         self.patience = 0.0

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from p2pfl.app.inference.group_model import agreed_members
+from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.trainings import SiteModel, Trainings
 from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.rounds.finish.events import EndedInMinority, is_final
 
 __all__ = ["FinalWeights"]
 
@@ -46,14 +51,23 @@ class FinalWeights:
             weights = self._layout.views(self._concluded)
         self.model = await self._trainings.site_model(weights, self.rounds)
         shape = self._course.shape
-        if self._seat.lacks_final_model:
+        if self._seat.home.facts.lacks_final_model:
             self._program.warn(
                 "the run has finished without this site, which keeps its own model and lacks a final model, since no "
                 "site may hand out its own; get one with `p2pfl export` at another site"
             )
         elif not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
             self._tell_of_own_model()
+        elif self._seat.was_finished:
+            await self._tell_of_minority()
         return self.model
+
+    async def _tell_of_minority(self) -> None:
+        """Repeat the warning of the start that has finished the run. Each later start loads the same model."""
+        members = await asyncio.to_thread(agreed_members, self._seat.home.path / COURSE_RUN)
+        seats = self._course.shape.seats
+        if members and not is_final(members, seats):
+            self._seat.node.emit(EndedInMinority(members, seats))
 
     def corrected(self, model: SiteModel, made_rounds: int) -> SiteModel:
         """The same model, unless it is the final one and the server has ended the course by itself before `rounds`.

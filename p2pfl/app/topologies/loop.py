@@ -106,7 +106,6 @@ class CourseLoop:
         self._seats_in_mean: tuple[int, ...] | None = None  # It is None until `round_mean` has the round's outcome.
 
         # A lost mean.
-        self._lost_round: int | None = None  # The course names it, and the next `round_after` clears it.
         self._trained: SiteModel | None = None  # The script trains that round further from these weights of its own.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
@@ -196,7 +195,7 @@ class CourseLoop:
         self._seat.start(partial(self._seat.run_course, code, self._vector.layout))
 
     def _note_lost(self, round: int) -> None:
-        self._lost_round = round
+        self._program.lost_round = round
         self.node.emit(MeanLost(round))
 
     async def _note_mixed(self, mean: MadeMean) -> None:
@@ -267,7 +266,7 @@ class CourseLoop:
 
     def _begin_round(self, number: int) -> None:
         self._round = number
-        self._lost_round = None
+        self._program.lost_round = None
         self._report.move_to(ScriptPlace(ScriptStage.LOOP, number))
         self._program.names.begin_round()
 
@@ -373,7 +372,7 @@ class CourseLoop:
     async def _await_outcome(self, sent: SentUpdate) -> _RoundOutcome:
         """The model comes before the record, because a later model shows that the round is committed."""
         model = await self._model_after(sent)
-        is_lost = self._lost_round == self._round == model.rounds and model is not self._final.model
+        is_lost = self._program.lost_round == self._round == model.rounds and model is not self._final.model
         is_void = is_lost or self._seat.meeting.is_cut(self._round)
         record = MeanRecord()
         if not (is_void or self._program.shortage):

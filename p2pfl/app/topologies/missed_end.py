@@ -21,6 +21,7 @@ from p2pfl.app.topologies.model_desk import FetchedModel
 from p2pfl.app.topologies.results import ScriptResults, unpacked
 from p2pfl.app.topologies.whereabouts import Whereabouts
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready, UnknownRequest, require
+from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.sums.exact.messages import bulk, bytes_of
@@ -48,6 +49,7 @@ class MissedEnd:
         self._clock = asyncio.get_running_loop().time
         self._ends: dict[Peer, RunEnd] = {}  # of the nodes that have finished
         self._asked: dict[Peer, object] = {}  # A peer is asked again once its link or its news is another one.
+        self._leavers: dict[Peer, Connection | None] = {}  # Over this link, a peer has said that it has gone on.
         self._failed: set[Peer] = set()  # The user has been warned of these.
 
     # -- what follows for the script ---------------------------------------------------------------------------------
@@ -71,6 +73,10 @@ class MissedEnd:
             return True
         has_anyone_finished = bool(self._ends) or (self._places.has_anyone_finished and not self._awaits_agreed_model)
         return has_anyone_finished and self.is_alone
+
+    def has_gone_on(self, peer: Peer) -> bool:
+        """Whether a peer has left this run early, and is in another one now."""
+        return peer in self._leavers and self._leavers[peer] is peer.active
 
     @property
     def has_server_finished(self) -> bool:
@@ -119,6 +125,9 @@ class MissedEnd:
         async with asyncio.timeout(_ANSWER_SECONDS):
             end = await peer.ask(AskRunEnd(meeting.home.facts.run))
         self._asked[peer] = state
+        if end.is_abandoned:
+            self._leavers[peer] = peer.active
+            self._node.notify_change()  # This wakes the agreement on the final model, which waits for linked sites.
         # A server that keeps several runs says so itself, when `ScriptMeeting.call_server` asks for this one.
         news = meeting.news_of(peer)
         is_elsewhere = news is not None and news.name is None and news.run != meeting.home.facts.run

@@ -5,6 +5,7 @@ A node is in one run at a time. The server follows its sites, and an edge server
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from pathlib import Path
 
@@ -17,12 +18,14 @@ from p2pfl.app.topologies.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.app.topologies.record import RunHome, homes_in
 from p2pfl.app.topologies.seat import make_home
 from p2pfl.consensus.settings import disagreement
-from p2pfl.errors import require
+from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
 
 __all__ = ["Lobby", "ServerRuns"]
+
+_FULL_DISK_SECONDS = 5.0  # between two attempts to begin a run, since no event tells of room on a disk
 
 
 class ServerRuns:
@@ -108,7 +111,11 @@ class ServerRuns:
 
 
 def _begun(home: RunHome, name: str) -> RunHome:
-    make_home(home.path)
+    """Raises JournalError if the disk is full."""
+    try:
+        make_home(home.path)
+    except ConfigError as error:
+        raise JournalError(str(error)) from error.__cause__
     home.update(name=name)
     return home
 
@@ -126,9 +133,15 @@ class Lobby:
 
     async def next_run(self) -> RunHome:
         """Raises ConfigError."""
-        with self._node.waiting(self._awaited):
-            await wait_while(self._node, lambda: self._chosen() is None, None)  # both handlers notify
-        assert self._next is not None, "see above"
+        while self._next is None:
+            try:
+                with self._node.waiting(self._awaited):
+                    await wait_while(self._node, lambda: self._chosen() is None, None)  # both handlers notify
+            except JournalError as error:
+                if error.disk != "full":
+                    raise
+                with self._node.waiting(f"room on the disk ({error})"):
+                    await asyncio.sleep(_FULL_DISK_SECONDS)
         return self._next
 
     def _chosen(self) -> RunHome | None:

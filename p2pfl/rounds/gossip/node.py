@@ -30,7 +30,7 @@ from p2pfl.rounds.gossip.group_pace import GroupPace
 from p2pfl.rounds.gossip.row_counts import RowCounts
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.learner import Learner
-from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered
+from p2pfl.rounds.steering import STEERED_END, MadeMean, note_mean, run_steered, steering_of
 from p2pfl.topology.schedule import Schedule
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -478,5 +478,7 @@ def awaited_until(peer: Peer, rejoin_seconds: float) -> float:
     One that has left on purpose counts no more.
     """
     if peer.connected:
-        return math.inf
+        steering = steering_of(peer.node) if peer.seat is None else None
+        is_in_next_run = steering is not None and steering.has_gone_on(peer)
+        return -math.inf if is_in_next_run else math.inf
     return -math.inf if peer.lost_at is None else peer.lost_at + rejoin_seconds

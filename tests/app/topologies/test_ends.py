@@ -14,9 +14,10 @@ import p2pfl
 from p2pfl.app.simulation.scripts.member import ScriptStart
 from p2pfl.app.topologies.finished_runs import AskRunEnd, FetchFinal, FetchRecord, FetchResults, FinishedRuns
 from p2pfl.app.topologies.record import RunHome
-from p2pfl.errors import ConfigError, JournalError, RemoteError
+from p2pfl.errors import AggregationAborted, ConfigError, JournalError, RemoteError
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.journal.disk import Folder
+from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
@@ -227,6 +228,29 @@ def test_a_star_goes_on_at_once_after_all_sites_have_restarted(patience, tmp_pat
     restarts = outage(tmp_path, *(f"{site},{change}" for change in ("65,0", "100,1") for site in range(SITES)))
     folds = Unequal(1, patience).run(STAR | restarts)
     assert folds.check(0, SITES) == [{*range(SITES)}] * ROUNDS and folds.ends[0][0][2] < 200
+
+
+def test_a_call_after_a_lost_mean_does_not_fail_because_the_others_train_again(monkeypatch, caplog):
+    losses = [True]
+
+    def close_reveals(self, close=Aggregator.close_reveals):
+        if losses and losses.pop():
+            raise AggregationAborted("too few shares have come")
+        close(self)
+
+    async def site():
+        pooled = []
+        async with p2pfl.Group() as group:
+            async for round in group.rounds(np.zeros(1, np.float32), 1):
+                round.state += 1
+                await round.average()
+                if round.counted or group.index == 0:  # as if the others had restarted
+                    pooled.append(await group.sum(1))
+        return pooled
+
+    monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
+    assert p2pfl.simulate(site, nodes=4, settings=STAR).results == [[1, 4], [4], [4], [4]]
+    assert "gives this site's own value" in caplog.text
 
 
 def test_a_server_from_a_backup_learns_the_seats_that_it_has_given_since(tmp_path):

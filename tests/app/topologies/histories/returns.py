@@ -5,6 +5,9 @@ from tests.app.topologies.histories.plan import DIAL_SECONDS, FEWEST_MASKED, ROU
 from tests.app.topologies.histories.record import AFTER, BEFORE, Breach, is_close, rounds_in, sites_in
 
 _CATCH_UP_SECONDS = 10  # to join a run or to pass through one, beside the site's own work
+_IN_MINORITY = (
+    "not the run's final model|lacks a final model"  # two absent sites cut a ring, and neither part may speak for it
+)
 
 
 def judge_returns(record):
@@ -74,6 +77,7 @@ def _judge_late_site(record, note):
     finals = [each for each in record.of("final") if each.site in gone_sites and each is not note]
     if column.is_gossip:  # `break` leaves a site its own model, and only its next start shows the agreed one
         finals = [each for each in finals if not record.of("break", site=each.site, start=each.start)]
+        finals = [each for each in finals if not record.was_warned(each, _IN_MINORITY)]
     has_one_model = not (column.is_gossip and column.is_masked)
     if has_one_model and finals and not any(is_close(note.model, each.model) for each in finals):
         yield Breach("a late site lacks the final model", note)

@@ -38,7 +38,23 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
         ("peers-runs", 2),  # all sites restart, with patience
         ("star-runs", 8),  # with course.min_clients
         ("star-runs", 12),  # all sites restart, with endless patience
+        ("peers-runs", 3),  # a site misses an end
+        ("peers-runs", 6),  # a site restarts after the last mean, and the others have endless patience
+        ("peers-runs", 18),  # a call after the loop is lost, and a restart comes by it again
+        ("peers-runs", 21),  # a late site asks for a round of a loop that the others have left by break
+        ("peers-runs", 90),  # two late sites have a majority of the votes, but are too few for a sum
+        ("peers-runs", 95),  # a site that has left early is started again
+        ("star-runs", 9),  # a full disk at the server
+        ("star-runs", 15),  # a site misses an end
+        ("star-runs", 28),  # all sites restart while some have a goodbye behind them
+        ("ring-runs", 4),  # a site leaves a run late, without any fault
         ("ring-runs", 5),
+        ("ring-runs", 19),  # a site leaves early, and is linked for its next run during the agreement
+        ("ring-runs", 21),  # two absent sites cut the ring, and a site of one part is started again
+        ("ring", 26),  # a late site waits for the others' goodbyes
+        ("torus-runs", 5),  # a masked site misses all rounds of a run
+        ("hierarchy-runs", 5),  # a full disk at an edge server between two runs
+        ("sampled-runs", 5),  # a frozen site wakes while the server is in the next run
         ("hierarchy-runs", 3),  # an edge server has too few sites for a sum
         ("sampled-runs", 1),
         ("fedavgm", 3),  # in both, the server restarts with a state

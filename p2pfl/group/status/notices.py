@@ -89,7 +89,7 @@ class OldResult(Trouble):
     def __str__(self) -> str:
         return (
             f"WARNING: {self.call} returns the earlier result of step {self.step} and ignores the values passed now, "
-            "because the other sites are not making this call. For a new result, make the call at all sites"
+            "because the group has made this call already. For a new result, give it another name= at all sites"
         )
 
 

@@ -244,6 +244,9 @@ class WebSocketTransport:
                     accept(link)
 
                 if turned := await self.receive(visitor, take):
+                    if visitor.has_hung_up:
+                        # aiohttp takes this for a client that has gone. It would log uvloop's error for an answer.
+                        raise asyncio.CancelledError
                     return refusal(turned.status, turned.headers, turned.reason)
             return visitor.response
 
@@ -440,6 +443,8 @@ class _Request:
         self._request = request
         self._established = established
         self._buffers = buffers
+        self.has_hung_up = False
+        """Whether the other end has disconnected during the upgrade."""
 
     async def upgrade(self, subprotocol: str) -> BinarySocket:
         """See Visitor."""
@@ -451,6 +456,7 @@ class _Request:
         try:
             await ws.prepare(self._request)
         except (OSError, RuntimeError, aiohttp.ClientError) as error:  # uvloop raises RuntimeError once it is closed
+            self.has_hung_up = True
             raise HandshakeFailed(f"the dialling end disconnected during the upgrade: {error}") from error
         self.response = ws
         return BinarySocket(ws, self._established, self._buffers)

@@ -70,6 +70,26 @@ def test_a_finished_server_starts_again_and_so_does_a_site_that_missed_the_end(t
     assert outcome.sites[2].restarts == 1
 
 
+def test_such_a_server_stays_if_the_link_of_that_site_breaks(tmp_path):
+    async def break_first_link(node):
+        [server] = await node.linked()
+        await asyncio.sleep(1)
+        node.transport.network.cut(node.id, server.id)
+
+    async def site():
+        model = np.zeros(1, np.float32)
+        async with asyncio.timeout_at(10_000), p2pfl.Group() as group:
+            if asyncio.get_running_loop().time() > 8000:
+                group.node.spawn(break_first_link(group.node))
+            async for round in group.rounds(model, 2):
+                model += group.index
+                await round.average()
+        return float(model[0])
+
+    settings = traced(tmp_path, "2,15,0", "2,8990,1", "server,8000,0", "server,9000,1")
+    assert p2pfl.simulate(site, settings=settings).results == pytest.approx([1.5] * 3)
+
+
 def test_a_second_run_is_no_restart_and_does_not_wait_for_a_later_outage(tmp_path):
     settings = traced(tmp_path, "server,8000,0", "server,9000,1")
     outcome = p2pfl.simulate(lambda: train("first") + train("second"), settings=settings)

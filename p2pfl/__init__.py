@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     )
     from p2pfl.group.calls.misses import MeanMissed
     from p2pfl.group.group import BlockingGroup, Group
+    from p2pfl.group.loop.rounds import GroupRound
     from p2pfl.group.status.absences import HostLeftOut
     from p2pfl.learn.noise.records import RecordNoise
     from p2pfl.link.memory.network import MemoryNetwork
@@ -94,13 +95,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALGORITHMS", "AggregationFailed", "BlockingGroup", "ComputeError", "Config", "ConfigError", "CourseEnded",
-    "CourseError", "Diverged", "Event", "Group", "HandlerFailed", "HandshakeFailed", "HostLeftOut", "Identity",
-    "IdentityError", "InvalidTree", "JournalError", "LinkClosed", "LinkError", "LinkTruncated", "ListenFailed",
-    "Listening", "MeanMissed", "MemoryNetwork", "Message", "MessageError", "MessageIgnored", "MessageMismatch",
-    "MethodFailed", "MissingPackage", "NetworkKey", "NoUpdates", "Node", "NodeSettings", "Outcome", "P2pflError",
-    "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached", "Policy",
-    "PolicyError", "RankLost", "RecordNoise", "RemoteError", "RemoteProtocolError", "Replies", "Request", "Reveals",
-    "RoundEnded", "RoundMissed", "RoundStarted", "Setup", "Stalled", "Stream", "Study", "SumLost", "Sweep",
+    "CourseError", "Diverged", "Event", "Group", "GroupRound", "HandlerFailed", "HandshakeFailed", "HostLeftOut",
+    "Identity", "IdentityError", "InvalidTree", "JournalError", "LinkClosed", "LinkError", "LinkTruncated",
+    "ListenFailed", "Listening", "MeanMissed", "MemoryNetwork", "Message", "MessageError", "MessageIgnored",
+    "MessageMismatch", "MethodFailed", "MissingPackage", "NetworkKey", "NoUpdates", "Node", "NodeSettings", "Outcome",
+    "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
+    "Policy", "PolicyError", "RankLost", "RecordNoise", "RemoteError", "RemoteProtocolError", "Replies", "Request",
+    "Reveals", "RoundEnded", "RoundMissed", "RoundStarted", "Setup", "Stalled", "Stream", "Study", "SumLost", "Sweep",
     "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
     "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "WrongShares",
     "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
@@ -125,6 +126,7 @@ _HOMES = {
     ),
     "group.calls.misses": "MeanMissed",
     "group.group": "BlockingGroup Group",
+    "group.loop.rounds": "GroupRound",
     "group.status.absences": "HostLeftOut",
     "learn.noise.records": "RecordNoise",
     "link.memory.network": "MemoryNetwork",

@@ -44,11 +44,12 @@ from typing import (
 from p2pfl.errors import MessageError
 from p2pfl.wire.array_methods import add_array_methods
 from p2pfl.wire.fields import check_fields
+from p2pfl.wire.namesakes import PLAIN_TAGS, own_key
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "is_own_type", "replies_to", "reveals_of", "statement", "task_in",
+    "handlers_of", "is_namesake", "is_own_type", "key_of", "replies_to", "reveals_of", "statement", "task_in",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -68,6 +69,7 @@ class Message:
     write to one that is in a message.
 
     The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
+    The class may have any name, also that of one of p2pfl's own messages.
     The keyword `reveals` declares what it can tell of its sender's data; see Reveals.
     The keyword `task` says what a request asks for, as in "waiting for north to finish training".
     """
@@ -76,6 +78,7 @@ class Message:
     _reveals: ClassVar[Reveals | None] = None
     _task: ClassVar[str] = ""
     _is_own: ClassVar[bool] = False
+    _is_namesake: ClassVar[bool] = False
     _is_asked: ClassVar[Literal[False]]  # only for type checkers: see Statement
 
     def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None, task: str = "") -> None:
@@ -86,6 +89,8 @@ class Message:
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
         is_internal = cls.__module__.startswith("p2pfl.")  # its name would tell a user nothing
         cls._is_own = not is_internal
+        # An explicit tag says which type is meant, and so does a built-in base class of the same name.
+        cls._is_namesake = cls._is_own and not tag and cls.tag in PLAIN_TAGS and not _extends_built_in(cls)
         cls._task = task or ("answer" if is_internal else "")
         own = set(vars(cls))
         dataclass(frozen=True, eq="__eq__" in own, repr=False)(cls)  # with `eq`, it adds a hash to the author's `==`
@@ -204,6 +209,22 @@ def reveals_of(kind: type[Message]) -> Reveals | None:
 def is_own_type(kind: type[Message]) -> bool:
     """Whether a program has defined this message type, and not p2pfl."""
     return kind._is_own
+
+
+def is_namesake(kind: type[Message]) -> bool:
+    """Whether this type is a program's, and only happens to have the name of a built-in one; see namesakes.py."""
+    return kind._is_namesake
+
+
+def key_of(kind: type[Message]) -> str:
+    """The key of a type among those of one node: its tag, unless a built-in type may have that too."""
+    return own_key(kind.tag) if kind._is_namesake else kind.tag
+
+
+def _extends_built_in(kind: type[Message]) -> bool:
+    """Whether a type has a built-in base class with the same tag."""
+    bases = (base for base in kind.__mro__[1:] if issubclass(base, Message) and base is not Message)
+    return any(base.tag == kind.tag and not base._is_own for base in bases)
 
 
 def task_in(kind: type[Message]) -> str:
@@ -359,7 +380,7 @@ class Vocabulary:
         """Add more types. Raises MessageError if two types have the same tag, or if a field cannot be encoded."""
         for kind in types:
             check_fields(kind)  # type: ignore[arg-type]  # a class is hashable, whatever its instances are
-            known = self._types.setdefault(kind.tag, kind)
+            known = self._types.setdefault(key_of(kind), kind)
             if known is not kind:
                 raise MessageError(
                     f"{known.__module__}.{known.__qualname__} and {kind.__module__}.{kind.__qualname__} have the same "
@@ -367,10 +388,10 @@ class Vocabulary:
                 )
 
     def __getitem__(self, tag: str) -> type[Message]:
-        return self._types[tag]
+        return self._types.get(own_key(tag)) or self._types[tag]
 
     def __contains__(self, tag: object) -> bool:
-        return tag in self._types
+        return any(kind.tag == tag for kind in self)
 
     def __iter__(self) -> Iterator[type[Message]]:
         return iter(self._types.values())
@@ -379,4 +400,4 @@ class Vocabulary:
         return len(self._types)
 
     def __repr__(self) -> str:
-        return f"<Vocabulary {' '.join(sorted(self._types))}>"
+        return f"<Vocabulary {' '.join(sorted(kind.tag for kind in self))}>"

@@ -31,7 +31,6 @@ TOPICS = {
 
 RETURNED = {
     "GroupRounds": "p2pfl.group.loop.rounds:GroupRounds",
-    "GroupRound": "p2pfl.group.loop.rounds:GroupRound",
     "Rounds": "p2pfl.app.client.training_loop:Rounds",
     "Round": "p2pfl.app.client.training_loop:Round",
     "SimulatedRound": "p2pfl.sim.report:Round",
@@ -54,7 +53,7 @@ TABLES = (
 )  # fmt: skip
 """Classes whose fields are in docs/reference/course-files.md, and that have no other public members."""
 
-UNBUILT = ("BlockingGroup", "ScriptOutcome", "Study")
+UNBUILT = ("BlockingGroup", "GroupRound", "ScriptOutcome", "Study")
 """Exported classes whose constructor needs objects that only the package has."""
 
 OPAQUE = ("DoubleRevealServer", "InconsistentServer", "Inline", "MemoryLink", "Threads")

@@ -15,7 +15,7 @@ from p2pfl.node.membership import Membership
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.messages import UpdateLate
 from p2pfl.wire.fields import check_fields
-from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by
+from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by, key_of
 
 __all__ = ["Flow", "MessageArrow", "check_course", "check_module", "check_roles", "draw", "draw_svg"]
 
@@ -114,7 +114,7 @@ def _type_problems(parts: Sequence[_Part]) -> Iterator[str]:
     kinds = _known(parts)
     replies = [reply for asked in kinds for reply in _answer(asked).kinds]
     for kind in dict.fromkeys((*kinds, *replies)):
-        first = by_tag.setdefault(kind.tag, kind)
+        first = by_tag.setdefault(key_of(kind), kind)
         if first is not kind:
             yield (
                 f"{_place(first)} and {_place(kind)} have the same tag, {kind.tag!r}; "

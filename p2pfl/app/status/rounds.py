@@ -36,6 +36,7 @@ from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.tables.results.drawings import drawn
 from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
+from p2pfl.wire.namesakes import is_marked
 from p2pfl.wire.packet import Body, Incoming
 
 __all__ = ["MAX_MEMBERS", "RoundTracker"]
@@ -229,6 +230,8 @@ class RoundTracker:
 
     def sending(self, seat: int, body: Body) -> None:
         """Follow a message to a seat."""
+        if self.facts.is_of_script and body.is_own:  # a script's messages are no part of a round, whatever their tags
+            return
         if body.tag in _ASKS or (body.tag in _QUESTIONS and self.facts.shape.kind.answers_questions):
             self._ask(seat)
             if self.facts.in_step:  # an edge server asks several times in a round
@@ -250,6 +253,8 @@ class RoundTracker:
 
     def received(self, seat: int, content: Incoming) -> None:
         """Follow a message from a seat."""
+        if self.facts.is_of_script and is_marked(content):
+            return
         facts, said = self.facts, content.fields.get("round")
         round = said + 1 if isinstance(said, int) and 0 <= said < (facts.rounds or _MAX_ROUNDS) else None
         if facts.view == "client" and facts.above is None and content.tag in _ASKS:

@@ -118,7 +118,7 @@ def test_an_error_names_its_role_and_its_seat() -> None:
 
 
 def test_a_tag_of_the_course_is_refused() -> None:
-    class Train(Message):
+    class Train(Message, tag="Train"):
         pass
 
     class Station:

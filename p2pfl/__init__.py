@@ -11,6 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.moved import MovedFinder
+from p2pfl.script_loop import adopt_given_loop
 
 if TYPE_CHECKING:
     from p2pfl.app.client.training_loop import join
@@ -151,6 +152,7 @@ _HOMES = {
 }
 
 sys.meta_path.insert(0, MovedFinder)  # first, because it also sees modules that still exist
+adopt_given_loop()  # does nothing unless a command of p2pfl has started this process
 
 
 if not TYPE_CHECKING:  # a type checker would conclude that every name exists

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CORE = (
-    ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "text"),
+    ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "script_loop", "text"),
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal"),
@@ -67,7 +67,7 @@ CONFINED = {  # library -> folders or modules that may import it
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},
-    "uvloop": {"node.__main__", "app"},
+    "uvloop": {"node.__main__", "script_loop", "app"},
     "rich": {"app"},
     "prometheus_client": {"host.status.prometheus"},
     "matplotlib": {"topology", *LEARNING},
@@ -106,7 +106,8 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "_Catalogue",  # of names
     "default_modes",  # a decorator
     "internal",  # imports a private member of torch
-    "sys.meta_path.insert",  # the one exception: the finder of moved modules
+    "sys.meta_path.insert",  # an exception: the finder of moved modules
+    "adopt_given_loop",  # the other one: it acts only in a script that a command has started
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

@@ -26,6 +26,7 @@ from p2pfl.errors import ConfigError, CourseError, require
 from p2pfl.forks import handle_signals
 from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.host.launched import Launched
+from p2pfl.script_loop import loop_environment
 
 __all__ = ["launch_command"]
 
@@ -65,6 +66,7 @@ def launch_command(arguments: list[str]) -> int:
             check_file(options.course, settings)
         except ConfigError as error:  # keeps the released exit code, that of a failed script
             raise CourseError(str(error)) from error
+    loop = loop_environment()
     _tell_of_late_options(options)
     allow_open_files(options.nodes, _FILES_OF_SCRIPT)
     folder = _group_folder(options)
@@ -80,7 +82,7 @@ def launch_command(arguments: list[str]) -> int:
             for rank in range(options.nodes)
         ]
         try:
-            asyncio.run(_launch(places, [*script, *own_arguments]))
+            asyncio.run(_launch(places, [*script, *own_arguments], loop))
         except asyncio.CancelledError:
             sys.stderr.write("interrupted; the same command continues the run\n")
             return Exit.INTERRUPTED
@@ -124,7 +126,7 @@ def _free_addresses(count: int) -> tuple[str, ...]:
         return tuple(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
 
 
-async def _launch(places: list[Launched], command: list[str]) -> None:
+async def _launch(places: list[Launched], command: list[str], loop: dict[str, str]) -> None:
     """Run all scripts to their end. The first failure, or a signal, stops the others."""
     task = asyncio.current_task()
     assert task is not None
@@ -134,14 +136,14 @@ async def _launch(places: list[Launched], command: list[str]) -> None:
         async with asyncio.TaskGroup() as group:
             for place in places:
                 words = [word.replace("{rank}", str(place.rank)) for word in command]
-                group.create_task(_script(place, words, output))
+                group.create_task(_script(place, words, output, loop))
     except* CourseError as failures:
         raise failures.exceptions[0] from None
 
 
-async def _script(place: Launched, command: list[str], output: LabelledOutput) -> None:
+async def _script(place: Launched, command: list[str], output: LabelledOutput, loop: dict[str, str]) -> None:
     shares = thread_share(place.size) | gpu_share(place.rank)
-    variables = {"PYTHONUNBUFFERED": "1", **os.environ, **shares, **place.environment}
+    variables = {"PYTHONUNBUFFERED": "1", **os.environ, **shares, **place.environment, **loop}
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command, env=variables, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
     )

@@ -12,6 +12,7 @@ from p2pfl.app.terminal.options import Hidden, Positional, ScriptArguments, with
 from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.group.places.variables import HostSettings
+from p2pfl.script_loop import loop_environment
 
 __all__ = ["node_script_command"]
 
@@ -38,4 +39,4 @@ def node_script_command(arguments: list[str]) -> NoReturn:
 
         check_file(options.course.expanduser(), settings)
     command = [sys.executable, *script, *options.arguments]
-    os.execve(sys.executable, command, {**os.environ, **options.environment})
+    os.execve(sys.executable, command, {**os.environ, **options.environment, **loop_environment()})

@@ -58,7 +58,9 @@ class JobChildren:
     async def _run(self, local: SiteJob, module: str, plan: msgspec.Struct, beside: Beside) -> None:
         folder = local.folder.absolute()
         save(folder / PLAN, plan)
-        command = (sys.executable, "-P", "-m", f"{__package__}.{module}", str(folder))
+        # A script gets the kind of loop that --loop has chosen for this site.
+        loop = "asyncio" if isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop) else "uvloop"
+        command = (sys.executable, "-P", "-m", f"{__package__}.{module}", loop, str(folder))
         log = folder / LOG
         async with self._carrier.carrying(local), interrupted_by(beside):
             for _ in range(_STARTS):

@@ -21,6 +21,7 @@ from p2pfl.group.places.job import JOB
 from p2pfl.group.places.placing import stand_in, unplaced
 from p2pfl.group.places.variables import USUAL_FOLDER
 from p2pfl.privacy.host_ledgers import HostLedgers
+from p2pfl.script_loop import prefer_uvloop
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
@@ -142,4 +143,6 @@ def main(folder: Path) -> int:
 
 if __name__ == "__main__":
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a file, which its user follows
-    sys.exit(main(Path(sys.argv[1])))
+    if sys.argv[1] == "uvloop":
+        prefer_uvloop()
+    sys.exit(main(Path(sys.argv[-1])))

@@ -95,4 +95,4 @@ def main(folder: Path) -> int:
 
 if __name__ == "__main__":
     with leaving():
-        sys.exit(main(Path(sys.argv[1])))
+        sys.exit(main(Path(sys.argv[-1])))

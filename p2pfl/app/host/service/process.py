@@ -252,7 +252,7 @@ def _goes_on(folder: RunFolder, more: Callable[[], bool] | None) -> bool:
 def loop_factory(name: str) -> Callable[[], asyncio.AbstractEventLoop]:
     """The function that makes the event loop with this name."""
     if name == "asyncio":
-        return asyncio.new_event_loop
+        return asyncio.DefaultEventLoopPolicy().new_event_loop  # a script's policy may make uvloop's
     import uvloop  # noqa: PLC0415 - only hosts use it, and some platforms lack it
 
     return uvloop.new_event_loop

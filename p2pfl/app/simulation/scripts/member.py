@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
 
+from p2pfl.app.simulation.scripts.deadlines import Deadline, NewDeadlines
 from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteRecord, node_name
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.turns import Killed, ScriptLoop, outside_of_script
@@ -187,8 +188,15 @@ class ScriptStart:
         """A sentence for each of its nodes that waits."""
         return [f"{entry.node.name} waits for {what}" for entry in self.entries for what, _ in entry.node.waits()[:1]]
 
+    @property
+    def new_deadlines(self) -> NewDeadlines:
+        loop = self.turns.loop
+        assert isinstance(loop, ScriptLoop), "all scripts are simulated on such a loop"
+        return loop.new_deadlines
+
     def before_step(self, optimizer: Any) -> None:
         self._optimizer_steps += 1
+        self.new_deadlines.forget()
 
     def show_model(self, tree: Callable[[], object]) -> None:
         """Tell the record of this member's first two models, so that it finds equal updates."""
@@ -198,13 +206,19 @@ class ScriptStart:
                 leaves, _ = FlatTree.form_of(tree())
                 self.tell(GroupRecord.note_model, "".join(vector_hash(leaf.raw()) for leaf in leaves))
 
-    async def train(self, weight: float) -> None:
-        """Let the time pass in which the script has trained for a mean with this weight."""
+    async def train(self, weight: float, deadlines: list[Deadline]) -> None:
+        """Let the time pass in which the script has trained for a mean with this weight.
+
+        `deadlines`: those that the script has set after the training, which therefore do not count it.
+        """
         self.tell(GroupRecord.note_training, weight, self._optimizer_steps)
         self._optimizer_steps = 0
         self._last_training = self.plan.group.settings.training_seconds(self.plan.index, weight)
         spent, self._trained_seconds = self._trained_seconds, 0.0
-        await self.work(max(0.0, self._last_training - spent))
+        seconds = max(0.0, self._last_training - spent)
+        for deadline in deadlines:
+            deadline.postpone(seconds)
+        await self.work(seconds)
 
     async def work(self, seconds: float) -> None:
         """Let so much time pass, and count it as training."""
@@ -283,6 +297,7 @@ class SimulatedEntry(GroupEntry):
     async def call(self, asked: TreeCall[TreeT]) -> TreeT:
         """In a script without `rounds`, each `average` of arrays follows a training."""
         start = self._start
+        deadlines = start.new_deadlines.of_current_task()  # before the clock can move
         program = await self.admitted()
         read = read_at_once(partial(FlatTree.of, asked.tree))
         leaves = walk(asked.tree)[0] if asked.operation == "average" and not self._has_loop else []
@@ -290,7 +305,7 @@ class SimulatedEntry(GroupEntry):
         if is_model:
             start.claim(leaves, may_be_constant=True)
             start.show_model(lambda: asked.tree)
-            await start.train(asked.weight)
+            await start.train(asked.weight, deadlines)
         result = await program.call(asked, read)
         start.tell(GroupRecord.note_weight, self.step, None if asked.operation == "sum" else asked.weight)
         self.note_step()
@@ -333,11 +348,12 @@ class SimulatedRounds(GroupRounds[TreeT]):
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
         if round is not None:
             await self._start.begin_training()
+            self._start.new_deadlines.forget()
         return round
 
     async def average(self, round: GroupRound[TreeT], weight: float) -> bool:
         self._start.show_model(self._model.tree)
-        await self._start.train(weight)
+        await self._start.train(weight, self._start.new_deadlines.of_current_task())
         return await super().average(round, weight)
 
 

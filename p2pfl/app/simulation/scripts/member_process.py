@@ -23,6 +23,7 @@ from typing import Any, NoReturn, TypeVar
 
 import psutil
 
+from p2pfl.app.simulation.scripts.deadlines import Deadline
 from p2pfl.app.simulation.scripts.file_watch import FileWatch
 from p2pfl.app.simulation.scripts.letters import LinkLetter, Post, RecordCall, ScriptEnding, WindowReport
 from p2pfl.app.simulation.scripts.member import ScriptStart, StartPlan, watch_optimizers
@@ -153,10 +154,10 @@ class _ProcessStart(ScriptStart):
         self._trained_seconds = -self.clock() % tick
         await self.work(self._trained_seconds)
 
-    async def train(self, weight: float) -> None:
+    async def train(self, weight: float, deadlines: list[Deadline]) -> None:
         if self.plan.group.settings.parallel and "torch" in sys.modules:
             sys.modules["torch"].cuda.empty_cache()  # or the limit would save no memory on a GPU
-        await super().train(weight)
+        await super().train(weight, deadlines)
 
     def run_main(self, main: Awaitable[ResultT]) -> ResultT:
         loop = self.turns.loop

@@ -14,9 +14,10 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Executor, Future, ProcessPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar
 
+from p2pfl.app.simulation.scripts.deadlines import NewDeadlines
 from p2pfl.errors import UserError
 from p2pfl.sim.loop import VirtualLoop
 
@@ -44,7 +45,15 @@ class ScriptLoop(VirtualLoop):
         """Done soon after `stop` is set."""
         self.before_jump: Callable[[float], bool] = lambda _: False
         """Gets the time of the next timer before the clock moves there. If it returns True, the loop looks again."""
+        self.new_deadlines = NewDeadlines()
         self.set_task_factory(_new_task)
+
+    def call_at(  # type: ignore[override]  # typeshed spells it with TypeVarTuple
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        timer = super().call_at(when, callback, *args, context=context)
+        self.new_deadlines.note(callback, timer, self.time())
+        return timer
 
     def idle(self) -> bool:
         return super().idle() or self.before_jump(self._scheduled[0].when() if self._scheduled else math.inf)

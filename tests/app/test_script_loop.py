@@ -29,7 +29,7 @@ print("loops:", *{type(loop).__module__.partition(".")[0] for loop in loops}, os
     ("command", "variables", "printed"),
     [
         ("-m p2pfl.node train.py", {}, "uvloop None"),
-        ("-m p2pfl launch --nodes 2 train.py", {}, "uvloop None"),
+        ("-m p2pfl launch 2 train.py", {}, "uvloop None"),
         ("-m p2pfl.node train.py", {LOOP: "asyncio"}, "asyncio asyncio"),
         ("-m p2pfl.node train.py bare", {}, "asyncio None"),
         ("train.py", {}, "asyncio None"),

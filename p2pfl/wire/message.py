@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import (
@@ -49,7 +49,8 @@ from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "is_namesake", "is_own_type", "key_of", "replies_to", "reveals_of", "statement", "task_in",
+    "handlers_of", "is_namesake", "is_own_type", "key_of", "replies_to", "reveals_of", "rival_of",
+    "statement", "task_in",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -221,6 +222,16 @@ def key_of(kind: type[Message]) -> str:
     return own_key(kind.tag) if kind._is_namesake else kind.tag
 
 
+def rival_of(kind: type[Message], known: Mapping[str, type[Message]]) -> type[Message] | None:
+    """Another type with the same tag, among those `known` by their keys. A namesake and its built-in type are none."""
+    for other in (known.get(kind.tag), known.get(own_key(kind.tag))):
+        if other is None or other is kind:
+            continue
+        if key_of(other) == key_of(kind) or (other._is_own and kind._is_own):
+            return other
+    return None
+
+
 def _extends_built_in(kind: type[Message]) -> bool:
     """Whether a type has a built-in base class with the same tag."""
     bases = (base for base in kind.__mro__[1:] if issubclass(base, Message) and base is not Message)
@@ -380,12 +391,13 @@ class Vocabulary:
         """Add more types. Raises MessageError if two types have the same tag, or if a field cannot be encoded."""
         for kind in types:
             check_fields(kind)  # type: ignore[arg-type]  # a class is hashable, whatever its instances are
-            known = self._types.setdefault(key_of(kind), kind)
-            if known is not kind:
+            known = rival_of(kind, self._types)
+            if known is not None:
                 raise MessageError(
                     f"{known.__module__}.{known.__qualname__} and {kind.__module__}.{kind.__qualname__} have the same "
                     f"tag, {kind.tag!r}; give one of them another tag, as in class {kind.__name__}(Message, tag=...)"
                 )
+            self._types[key_of(kind)] = kind
 
     def __getitem__(self, tag: str) -> type[Message]:
         return self._types.get(own_key(tag)) or self._types[tag]

@@ -4,6 +4,7 @@ With a file named `break`, it leaves its loop before the last round.
 """
 
 import argparse
+import asyncio
 import time
 from pathlib import Path
 
@@ -51,6 +52,8 @@ if __name__ == "__main__":
     parser.add_argument("--folds", type=int, default=1)
     parser.add_argument("--fail", action="store_true")
     given = parser.parse_args()
+    with asyncio.Runner() as runner:
+        Path("loop.txt").write_text(type(runner.get_loop()).__module__)
     for fold in range(given.folds):
         final = train(np.loadtxt(given.data), given.lr / (fold + 1), f"fold{fold}", fails=given.fail)
     hold("saving")

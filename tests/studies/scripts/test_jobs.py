@@ -33,6 +33,7 @@ def test_an_analyst_sweeps_follows_and_compares(sites, tmp_path):
     assert "fold0 round 3, with 3 sites  loss " in printed
     first = sites.home / "anna" / printed.rpartition("run folder ")[2]
     check_run(first, 0.3)
+    assert (sites.home / "north" / "loop.txt").read_text() == "uvloop"
     second = p2pfl.study("fit.py", folder=sites.home / "anna").run("--lr", 0.05, runs=tmp_path)
     check_run(second, 0.05)
     assert {each.name for each in second.iterdir()} == {"metrics.jsonl", "model.safetensors", "report.json"}

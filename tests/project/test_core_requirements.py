@@ -26,6 +26,7 @@ ON_DEMAND = {
     "matplotlib": "drawings of topologies",
     "networkx": "some families of topologies",
     "torch": "trees of torch tensors",
+    "uvloop": "a faster loop for scripts, if it is installed",
     "zeroconf": "--discover",
     "zstandard": "an extra",
 }

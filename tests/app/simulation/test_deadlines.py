@@ -68,3 +68,15 @@ def test_a_deadline_around_the_training_counts_it(around):
 
     with pytest.raises(TimeoutError):
         p2pfl.simulate(training, nodes=3, train_seconds=120)
+
+
+def test_a_deadline_that_is_set_just_before_a_round_counts_its_training():
+    async def stepping():
+        async with p2pfl.Group() as group:
+            rounds = aiter(group.rounds(np.zeros(3, np.float32), 2))
+            await (await anext(rounds)).average()
+            async with asyncio.timeout(60):
+                await (await anext(rounds)).average()
+
+    with pytest.raises(TimeoutError):
+        p2pfl.simulate(stepping, nodes=3, train_seconds=120)

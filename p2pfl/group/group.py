@@ -6,6 +6,7 @@ chooses. Among peers, a call then passes through loop/program.py to calls/caller
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib import import_module
@@ -13,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from p2pfl.errors import UserError
+from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
@@ -26,15 +27,19 @@ from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
 from p2pfl.group.status.pooled import PooledNumber
+from p2pfl.host.launched import Launched
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node, address_tuple
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
 
 __all__ = ["BlockingGroup", "Group"]
 
 TreeT = TypeVar("TreeT")
+_AMONG_PEERS = "peers"
 
 
 class Group:
@@ -49,8 +54,8 @@ class Group:
                 round.average(weight=len(data))
 
     `p2pfl node`, `launch` and `simulate` say where it runs, and so do variables such as P2PFL_PEERS. Without them, pass
-    `peers`, `network_key` and `folder`. With `--topology.family` or `--course`, the same program trains through a
-    server or by gossip.
+    `peers`, `network_key` and `folder`. With `topology` or `course`, or the options `--topology.family` or `--course`,
+    the same program trains through a server or by gossip.
 
     An asyncio program writes `async with`, `async for` and `await`. A plain `with` gives a `BlockingGroup`.
 
@@ -73,6 +78,10 @@ class Group:
         network_key: str | Path | None = None,
         relays: str | Sequence[str] = (),
         folder: str | Path | None = None,
+        topology: str = _AMONG_PEERS,
+        course: str | Path | None = None,
+        sites: int | None = None,
+        roles: Sequence[object] = (),
         masked: bool = True,
         policy: Policy | str | Path | None = None,
         run: str = "",
@@ -104,6 +113,13 @@ class Group:
 
         `node`: a running node of your own in place of all these. Groups with different names in `run` can share it.
 
+        `topology`: "peers", or a family such as "star" or "ring". `course`: a course file, with a topology, an
+        algorithm and their settings. A command that names a topology replaces both. With a server, `peers` has only its
+        address, and the server calls `serve`. `sites`: the number of sites that train, if `peers` does not list them.
+
+        `roles`: objects whose handlers get the messages of other nodes. Their `run` starts once this node is a member,
+        and is cancelled when the group is left. With roles, entering a new run also waits for the `neighbours`.
+
         `folder`: keeps this member's identity, its votes, the latest results and sent.jsonl. Without it, a restarted
         process is a new member. `masked`: False turns secure aggregation (masks) off. That lets the leader see every
         value, and needs no three members. `policy`: this site's rules, or their file; by default policy.toml, if the
@@ -130,6 +146,8 @@ class Group:
             "tls_key": tls_key,
             "tls_ca": tls_ca,
         }
+        is_among_peers = topology == _AMONG_PEERS
+        require(isinstance(topology, str) and bool(topology), f'topology is {topology!r}; name one, such as "ring"')
         self._options = GroupOptions(
             node=node,
             peers=address_tuple("peers", peers),
@@ -139,6 +157,11 @@ class Group:
             securing={name: value for name, value in securing.items() if value is not None},
             relays=address_tuple("relays", relays),
             folder=folder,
+            course=None if course is None else Path(course).expanduser(),
+            course_settings={} if is_among_peers else {"topology.family": topology},
+            is_course_own=course is not None or not is_among_peers,
+            sites=_checked_sites(sites),
+            roles=_checked_roles(roles),
             masked=masked,
             policy=policy,
             run=checked_name("run", run),
@@ -248,7 +271,7 @@ class Group:
     def node(self) -> Node:
         """This member's node. Its `id` stands for it in `members`, and its `events` tell what the group does.
 
-        In a named run on a node of your own, it is a guest of that node: it has the same id, and links of its own.
+        On a node of your own, a named run or a topology gets a guest of that node, with its id and links of its own.
         """
         return self._entered().node
 
@@ -270,6 +293,11 @@ class Group:
     def members(self) -> tuple[str, ...]:
         """The ids of this member and of those that are linked with it, in the order in which they were admitted."""
         return self._entered().members
+
+    @property
+    def neighbours(self) -> list[Peer]:
+        """The linked nodes next to this one: all other members among peers, its neighbours in gossip, or the server."""
+        return self._entered().neighbours
 
     @property
     def leader(self) -> str | None:
@@ -318,6 +346,19 @@ class Group:
         return self._open_entry().invitation()
 
     # -- life --------------------------------------------------------------------------------------------------------
+
+    async def serve(self) -> None:
+        """Be the server of a star or a hierarchy until the run has ended, instead of entering the group as a site.
+
+        Give it the `topology`, `sites`, `masked` and `run` of the sites, and `listen` or a node of your own. With
+        `peers`, it is an edge server below that server. Raises CourseError if all sites leave before the last round.
+        """
+        is_trial = simulated_host() is not None or Launched.here() is not None
+        require(not is_trial, "`simulate` and `launch` start the server themselves; call `serve` only on its host")
+        options = placed(self._options)
+        require(options.has_course, 'peers have no server; give this Group the topology of its sites, such as "star"')
+        serving = asyncio.create_task(import_module("p2pfl.app.topologies.own_server").serve(options))
+        await outlast_cancellations(serving, hurry=serving.cancel)
 
     async def __aenter__(self) -> Self:
         if self._entry is not None:
@@ -395,6 +436,18 @@ class Group:
         if not self._is_open:
             return "<Group, not entered>"
         return f"<Group of {len(self.members)} members at step {self.step}>"
+
+
+def _checked_sites(sites: int | None) -> int:
+    is_valid = sites is None or (isinstance(sites, int) and sites >= 1)
+    require(is_valid, f"sites is {sites!r:.100}; give the number of sites that train, and their addresses in peers")
+    return sites or 0
+
+
+def _checked_roles(roles: Sequence[object]) -> tuple[object, ...]:
+    if not isinstance(roles, list | tuple) or any(isinstance(role, type) for role in roles):
+        raise ConfigError(f"roles is {roles!r:.100}; give a list of objects, as in roles=[MyRole()]")
+    return tuple(roles)
 
 
 async def _entry_for(options: GroupOptions) -> GroupStay:

@@ -13,17 +13,25 @@ from p2pfl.node.node import Node
 from p2pfl.node.ports import Ports
 from p2pfl.node.run_links import ARCHIVE
 
-__all__ = ["archive_guest_of", "guest_of"]
+__all__ = ["archive_guest_of", "guest_of", "new_guest"]
+
+
+def new_guest(host: Node) -> Node:
+    """A node with roles, peers and links of its own. Its events are the host's too. Raises ConfigError."""
+    if not isinstance(host.transport, Shareable):
+        raise ConfigError(
+            f"run and topology need a transport that groups can share, and {host.transport!r} is none; leave them out"
+        )
+    guest = Node(transport=host.transport.for_guest(), name=host.members.own.name, settings=host.settings)
+    guest.ports = Ports(host.ports.advertised, host.ports.listeners)
+    guest.observers.of_host = host.observers
+    return guest
 
 
 @asynccontextmanager
 async def guest_of(host: Node, tag: str) -> AsyncIterator[Node]:
-    """Run a guest with roles, peers and links of its own. Its events are the host's too. Raises ConfigError."""
-    if not isinstance(host.transport, Shareable):
-        raise ConfigError(f"run needs a transport that groups can share, and {host.transport!r} is none; leave it out")
-    guest = Node(transport=host.transport.for_guest(), name=host.members.own.name, settings=host.settings)
-    guest.ports = Ports(host.ports.advertised, host.ports.listeners)
-    guest.observers.of_host = host.observers
+    """Run the guest of a named run. Raises ConfigError."""
+    guest = new_guest(host)
     async with _running(guest, host, tag):
         yield guest
 

@@ -76,6 +76,16 @@ class Runs(Protocol):
         """Run the role's own task. The node is entered, but may have no links yet."""
 
 
+class RoleKeeper(Protocol):
+    """Runs the tasks of a program's roles in place of `Node.run`, for as long as the node is in a group."""
+
+    def adopt(self, role: Runs) -> None:
+        """Hear of a role that has been added."""
+
+    def keeps(self, role: object) -> bool:
+        """Whether `Node.run` must leave this role alone."""
+
+
 @lru_cache(maxsize=1024)
 def _runs(role: type) -> bool:
     return issubclass(role, Runs)  # issubclass with a protocol takes 20 us
@@ -91,6 +101,7 @@ class Node:
     pauses = False  # see `announce_pauses`
     guard: Guard | None = None  # an AccessGuard enters itself here
     caller: Caller | None = None  # a simulated world enters one here
+    keeper: RoleKeeper | None = None  # a group enters one here
     is_port_pending = False  # set while the web application on which it is mounted starts, and so accepts no link
     _beside: tuple[Runs, ...] = ()  # see `add_beside`
     _identity: FolderIdentity | None = None  # unless it was given a transport
@@ -214,9 +225,19 @@ class Node:
     def add(self, *roles: object) -> None:
         """Add roles. Their handlers work at once; their own tasks start with the next call of `run`.
 
+        On `group.node`, the group runs those tasks, from its admission until it is left.
+
         Several roles may handle the same statement: each gets it, in the order of the roles. Raises MessageError if two
         roles handle the same request, or two types have the same tag.
         """
+        self.add_for_run(*roles)
+        if self.keeper is not None:
+            for role in roles:
+                if isinstance(role, Runs):
+                    self.keeper.adopt(role)
+
+    def add_for_run(self, *roles: object) -> None:
+        """Add roles whose tasks only `run` starts, also in a group. A course needs that if a user has written it."""
         self.dispatch.add(roles)
         self._roles.extend(roles)
 
@@ -362,6 +383,8 @@ class Node:
             require(self._stopping.is_set(), "run a node within its context: async with node: await node.run()")
             return
         runners = [cast("Runs", role) for role in self._roles if _runs(type(role))]  # type: ignore[arg-type]  # a class
+        if self.keeper is not None:
+            runners = [role for role in runners if not self.keeper.keeps(role)]
         works: dict[str, Coroutine[Any, Any, object]] = {
             f"run {type(role).__name__} {index}": role.run(self) for index, role in enumerate(runners)
         }

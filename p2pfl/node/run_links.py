@@ -6,24 +6,29 @@ ports it uses. A node's handshakes list the runs that it has, so the dialling en
 
 A host with a group also has an *archive guest*. If both ends have one, a link between two different runs goes to these
 guests instead of being hung up, so that each end can ask the other for the end of its run.
+
+The nodes of a course name no run, and hosts of the command line are among them. So a guest in a course is told from the
+others by caps that only such nodes have, and a port has one such guest at most.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Protocol
 
 from p2pfl.errors import PeerUnreachable, require
 from p2pfl.link.base import ALL_RUNS, OWN_RUN, Link, Shareable, Transport
 
-__all__ = ["ANY_RUN", "ARCHIVE", "Guest", "InOtherRun", "RunLinks"]
+__all__ = ["ANY_RUN", "ARCHIVE", "COURSE", "Guest", "InOtherRun", "RunLinks"]
 
 _ANY = "*"
 _MOST_RUNS = 32  # their tags must fit into a handshake
 
 ARCHIVE = "archive"
 """The tag of the archive guest. Those of runs are hexadecimal."""
+COURSE = "course"
+"""The tag of the guest that gets the links of a course."""
 ANY_RUN: dict[str, object] = {OWN_RUN: _ANY}
 """The caps of a node that only examines others, and so links with them whatever their run is."""
 
@@ -44,11 +49,12 @@ class Guest(Protocol):
 class RunLinks:
     """The runs at one node."""
 
-    __slots__ = ("_entered", "_own", "_transport")
+    __slots__ = ("_course_caps", "_entered", "_own", "_transport")
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._own = ""
+        self._course_caps: Mapping[str, object] = {}  # at a guest in a course, and at the node whose port it uses
         self._entered: dict[str, Guest | None] = {}  # None: the node itself takes part
 
     def __bool__(self) -> bool:
@@ -75,6 +81,34 @@ class RunLinks:
         """Link only with nodes of this named run. Call it before the node is entered."""
         self._own = tag
         self._tell(OWN_RUN, tag)
+
+    def confine_to_course(self, caps: Mapping[str, object]) -> None:
+        """Link only with the nodes of a course, which have these caps. Call it before the node is entered."""
+        self._own = COURSE
+        self._course_caps = caps
+        for name, value in {**caps, ALL_RUNS: None}.items():
+            self._tell(name, value)
+
+    @contextmanager
+    def diverting_course(self, caps: Mapping[str, object]) -> Iterator[None]:
+        """Answer with the caps of a course during the block, and give the links of its nodes to the guest `COURSE`."""
+        self._course_caps = caps
+        try:
+            for name, value in caps.items():
+                self._tell(name, value)
+            yield
+        finally:
+            self._course_caps = {}
+            for name in caps:
+                self._tell(name, None)
+
+    def is_diverted(self, link: Link) -> bool:
+        """Whether a link that a peer has dialled comes from a node of a course, for which this port has a guest."""
+        return self._has_course_caps(link) and link.remote_caps.get(ALL_RUNS) is None
+
+    def _has_course_caps(self, link: Link) -> bool:
+        caps = link.remote_caps
+        return not caps.get(OWN_RUN) and any(caps.get(name) is not None for name in self._course_caps)
 
     def visit_all(self) -> None:
         """Dial the nodes of all runs. The transport must have the caps `ANY_RUN`."""
@@ -106,12 +140,14 @@ class RunLinks:
             await guest.stop()
 
     def is_own(self, link: Link) -> bool:
-        """Whether a link that a peer has dialled is meant for this node itself. The archive guest takes any."""
-        return self._own == ARCHIVE or link.remote_caps.get(OWN_RUN, "") in (self._own, _ANY)
+        """Whether a link that a peer has dialled is meant for this node itself."""
+        if self._own in (ARCHIVE, COURSE):  # only the node that has the port gives them links, and it has decided
+            return True
+        return link.remote_caps.get(OWN_RUN, "") in (self._own, _ANY) and not self.is_diverted(link)
 
     def guest_for(self, link: Link) -> Guest | None:
         """The guest for which a peer has dialled a link."""
-        tag = link.remote_caps.get(OWN_RUN)
+        tag = COURSE if self.is_diverted(link) else link.remote_caps.get(OWN_RUN)
         guest = self._entered.get(tag) if isinstance(tag, str) else None
         return guest or self.archive_for(link)
 
@@ -126,6 +162,11 @@ class RunLinks:
 
     def objection(self, link: Link) -> PeerUnreachable | None:
         """The reason why the other end hangs up a link that this node has dialled; None if it keeps it."""
+        if self._own == COURSE:
+            is_host = link.remote_caps.get(ALL_RUNS) is None  # one of the command line, or a group's own node
+            if self._has_course_caps(link) and (is_host or COURSE in _runs_at(link)):
+                return None
+            return PeerUnreachable("it is running, but has not entered a group with this topology")
         if self._own in (link.remote_caps.get(OWN_RUN, ""), _ANY):
             return None
         runs = _runs_at(link)

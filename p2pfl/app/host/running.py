@@ -99,7 +99,7 @@ async def run_roles(
         display.line(
             "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
         )
-    node.add(*(role for role in all_roles if role not in node.roles))  # a hub may be sending its course already
+    node.add_for_run(*(role for role in all_roles if role not in node.roles))  # a hub may be sending its course already
     node.dispatch.expecting = False
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)
     try:

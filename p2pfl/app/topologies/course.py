@@ -180,7 +180,7 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
     readers = "the server" if shape.flow == "server" else "the neighbours"
     raise ConfigError(
         f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked, "
-        "or set course.privacy to 'plain'"
+        "pass masked=False, or set course.privacy to 'plain'"
     )
 
 

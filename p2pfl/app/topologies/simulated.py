@@ -18,6 +18,7 @@ from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.app.topologies.coordinator import coordinate_trial
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.entry import CourseEntry
+from p2pfl.app.topologies.place import CoursePlace
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.seat import at_home
 from p2pfl.group.loop.rounds import GroupRounds
@@ -70,9 +71,7 @@ async def coordinate(start: ScriptStart) -> None:
         await coordinate_trial(course, options, partial(_SimulatedProcess, start))
 
 
-class SimulatedCourseEntry(CourseEntry):
-    """A stay in a course on a node of the simulated network, in which training takes virtual time."""
-
+class _SimulatedPlace(CoursePlace):
     def __init__(self, options: GroupOptions, start: ScriptStart) -> None:
         self._start = start
         super().__init__(options)
@@ -80,15 +79,23 @@ class SimulatedCourseEntry(CourseEntry):
     def _tables(self) -> dict[str, Any]:
         return self._start.plan.group.settings.course_settings
 
-    def _place(self) -> dict[str, Any]:
-        return _place(self._start, self._course, self._course.sites[self._start.plan.index])
+    def _links(self) -> dict[str, Any]:
+        return _place(self._start, self.course, self.course.sites[self._start.plan.index])
 
-    def _process(self, options: NodeOptions) -> NodeProcess:
+    def process(self, options: NodeOptions) -> NodeProcess:
         return _SimulatedProcess(self._start, options)
+
+
+class SimulatedCourseEntry(CourseEntry):
+    """A stay in a course on a node of the simulated network, in which training takes virtual time."""
+
+    def __init__(self, options: GroupOptions, start: ScriptStart) -> None:
+        self._start = start
+        super().__init__(options, _SimulatedPlace(options, start))
 
     def _start_coordinators(self) -> None:
         options = self._options
-        self._start.tell(GroupRecord.note_course, CourseRun(options.run, self._folder.name, options.masked))
+        self._start.tell(GroupRecord.note_course, CourseRun(options.run, self._place.folder.name, options.masked))
 
     async def open(self) -> None:
         self._stack.enter_context(self._start.holding(self))

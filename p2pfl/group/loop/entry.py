@@ -12,8 +12,12 @@ from p2pfl.group.member.member import GroupMember, become_member
 from p2pfl.group.member.site import GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.deadlines import wait_while
 
 __all__ = ["GroupEntry"]
+
+_INDEX_SECONDS = 5.0  # an index takes a few round trips, unless the group has just lost its majority
 
 
 class GroupEntry(ProcessEntry[Program]):
@@ -43,6 +47,10 @@ class GroupEntry(ProcessEntry[Program]):
     @property
     def members(self) -> tuple[str, ...]:
         return () if self.member is None else self.member.ids
+
+    @property
+    def neighbours(self) -> list[Peer]:
+        return [self.node.peer(each) for each in self.members if each != self.node.id]
 
     @property
     def leader(self) -> str | None:
@@ -78,12 +86,20 @@ class GroupEntry(ProcessEntry[Program]):
             member = await self._stack.enter_async_context(
                 become_member(site, self._own, is_masked=self._options.masked)
             )
+            if self._options.roles:
+                await self._meet_neighbours(member)
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
         await self.program.noise.adopt(self._options.noise)
         self._track(site.run.home, lambda: member.script.has_left)
         return self.program
+
+    async def _meet_neighbours(self, member: GroupMember) -> None:
+        """Wait for the listed hosts as long as the first step would, since the program may write to them at once."""
+        await member.until(lambda: not member.caller.steps.awaited_hosts())
+        # The commit that gives a newcomer its index ends this wait.
+        await wait_while(self.node, lambda: None in map(self.node.members.index_of, member.ids), _INDEX_SECONDS)
 
     async def _leave(self, program: Program, error: type[BaseException] | None) -> None:
         await program.await_background()  # the end of its loop has cancelled it

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.group.loop.added_roles import AddedRoles
 from p2pfl.group.loop.backend import LoopBackend
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import LastResult, TreeCall
@@ -26,6 +27,8 @@ from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.status.pooled import PooledHistory, PooledNumber
 from p2pfl.host.tracker_processes import tracked
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.sums.trees.flat import FlatTree
 
 __all__ = ["GroupStay", "MemberProgram", "ProcessEntry"]
@@ -48,6 +51,9 @@ class GroupStay(Protocol):
 
     @property
     def members(self) -> tuple[str, ...]: ...
+
+    @property
+    def neighbours(self) -> list[Peer]: ...
 
     @property
     def leader(self) -> str | None: ...
@@ -123,6 +129,7 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         self._admission: asyncio.Task[ProgramT] | None = None
         self._waiting = 0  # the number of callers that wait in `admitted`
         self._loop = LastLoop()
+        self._roles = AddedRoles(options.roles)
 
     @abstractmethod
     async def backend(self, settings: LoopSettings) -> LoopBackend:
@@ -190,20 +197,23 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
 
     async def open(self) -> None:
         await self._open_site()
+        await self._stack.enter_async_context(self._roles.on(self.node))
         self._admission = asyncio.create_task(self._be_admitted())
-        self._admission.add_done_callback(self._report_failure)
+        self._admission.add_done_callback(self._note_admission)
 
     def _track(self, home: Path | None, has_ended: Callable[[], bool]) -> None:
         if self._options.track:
             assert home is not None, "a member with trackers has a folder"
             self._trackers.enter_context(tracked(home, self._options.track, _say, has_ended))
 
-    def _report_failure(self, admission: asyncio.Task[ProgramT]) -> None:
-        """Log a failed admission that no caller waits for. With `wait=False`, the next call may be far off."""
+    def _note_admission(self, admission: asyncio.Task[ProgramT]) -> None:
+        """Start the roles, or log a failure that no caller waits for. With `wait=False`, a call may be far off."""
         if admission.cancelled():
             return
         error = admission.exception()
-        if error is not None and not self._waiting:
+        if error is None:
+            self._roles.start()
+        elif not self._waiting:
             log.error("this node cannot become a member of the group: %s", error)
 
     async def admitted(self) -> ProgramT:
@@ -222,6 +232,11 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         return admission.result()
 
     async def close(self, error: type[BaseException] | None) -> None:
+        closing = asyncio.create_task(self._close(error))
+        await outlast_cancellations(closing, hurry=closing.cancel)
+
+    async def _close(self, error: type[BaseException] | None) -> None:
+        """A cancellation ends the waits for other sites. It comes only once, so all that follows is cleaned up."""
         async with self._stack:  # its end stops the member's tasks and closes the site, whatever fails before
             # The loop ends first, since `_leave` saves where it has ended, and must know if its task has failed.
             error = self._loop.close(error)

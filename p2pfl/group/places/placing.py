@@ -31,6 +31,7 @@ _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
 def placed(options: GroupOptions) -> GroupOptions:
     """The options in a job, under `p2pfl launch`, or with the variables of this host. Raises UserError."""
     if (job := job_host()) is not None:
+        require(not options.has_course, "a job runs among peers; leave out the script's topology= and course=")
         return job.placed(options)
     launched = Launched.here()
     if launched is None:
@@ -50,9 +51,12 @@ def placed(options: GroupOptions) -> GroupOptions:
 
 
 def chosen(options: GroupOptions, choice: TopologyChoice) -> GroupOptions:
-    """The options with the topology of a command."""
-    masked = options.masked and not choice.unmasked
-    return replace(options, course=choice.course, course_settings=choice.course_settings, masked=masked)
+    """The options with the topology of a command, which replaces the script's. Its other settings join the script's."""
+    options = replace(options, masked=options.masked and not choice.unmasked)
+    names_topology = choice.course is not None or choice.course_settings.keys() & {"topology.family", "topology.file"}
+    if options.is_course_own and not names_topology:
+        return replace(options, course_settings={**options.course_settings, **choice.course_settings})
+    return replace(options, course=choice.course, course_settings=choice.course_settings, is_course_own=False)
 
 
 def check_size(field: str, size: int) -> None:
@@ -84,6 +88,7 @@ def unplaced(options: GroupOptions) -> GroupOptions:
         advertise=(),
         relays=(),
         gone=(),
+        sites=0,
         dial_only=False,
         securing={},
         monitor=MonitorOptions(),
@@ -111,7 +116,7 @@ def _on_host(options: GroupOptions, settings: HostSettings) -> GroupOptions:
     require(is_placed, "--seat is for a course; among peers, a host's index is its place in --peers, so leave it out")
     check_size("the number of peers", len(settings.peers))
     checked_name("run", options.run)
-    if options.folder is None and (settings.peers or settings.track or options.has_course):
+    if options.folder is None and (settings.peers or settings.track or settings.course or settings.course_settings):
         return replace(options, folder=USUAL_FOLDER)
     return options
 

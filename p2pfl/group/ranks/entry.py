@@ -21,6 +21,7 @@ from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice, seen_through
 from p2pfl.group.status.pooled import PooledNumber
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
 from p2pfl.privacy.record_guard import ONE_PROCESS
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
@@ -87,6 +88,10 @@ class RankEntry:
     @property
     def members(self) -> tuple[str, ...]:
         return self._voice.facts.members
+
+    @property
+    def neighbours(self) -> list[Peer]:
+        return [] if self._speaker is None else self._speaker.neighbours
 
     @property
     def leader(self) -> str | None:

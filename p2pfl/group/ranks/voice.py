@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError, UserError
 from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
+from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
 
@@ -132,16 +133,4 @@ def _or_reason(read: Callable[[], int]) -> int | str:
 
 async def seen_through(work: Coroutine[Any, Any, ResultT], cancelled: threading.Event) -> ResultT:
     """Await work that cannot be cut off, since it talks to other ranks. A cancellation sets the event, and waits."""
-    task = asyncio.create_task(work)
-    cancellation = None
-    while not task.done():
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError as error:
-            cancellation = error
-            cancelled.set()
-    if cancellation is not None:
-        if not task.cancelled():
-            task.exception()  # it says no more than the cancellation does
-        raise cancellation
-    return task.result()
+    return await outlast_cancellations(asyncio.create_task(work), hurry=cancelled.set)

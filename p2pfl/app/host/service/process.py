@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from p2pfl.app.host.service.contact import remembered
@@ -31,6 +32,7 @@ from p2pfl.app.terminal.exit_codes import Exit, at_last, exit_of
 from p2pfl.app.terminal.long_rounds import showing_long_rounds
 from p2pfl.errors import P2pflError, RunReplaced
 from p2pfl.forks import handle_signals
+from p2pfl.host.access_files import ACCESS
 from p2pfl.host.addresses import HostAddresses
 from p2pfl.host.host import open_host
 from p2pfl.host.interruption import interrupted_by
@@ -62,10 +64,11 @@ class NodeProcess:
         resumes: bool = True,
         transport_type: TransportType = None,
         is_embedded: bool = False,
+        access: Path = ACCESS,
     ) -> None:
         """`bar`: whether to show a progress bar, which takes over the terminal; `data`: the source of its own data;
         `resumes`: whether the same command continues its work after an interruption; `is_embedded`: whether it logs
-        in place of printing, unless the options ask for output.
+        in place of printing, unless the options ask for output; `access`: the folder of its invitations and removals.
 
         Raises UserError for addresses, keys, trust policies and certificates that cannot work.
         """
@@ -89,7 +92,7 @@ class NodeProcess:
             self.node: Node = self._host.node
             self.node.dispatch.private = (Exception,)
             self.probed = self._host.probed
-            self._access = SiteAccess(self.node, options, addresses.relays)
+            self._access = SiteAccess(self.node, options, addresses.relays, access)
             held.callback(self._access.close)
             is_proxied = addresses.is_proxied(has_certificate=security.has_certificate)
             self._monitor = Monitor(self.node, options.monitor, options.runs, proxied=is_proxied)

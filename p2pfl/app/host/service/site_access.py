@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 import msgspec
 
@@ -107,11 +108,13 @@ def _why_outdated(shape: CourseShape, link: Link) -> str:
 class SiteAccess:
     """The guard of a node on a host, with its files. It adds itself and the guard to the node."""
 
-    def __init__(self, node: Node, options: IdentityOptions, relays: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, node: Node, options: IdentityOptions, relays: tuple[str, ...] = (), access: Path = ACCESS
+    ) -> None:
         key, invitation = network_secret(options.network_key)
         personal = self._personal = None if invitation is None else invitation.personal
         shared = personal.shared if personal else shared_key(key).peer_id if key else ""
-        card, folder = NodeCard(node.id, options.network, shared), ACCESS.absolute()
+        card, folder = NodeCard(node.id, options.network, shared), access.absolute()
         cards = AccessFiles.cards(folder, node.id)
         stored = (old for old in cards if (old.network, old.shared) == (card.network, shared))
         self._invitation, self._author = invitation, ""  # the author whose courses the invitation accepts

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import shlex
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,7 +20,7 @@ from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteReco
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
 from p2pfl.app.simulation.scripts.turns import Killed, ScriptLoop, outside_of_script
 from p2pfl.app.simulation.scripts.wiring import new_node, signer_of
-from p2pfl.errors import UserError
+from p2pfl.errors import ConfigError, UserError
 from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import Program, TreeCall, read_at_once
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
@@ -160,7 +161,9 @@ class ScriptStart:
         self.measure(0)
         if group.is_baseline:
             return SimulatedEntry(replace(options, masked=False, policy=Policy()), self)
-        options = chosen(options, group.settings)
+        if options.is_course_own:
+            _require_topology(options, group.settings.course_settings)
+        options = chosen(replace(options, is_course_own=False), group.settings)
         if not options.has_course:
             return SimulatedEntry(options, self)
         entry: ProcessEntry[Any] = import_module(COURSE_NODES).SimulatedCourseEntry(options, self)
@@ -239,6 +242,21 @@ class ScriptStart:
 
     def measure(self, model_bytes: int) -> None:
         """See `MemoryNeed`. Only a member with a process of its own can do it."""
+
+
+def _require_topology(options: GroupOptions, tables: Mapping[str, Any]) -> None:
+    """A simulation starts its servers before any script, so it cannot follow a script's own choice."""
+    if options.course is not None:
+        is_named = bool(tables)
+        option, value = "course", str(options.course)
+    else:
+        is_named = bool(tables.get("topology", {}).keys() & {"family", "file"})
+        option, value = "topology.family", options.course_settings["topology.family"]
+    if not is_named:
+        raise ConfigError(
+            f"a simulation must know the topology before the script starts; add --{option} {shlex.quote(value)}, or "
+            f"pass settings={{{option!r}: {value!r}}} to p2pfl.simulate"
+        )
 
 
 class SimulatedEntry(GroupEntry):

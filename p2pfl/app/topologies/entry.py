@@ -230,9 +230,10 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         await self._await_verdict(program)
         if seat.home.facts.has_left and not self._course.has_server:
             await seat.until(lambda: self.node.peers, _LINK_SECONDS)  # `Node.linked_to` ends this wait.
+        last_place = program.report.place
         await program.report.say_goodbye()
         if seat.meeting.is_over or seat.is_server:  # A server that trains must stay for the others.
-            await seat.leave()
+            await seat.leave(last_place)
         if seat.meeting.is_over:
             await self._backend.tell_if_behind()
         await seat.until(lambda: all(each.is_set() for each in self._coordinators))  # `_coordinate` sets each.

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 from aiohttp import web
@@ -64,6 +65,10 @@ async def places(kind):
             held.push_async_callback(runner.cleanup)
             await web.TCPSite(runner, "127.0.0.1", int(address.split(":")[1])).start()
         yield Places(addresses, [{"node": node} for node in nodes])
+
+
+def names_in(folder):
+    return sorted(path.name for path in Path(folder).iterdir())
 
 
 async def train(group, step=1):

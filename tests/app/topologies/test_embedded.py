@@ -2,7 +2,6 @@
 
 import asyncio
 import functools
-import os
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -10,7 +9,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, CourseError
-from tests.app.topologies.embedded import FINAL, SERVER, SITES, TOPOLOGIES, Places, places, train, whole_run
+from tests.app.topologies.embedded import FINAL, SERVER, SITES, TOPOLOGIES, Places, names_in, places, train, whole_run
 
 pytestmark = pytest.mark.slow
 everywhere = pytest.mark.parametrize("topology", TOPOLOGIES)
@@ -77,7 +76,7 @@ async def check_roles(kind, topology):
     if topology == "star":
         assert sorted(roles[SERVER].heard) == [*range(SITES)]
         assert roles[SERVER].life == ["started", "cancelled"]
-    assert os.listdir() == ["state"]
+    assert names_in(".") == ["state"]
     await asyncio.sleep(0.1)  # for the last requests of the web servers
     assert asyncio.all_tasks() == before
 

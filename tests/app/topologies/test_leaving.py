@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import itertools
-import os
 import tempfile
 import threading
 from contextlib import asynccontextmanager
@@ -15,7 +14,17 @@ import pytest
 from aiohttp import web
 
 import p2pfl
-from tests.app.topologies.embedded import SERVER, SITES, TOPOLOGIES, Places, free_addresses, places, train, whole_run
+from tests.app.topologies.embedded import (
+    SERVER,
+    SITES,
+    TOPOLOGIES,
+    Places,
+    free_addresses,
+    names_in,
+    places,
+    train,
+    whole_run,
+)
 from tests.app.topologies.test_embedded import ALL_FINAL, Greeter
 
 pytestmark = pytest.mark.slow
@@ -34,7 +43,7 @@ def held_now():
     """The threads of pools come and go with the load, and their number has a limit."""
     gc.collect()
     threads = {each.name for each in threading.enumerate() if not each.name.startswith(("asyncio_", "p2pfl-"))}
-    return asyncio.all_tasks(), threads, len(os.listdir("/dev/fd")), os.listdir("temporary")
+    return asyncio.all_tasks(), threads, len(names_in("/dev/fd")), names_in("temporary")
 
 
 @sockets
@@ -111,7 +120,7 @@ async def cancelled_at(topology, victim, step, cancellations):
             await asyncio.sleep(1)  # for the last links to be hung up
             assert asyncio.all_tasks() == before
     assert asyncio.all_tasks() == {asyncio.current_task()}
-    assert not os.listdir("temporary")
+    assert not names_in("temporary")
     return is_hit
 
 

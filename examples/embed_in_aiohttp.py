@@ -1,94 +1,139 @@
-"""Runs federated learning inside a web application, which continues to serve its own pages.
+"""Four aiohttp services train one model together, and serve its predictions meanwhile.
 
-The node is one more route of an aiohttp application. It runs the server of a course on that route, and clients join
-through the same port. Meanwhile the application answers on `/status`. The node does not touch the event loop, signals
-or logging: these belong to the application.
+    python embed_in_aiohttp.py [peers|ring|star]
+
+The model learns whether a point lies within a circle. Each service has its own points, and one port for both its
+visitors and its node. All run in this process; on real hosts, give each `Node` and `Group` a folder, and the `Node` a
+network key.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
-from collections.abc import AsyncIterator
+import copy
+import socket
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import AsyncExitStack
 
 import torch
 from aiohttp import ClientSession, web
+from torch import nn
 
-from p2pfl import Node, RoundEnded, Setup, from_mapping, mount, prepare
-from p2pfl.compute.job import Compute
-from p2pfl.compute.threads import Threads
+import p2pfl
 
-COURSE = {
-    "course": {"name": "fedavg", "rounds": 15},
-    "topology": {"n": 3},  # the application and two clients
-    "train": {"epochs": 2, "batch_size": 10, "lr": 0.2},
-}
-NODE = web.AppKey("NODE", Node)
-STATUS = web.AppKey("STATUS", dict[str, float])
+SITES = 4
+ROUNDS = 10
+WORK = web.AppKey("WORK", asyncio.Task[None])
 
 
-def application(setup: Setup, compute: Compute) -> web.Application:
-    node = Node(*setup.roles(0, compute), seat=0, name="application")
-    app = mount(web.Application(), node)  # at /p2pfl/v1; the node starts and stops with the application
-    app[NODE], app[STATUS] = node, {}
-    app.router.add_get("/status", status)
-    app.cleanup_ctx.append(show_progress)
+class Service:
+    """Trains one model, and answers from a copy of it, which is replaced but never changed."""
+
+    def __init__(self, group: p2pfl.Group, number: int) -> None:
+        self.group = group
+        self.points = torch.rand(200, 2, generator=torch.Generator().manual_seed(number)) * 2 - 1
+        self.labels = (self.points.norm(dim=1, keepdim=True) < 0.8).float()
+        torch.manual_seed(0)  # all sites begin with the same weights
+        self.model = nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 1))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.5)
+        self.publish(rounds=0)
+
+    def publish(self, rounds: int) -> None:
+        """Call it only while nothing writes to the model. It does not await, so no request comes in between."""
+        self.served = copy.deepcopy(self.model).eval()
+        self.served_rounds = rounds
+
+    def train(self) -> None:
+        for _ in range(30):
+            self.optimizer.zero_grad()
+            loss = nn.functional.binary_cross_entropy_with_logits(self.model(self.points), self.labels)
+            torch.autograd.backward(loss)
+            self.optimizer.step()
+
+    async def learn(self) -> None:
+        async with self.group:
+            async for round in self.group.rounds(self.model, ROUNDS):
+                self.publish(round.number)
+                await asyncio.to_thread(self.train)  # the event loop stays free for requests
+                await round.average(weight=len(self.points))
+            self.publish(ROUNDS)
+
+    async def predict(self, request: web.Request) -> web.Response:
+        try:
+            point = torch.tensor([float(request.query[name]) for name in ("x", "y")])
+        except (KeyError, ValueError):
+            raise web.HTTPBadRequest(text="give two numbers, as in /predict?x=0.1&y=0.2") from None
+        with torch.no_grad():
+            probability = self.served(point).sigmoid().item()
+        return web.json_response({"rounds": self.served_rounds, "inside": round(probability, 3)})
+
+
+def application(node: p2pfl.Node, work: Callable[[], Coroutine[None, None, None]]) -> web.Application:
+    """An application that shares its port with the node, and runs `work` as a task until it shuts down."""
+
+    async def working(app: web.Application) -> AsyncIterator[None]:
+        app[WORK] = asyncio.create_task(work())
+        yield
+        app[WORK].cancel()
+        await asyncio.wait([app[WORK]])
+
+    app = p2pfl.mount(web.Application(), node)
+    app.cleanup_ctx.append(working)  # after `mount`, so that the node starts before the work
     return app
 
 
-async def status(request: web.Request) -> web.Response:
-    return web.json_response(request.app[STATUS])
+def site(number: int, topology: str, peers: list[str]) -> web.Application:
+    node = p2pfl.Node()
+    can_mask = topology != "ring"  # a site of a ring has too few neighbours for secure aggregation
+    service = Service(p2pfl.Group(node, peers=peers, topology=topology, sites=SITES, masked=can_mask), number)
+    app = application(node, service.learn)
+    app.router.add_get("/predict", service.predict)
+    return app
 
 
-async def show_progress(app: web.Application) -> AsyncIterator[None]:
-    watching = asyncio.create_task(watch(app[NODE], app[STATUS]))
-    yield
-    await watching  # ends with the node
+def server() -> web.Application:
+    node = p2pfl.Node()
+    return application(node, p2pfl.Group(node, topology="star", sites=SITES).serve)
 
 
-async def watch(node: Node, shown: dict[str, float]) -> None:
-    with node.events() as events:
-        async for event in events:
-            if isinstance(event, RoundEnded):
-                shown.update(round=event.round, accuracy=round(event.metrics["accuracy"], 4))
+async def ask(session: ClientSession, address: str) -> str:
+    async with session.get(f"http://{address}/predict?x=0.1&y=0.2") as response:
+        return f"{response.status} {await response.text()}"
 
 
-async def join(setup: Setup, compute: Compute, seat: int, address: str) -> None:
-    """A client. On another host this would be `python -m p2pfl.node --peers ...`."""
-    async with Node(*setup.roles(seat, compute), peers=[address], seat=seat) as node:
-        await node.run()
-
-
-async def visit(url: str, training: asyncio.Task[None]) -> None:
-    """A visitor who reloads the page until the training is over."""
+async def visit(addresses: list[str], works: list[asyncio.Task[None]]) -> None:
+    """A visitor who asks the first service until the training is over, and then all of them."""
     async with ClientSession() as session:
-        while not training.done():
-            async with session.get(url) as response:
-                print(f"GET /status: {response.status} {await response.text()}")
-            await asyncio.wait((training,), timeout=0.1)
-        async with session.get(url) as response:
-            print(f"afterwards:  {response.status} {await response.text()}")
+        while not all(work.done() for work in works):
+            print("meanwhile: ", await ask(session, addresses[0]))
+            done, _ = await asyncio.wait(works, timeout=0.3)
+            for work in done:
+                work.result()  # raises its error
+        for address in addresses:
+            print("afterwards:", await ask(session, address))
 
 
-async def main() -> None:
-    torch.set_num_threads(1)
-    setup, compute = prepare(from_mapping(COURSE)), Threads()
-    runner = web.AppRunner(application(setup, compute), access_log=None)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    host, port = runner.addresses[0][:2]
-    print(f"serving http://{host}:{port}/status, and nodes at ws://{host}:{port}/p2pfl/v1")
-    try:
-        async with asyncio.TaskGroup() as group:
-            clients = [
-                group.create_task(join(setup, compute, seat, f"ws://{host}:{port}/p2pfl/v1"))
-                for seat in range(1, setup.topology.n)
-            ]
-            group.create_task(visit(f"http://{host}:{port}/status", clients[0]))
-    finally:
-        await runner.cleanup()
-        await compute.close()
+async def main(topology: str) -> None:
+    has_server = topology == "star"
+    async with AsyncExitStack() as stack:
+        count = SITES + 1 if has_server else SITES
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        addresses = [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+        peers = addresses[SITES:] if has_server else addresses  # the sites of a star know only their server
+        apps = [site(number, topology, peers) for number in range(SITES)]
+        if has_server:
+            apps.append(server())
+        for app, listener in zip(apps, sockets, strict=True):
+            runner = web.AppRunner(app, access_log=None)
+            await runner.setup()
+            stack.push_async_callback(runner.cleanup)
+            await web.SockSite(runner, listener).start()
+        await visit(addresses[:SITES], [app[WORK] for app in apps])
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    parser = argparse.ArgumentParser(description="Serve predictions while four sites train.")
+    parser.add_argument("topology", nargs="?", default="peers", choices=["peers", "ring", "star"])
+    torch.set_num_threads(1)
+    asyncio.run(main(parser.parse_args().topology))

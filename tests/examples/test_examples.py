@@ -24,7 +24,6 @@ TELLING = {
     r"WARNING: not every member was counted(?!.*127\.0\.0\.1).*peer \d.*\n\n"
     r"peer \d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(peer \d  model \3  test accuracy \4\n){3}"
     r"the models of the 4 survivors are EQUAL\nnext: .*simulate .*\n\Z",
-    "embed_in_aiohttp.py": r'^GET /status: 200 \{"round"[^$]*^afterwards:  200 \{"round": 15, "accuracy": 0\.9',
     "embed_in_fastapi.py": r'^GET /temperatures: 200 \{"attic":21\.5,"cellar":12\.0\}$',
     "fedavg.py": r"^round 12: 4 updates, accuracy 0\.[89]",
     "gossip.py": r"^full +1\.000( +0\.000){6}",
@@ -51,7 +50,6 @@ TELLING = {
 # CI gives these a process of their own, and runs the next ones in its own, which saves the imports.
 ALONE = (
     "demo.py",
-    "embed_in_aiohttp.py",
     "embed_in_fastapi.py",
     "hello.py",
     "kmeans.py",
@@ -62,8 +60,9 @@ HERE = [name for name in TELLING if name not in (*ALONE, "gossip_privacy.py", "p
 
 
 def test_each_example_has_its_telling_line() -> None:
-    """group.py needs five processes; see test_group_example.py. demo.py runs train.py."""
-    assert sorted([*TELLING, "group.py", "train.py"]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
+    """group.py needs five processes; see test_group_example.py. demo.py runs train.py. See also test_embedding.py."""
+    tested_apart = ["embed_in_aiohttp.py", "group.py", "test_five_sites.py", "train.py"]
+    assert sorted([*TELLING, *tested_apart]) == sorted(path.name for path in EXAMPLES.glob("*.py"))
 
 
 @pytest.mark.smoke

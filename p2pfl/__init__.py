@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from p2pfl.group.group import BlockingGroup, Group
     from p2pfl.group.loop.rounds import GroupRound
     from p2pfl.group.status.absences import HostLeftOut
+    from p2pfl.group.status.counts import MeansCounted
+    from p2pfl.group.status.notices import LoopLeftAlone, ResultIncomplete, RoundAveraged, RoundsAbandoned
     from p2pfl.learn.noise.records import RecordNoise
     from p2pfl.link.memory.network import MemoryNetwork
     from p2pfl.link.web.websocket import WebSocketTransport
@@ -98,11 +100,12 @@ __all__ = [
     "ALGORITHMS", "AggregationFailed", "BlockingGroup", "ComputeError", "Config", "ConfigError", "CourseEnded",
     "CourseError", "Diverged", "Event", "Group", "GroupRound", "HandlerFailed", "HandshakeFailed", "HostLeftOut",
     "Identity", "IdentityError", "InvalidTree", "JournalError", "LinkClosed", "LinkError", "LinkTruncated",
-    "ListenFailed", "Listening", "MeanMissed", "MemoryNetwork", "Message", "MessageError", "MessageIgnored",
-    "MessageMismatch", "MethodFailed", "MissingPackage", "NetworkKey", "NoUpdates", "Node", "NodeSettings", "Outcome",
-    "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused", "PeerUnreachable", "PeerUnreached",
-    "Policy", "PolicyError", "RankLost", "RecordNoise", "RemoteError", "RemoteProtocolError", "Replies", "Request",
-    "Reveals", "RoundEnded", "RoundMissed", "RoundStarted", "Setup", "Stalled", "Stream", "Study", "SumLost", "Sweep",
+    "ListenFailed", "Listening", "LoopLeftAlone", "MeanMissed", "MeansCounted", "MemoryNetwork", "Message",
+    "MessageError", "MessageIgnored", "MessageMismatch", "MethodFailed", "MissingPackage", "NetworkKey", "NoUpdates",
+    "Node", "NodeSettings", "Outcome", "P2pflError", "Peer", "PeerJoined", "PeerLost", "PeerMisbehaved", "PeerRefused",
+    "PeerUnreachable", "PeerUnreached", "Policy", "PolicyError", "RankLost", "RecordNoise", "RemoteError",
+    "RemoteProtocolError", "Replies", "Request", "ResultIncomplete", "Reveals", "RoundAveraged", "RoundEnded",
+    "RoundMissed", "RoundStarted", "RoundsAbandoned", "Setup", "Stalled", "Stream", "Study", "SumLost", "Sweep",
     "TensorSpec", "Tensors", "TooFewMembers", "Topology", "TopologySpec", "TrainingNode", "Trouble", "UnknownRequest",
     "UntrustedPeer", "UpdateMissing", "UserError", "Vocabulary", "Waiting", "WebSocketTransport", "WrongShares",
     "from_mapping", "join", "load_config", "load_run", "mount", "prepare", "run_virtual", "simulate", "study", "sweep",
@@ -129,6 +132,8 @@ _HOMES = {
     "group.group": "BlockingGroup Group",
     "group.loop.rounds": "GroupRound",
     "group.status.absences": "HostLeftOut",
+    "group.status.counts": "MeansCounted",
+    "group.status.notices": "LoopLeftAlone ResultIncomplete RoundAveraged RoundsAbandoned",
     "learn.noise.records": "RecordNoise",
     "link.memory.network": "MemoryNetwork",
     "link.web.websocket": "WebSocketTransport",

@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.node.events import Note
 from tests.node.kit import Log
 
@@ -114,8 +115,9 @@ class Hosts:
 
     @property
     def troubles(self) -> list[Trouble | Note]:
-        """All but those of dialling a host that is down, and the notes."""
-        return [event for event in self.told(Trouble | Note) if not isinstance(event, PeerUnreached)]
+        """The warnings and notes, without those that follow whenever a host is down; `told` has these."""
+        usual = PeerUnreached | ResultIncomplete
+        return [event for event in self.told(Trouble | Note) if not isinstance(event, usual)]
 
     @property
     def leader(self) -> int:

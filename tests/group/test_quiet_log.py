@@ -11,7 +11,7 @@ import pytest
 from p2pfl import Group, MemoryNetwork, Node, PeerLost, PeerRefused, PeerUnreached, Waiting
 from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
-from p2pfl.group.status.notices import ModelShared
+from p2pfl.group.status.notices import ModelShared, ResultIncomplete
 from p2pfl.node.events import Note, UpdateMissing
 from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
@@ -20,6 +20,10 @@ pytestmark = pytest.mark.usefixtures("one_thread")
 
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
 ABSENCES = [str(SumDiscloses("absence", who)).removeprefix("WARNING: ") for who in ("a site", "this site")]
+
+
+def lacking(call, name):
+    return ResultIncomplete(call, (name,)).sentence
 
 
 def log_of(*, is_member):
@@ -113,7 +117,7 @@ async def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
 
 
 @pytest.mark.slow
-async def test_deaths_and_returns_during_a_sum_print_only_what_they_reveal(tmp_path, caplog):
+async def test_deaths_and_returns_during_a_sum_print_only_what_it_lacks_and_reveals(tmp_path, caplog):
     async def program(group, number):
         group.node.observe(QuietLog(group.node, hosts.addresses, lambda: True))
         while True:
@@ -134,7 +138,8 @@ async def test_deaths_and_returns_during_a_sum_print_only_what_they_reveal(tmp_p
         hosts.start(dead, program)
     for number in range(4):
         await hosts.kill(number)
-    assert set(caplog.messages) <= set(ABSENCES)
+    lacks = [lacking("group.average", f"host{number}") for number in range(4)]
+    assert set(caplog.messages) <= {*ABSENCES, *lacks}
 
 
 @pytest.mark.slow
@@ -178,7 +183,7 @@ async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog)
     network.take_offline(nodes["d"].id)
     tasks.pop().cancel()
     await asyncio.sleep(50)
-    assert caplog.messages == ABSENCES[:1] * 3
+    assert caplog.messages == [lacking("group.sum", "d"), ABSENCES[0]] * 3
     caplog.clear()
     await asyncio.sleep(100)
     assert [line.partition(":")[0] for line in caplog.messages] == ["d is gone"] * 3

@@ -26,6 +26,7 @@ from p2pfl.group.status.notices import (
     LoopLeftAlone,
     MeanLost,
     OldResult,
+    ResultIncomplete,
     RoundsAbandoned,
     RunFinished,
     RunJoined,
@@ -249,7 +250,8 @@ async def test_members_restart_at_any_point_of_a_round(count, victims, point, tm
     assert await hosts.outcomes() == [1.5 + 1.75 + 1.875 + 1.9375] * count
     assert all(is_counted for _, round, _, _, is_counted in program.log if round == 3)
     assert {total / round for _, round, at, total, _ in program.log if at == "begun" and round} <= {3, 4}
-    assert hosts.troubles == []
+    # A pooled call may go without a site that is still restarting, and such a sum discloses that site's value.
+    assert hosts.troubles == (hosts.told(SumDiscloses) if hosts.told(ResultIncomplete) else [])
 
 
 async def test_after_a_restart_of_all_the_calls_before_the_mean_are_added_again(tmp_path):

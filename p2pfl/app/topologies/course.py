@@ -70,7 +70,7 @@ class ScriptCourse:
     def is_masked(self) -> bool:
         return self.shape.settings.has_secure_sums
 
-    @property
+    @cached_property
     def coordinators(self) -> list[int]:
         """The seats without a script."""
         return [seat for seat in range(self.shape.seats) if seat not in self.sites]
@@ -82,6 +82,21 @@ class ScriptCourse:
         if isinstance(course, FedAvgSettings):
             return course.hears_all and course.fraction == 1 and not self.is_asynchronous
         return not isinstance(course, SamplingSettings)
+
+    @property
+    def drops_updates(self) -> bool:
+        """Whether a round of a healthy run may go without an update that it has asked for."""
+        course = self._config.course
+        if isinstance(course, FedAvgSettings):
+            return course.quorum < 1 or bool(course.over_selection) or self.is_asynchronous
+        return isinstance(course, SamplingSettings)
+
+    @property
+    def has_tally(self) -> bool:
+        """Whether each site belongs in each mean, so that it makes sense to count the means that lack it."""
+        course = self._config.course
+        is_sampled = isinstance(course, FedAvgSettings) and course.fraction < 1
+        return not (is_sampled or self.drops_updates)
 
     @property
     def is_asynchronous(self) -> bool:

@@ -27,6 +27,7 @@ from p2pfl.app.topologies.mean_watch import MeanWatch
 from p2pfl.app.topologies.means import MeanRecord
 from p2pfl.app.topologies.messages import LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.topologies.optimizer_hooks import OptimizerHooks
+from p2pfl.app.topologies.own_misses import OwnMisses
 from p2pfl.app.topologies.program import CourseProgram
 from p2pfl.app.topologies.received import GivenModel
 from p2pfl.app.topologies.repeats import UnendedRound, ask_if_needed
@@ -46,7 +47,8 @@ from p2pfl.group.loop.program import LastResult
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
-from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
+from p2pfl.group.status.counts import MeansCounted
+from p2pfl.group.status.notices import MeanLost, RoundsAbandoned, RunFinished
 from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
@@ -83,6 +85,7 @@ class CourseLoop:
         self._course = program.seat.course
         self._home = program.seat.home
         self._settings = settings
+        self._misses = OwnMisses(program.seat)
 
         # These need the script's model, so `opening` and `open` make them.
         self.form: FlatTree[Any]
@@ -212,6 +215,7 @@ class CourseLoop:
         with self._awaiting_model():
             await self._await_news()
         number = await self._take_training()
+        await self._misses.catch_up(self.common.rounds)
         if last is None:
             number = await self._enter_loop(number)
         if number is not None:
@@ -266,6 +270,7 @@ class CourseLoop:
 
     def _begin_round(self, number: int) -> None:
         self._round = number
+        self._misses.begin_round()
         self._program.lost_round = None
         self._report.move_to(ScriptPlace(ScriptStage.LOOP, number))
         self._program.names.begin_round()
@@ -347,9 +352,10 @@ class CourseLoop:
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
         before = self._start
-        sent = await self._send_update(before, read, weight)
-        with self._awaiting_model():
-            outcome = await self._await_outcome(sent)
+        with self._misses.averaging(self._round + 1, weight):
+            sent = await self._send_update(before, read, weight)
+            with self._awaiting_model():
+                outcome = await self._await_outcome(sent)
         self._take_model(before, outcome)
         if outcome.is_lost and sent.sample is not None and self._trains_further:
             self._keep_trained(read)
@@ -359,6 +365,7 @@ class CourseLoop:
         is_counted = sent.is_taken and sent.sample is not None and self._seat.meeting.seat in record.seats
         self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
         await self._check_for_outlier(before, record, sent.sample if is_counted else None)
+        await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
         return RoundMean(self.common, is_counted)
 
     async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
@@ -465,6 +472,9 @@ class CourseLoop:
             leaving = self._leave_early()
         self._report.tell(place=ScriptPlace(ScriptStage.AFTER), exit=leaving, joins=False)
 
+    def counts(self) -> MeansCounted | None:
+        return self._misses.counts()
+
     def _tell_if_cut_short(self) -> None:
         """Warn of a final model with fewer rounds than the loop has, unless this script has asked for that."""
         rounds = self.common.rounds
@@ -498,9 +508,5 @@ class CourseLoop:
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         if self._program.shortage is not None:  # The run is unfinished, and `close` has said so.
             return
-        skipped = f"the run has finished after {self._final.rounds} rounds, so the loop is skipped"
-        cure = "; pass another name in run= to begin a new run" if self._home.facts.has_left else ""
-        if is_in_place:
-            self._program.note(f"{skipped} and its model is loaded{cure}")
-        else:
-            self._program.warn(f"{skipped} and its model is in `rounds.state`, not in your pytree{cure}")
+        finished = RunFinished("the run", self._final.rounds, self._settings.count, is_in_place, is_final=True)
+        self.node.emit(finished.as_told())

@@ -6,8 +6,9 @@ Edge servers report to the hub, which alone knows whether their means have reach
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
@@ -26,7 +27,7 @@ from p2pfl.rounds.steering import MadeMean
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["MeanBook", "MeanRecord", "StoredMeans"]
+__all__ = ["MeanBook", "MeanRecord", "MissTally", "StoredMeans"]
 
 _MEANS = "means.jsonl"
 
@@ -40,6 +41,28 @@ class _Entry:
     seats: tuple[int, ...]
     ids: tuple[str, ...]
     weight: float
+
+
+@dataclass(frozen=True, slots=True)
+class MissTally:
+    """The means that lack a site, up to some round. It covers the sites whose means one node makes."""
+
+    total: int = 0
+    """The number of all means."""
+    misses: tuple[tuple[int, int], ...] = ()
+    """The seats that any mean lacks, each with the number of those means."""
+    streak: int = 0
+    """The number of the latest means in a row that lack the site which has asked."""
+
+
+@dataclass(slots=True)
+class _Count:
+    """The same for all those sites, as it grows round by round."""
+
+    rounds: int = 0
+    total: int = 0
+    misses: Counter[int] = field(default_factory=Counter)
+    streaks: dict[int, int] = field(default_factory=dict)
 
 
 class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a mean"):
@@ -59,6 +82,8 @@ class MeanRecord(Message, reveals=Reveals.RANGES):
     """Their total weight; 0 if it is unknown."""
     rounds: int = 0
     """The number of the scripts' rounds that have a mean so far."""
+    tally: MissTally | None = None
+    """Up to this round. None if the course has none; see `ScriptCourse.has_tally`."""
 
     def without(self, idle: set[int]) -> MeanRecord:
         """The same without these seats, whose models have been mixed, but not changed."""
@@ -84,6 +109,7 @@ class StoredMeans:
         self._tree = build_topology(course.config()).union
         self._edge_rounds = course.shape.settings.edge_rounds or 1
         self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
+        self._counts: dict[int, _Count] = {}  # by maker; with these, no request has to go through all rounds
         for line in bytes(home.disk.read(_MEANS) or b"").splitlines():
             with suppress(ValueError):  # a line that a crash has cut belongs to a round that was not committed
                 self._remember(msgspec.json.decode(line, type=_Entry))
@@ -96,7 +122,41 @@ class StoredMeans:
             return 0
         return self._tree.parent(seat) or 0
 
+    def sites_beside(self, seat: int) -> list[int]:
+        """The sites whose means are made by the same node as those of this seat. In gossip, that is the seat alone."""
+        maker = self.server_of(seat)
+        return [each for each in self._course.sites if self.server_of(each) == maker]
+
     def record_for(self, seat: int, round: int) -> MeanRecord:
+        return replace(self._mean_of(seat, round), tally=self._tally_for(seat, round + 1))
+
+    def _tally_for(self, seat: int, rounds: int) -> MissTally | None:
+        # Some algorithms of gossip record no mean at all, and their sites have missed nothing.
+        if not self._course.has_tally or not self._entries:
+            return None
+        # The number comes from a peer, which must not keep this node counting.
+        rounds = min(rounds, (self._home.facts.rounds or 0) * self._course.trainings)
+        maker = self.server_of(seat)
+        count = self._counts.setdefault(maker, _Count())
+        if count.rounds > rounds:  # a straggler asks
+            count = _Count()
+        while count.rounds < rounds:
+            self._count_round(count, seat)
+        return MissTally(count.total, tuple(sorted(count.misses.items())), count.streaks.get(seat, 0))
+
+    def _count_round(self, count: _Count, seat: int) -> None:
+        inside = self._mean_of(seat, count.rounds).seats
+        count.rounds += 1
+        # A star that has no site in a round has made no mean. Elsewhere, the other edges or sites have made theirs.
+        if not inside and self._course.has_server and self.server_of(seat) == 0:
+            count.streaks = {}
+            return
+        missing = set(self.sites_beside(seat)).difference(inside)
+        count.total += 1
+        count.misses.update(missing)
+        count.streaks = {each: count.streaks.get(each, 0) + 1 for each in missing}
+
+    def _mean_of(self, seat: int, round: int) -> MeanRecord:
         empty = MeanRecord(rounds=self.rounds)
         if (own := self._entries.get((self.server_of(seat), round))) is None:
             return self._without_entry(round)
@@ -124,8 +184,12 @@ class StoredMeans:
     def _remember(self, entry: _Entry) -> None:
         """A round that is made again after a crash replaces its entry."""
         self._entries[entry.maker, entry.round] = entry
+        # A count that has this round already is outdated. The hub's own entry concerns those of all its edges.
         if entry.maker == self._home.facts.seat:
             self.rounds = (entry.round + 1) * self._course.trainings
+            self._counts = {maker: count for maker, count in self._counts.items() if count.rounds < self.rounds}
+        elif entry.maker in self._counts and self._counts[entry.maker].rounds > entry.round:
+            del self._counts[entry.maker]
 
 
 class MeanBook(StoredMeans):

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.app.topologies.meeting import ScriptWarning, keep_told
+from p2pfl.app.topologies.meeting import keep_told
 from p2pfl.app.topologies.messages import LoopVerdict, PlaceTold, ScriptPlace, ScriptStage, Verdict
 from p2pfl.app.topologies.seat import ScriptSeat
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.status.notices import LoopLeftAlone
 from p2pfl.journal.journal import Journal
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message
@@ -101,11 +102,7 @@ class OwnReport:
             return
         self.tell(exit=leaving)
         if leaving.is_meant and self.has_left_alone and not leaving.is_forced:
-            sentence = (
-                f"this site has left the loop after {leaving.rounds} rounds, and the others go on, so it does not have "
-                "the final model; start it again to rejoin, or call group.finish() to end the run for all"
-            )
-            self._node.emit(ScriptWarning(sentence))
+            self._node.emit(LoopLeftAlone())
 
     async def say_goodbye(self) -> None:
         """Tell all peers that the script has ended. In gossip, any of them may be the next adder."""

@@ -14,7 +14,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 
-__all__ = ["MeanMissed", "MissReason", "MissWatch", "ScriptStanding"]
+__all__ = ["MeanMissed", "MissReason", "MissWatch", "ScriptStanding", "last_means"]
 
 MissReason = Literal["late", "cut off", "not running", "catching up", "cancelled", "policy", "spent", "failed"]
 ScriptStanding = Literal["starting", "joining", "taking part", "staying out"]
@@ -24,7 +24,7 @@ _PATIENCE = "pass patience=SECONDS to Group"
 _WORDS: dict[MissReason, str] = {
     "late": "its script took far longer than the others expected. They adapt to its speed after its next call. To "
     f"make them wait from the start, {_PATIENCE}",
-    "cut off": "it lost its link to the leader. Check its network, and that nothing blocks its event loop. To make "
+    "cut off": "it lost its link to the others. Check its network, and that nothing blocks its event loop. To make "
     f"the others wait, {_PATIENCE}",
     "not running": f"it was not running, or still starting; to make the others wait for a restart, {_PATIENCE}",
     "catching up": f"it was still catching up with the group; to make the others wait for that, {_PATIENCE}",
@@ -128,5 +128,9 @@ def _latest(state: GroupState, stage: int, count: int) -> str:
     """Words for the last means of a loop, or else for the last steps."""
     if (common := state.common(stage)) is None:
         return f"step {state.step}" if count == 1 else f"steps {state.step - count + 1} to {state.step}"
-    last = common.rounds
+    return last_means(common.rounds, count)
+
+
+def last_means(last: int, count: int) -> str:
+    """Words for so many means, up to that of the round `last`, which counts from 1."""
     return f"the mean of round {last}" if count == 1 else f"the means of rounds {last - count + 1} to {last}"

@@ -30,6 +30,7 @@ from p2pfl.consensus.witnesses import TooFewWitnesses
 from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProtocolError, SumOverflow
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.incomplete import MissingCallers
 from p2pfl.group.calls.outlier_news import OutlierInMean
 from p2pfl.group.calls.results import MAX_REASON, GroupState, Loop, LoopTerms, LostSum, StepResult
 from p2pfl.group.calls.screening import PlainScreen, changes_of
@@ -152,6 +153,7 @@ class StepMaker:
         """Whether the last attempt had enough members, but too few known hosts among them."""
         self.reports: dict[str, ReportStatus] = {}
         """The last report of each member, by id. It is dropped when the member's call is ended."""
+        self.missing = MissingCallers(node, commits.consensus)
         self._node = node
         self._commits = commits
         self._member = member
@@ -240,6 +242,8 @@ class StepMaker:
             outcome = await adding
             result = await self._result(step, outcome)
             after = self._commits.state_after(result)
+            if step.call.is_pooling:
+                self.missing.announce(after.results[step.call.key], self.reports)
             await self._propose(step, after, outcome.recipe)
         # The first three errors are kinds of AggregationAborted, so they stand before it.
         except SumOverflow:  # its callers have been told, by `_give_up` or `_refuse`

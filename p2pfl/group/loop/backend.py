@@ -12,6 +12,7 @@ from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.training_checks import TrainingChecks
+from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
@@ -80,6 +81,9 @@ class LoopBackend(Protocol):
 
     def close(self, *, was_entered: bool) -> None:
         """The script has left the loop. One that was not entered may be tried again."""
+
+    def counts(self) -> MeansCounted | None:
+        """Who was in how many of this loop's means; None if that is not known."""
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         """Say why the loop has had no round; see RunFinished."""

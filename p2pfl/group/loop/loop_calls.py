@@ -37,6 +37,7 @@ from p2pfl.group.loop.program import Program, copy_tree
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
+from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import (
     BuffersAveraged,
     LaterLoopBegun,
@@ -409,6 +410,9 @@ class LoopCalls:
             self.program.end_loop(self.stage, end, "finish")
         else:
             self.program.end_loop(self.stage, end, "break")
+
+    def counts(self) -> MeansCounted | None:
+        return self._member.counts_of(self.stage)
 
     # -- before a restart --------------------------------------------------------------------------------------------
 

@@ -35,6 +35,7 @@ from p2pfl.group.calls.comparison import CallsDiffer
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, MEAN_PLACE, NO_ROUND, CallId, Operation, Position
+from p2pfl.group.calls.incomplete import AbsenceWatch
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
 from p2pfl.group.calls.step_messages import CallVerdict
@@ -131,6 +132,7 @@ class Program:
         self.recorder = HistoryRecorder(member)
         self.noise = GroupNoise(_noise_site(member))
         self._disclosures = DisclosureWatch()
+        self._absences = AbsenceWatch(member.node)
         self.last: LastResult | None = None
         self.ended_loops: dict[int, LoopEnd] = {}
         """See `ProgramEnd.loops`."""
@@ -209,7 +211,6 @@ class Program:
         if ending not in SHORTAGE_WORDS:
             self.ended_loops[stage] = end
         self.member.script.end_loop(ending)
-        self.member.tell_counts(stage)
 
     async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
         """Make a script's call of `start_from`, `average` or `sum`, and return its result as a pytree.
@@ -514,6 +515,9 @@ class Program:
         contributors = tuple(holders[seat] for seat in result.seats if seat in holders)
         self.history.note(call, result, state)
         self._tell_if_old(call.id, result)
+        if call.id.is_pooling:
+            missing = self._caller.steps.maker.missing.missing_in(result)
+            self._absences.note(f"group.{call.id}", self.member.names_of(missing))
         if result.call.is_step and contributors and self.member.commits.is_masked:
             if self._has_missed_means():
                 self._disclosures.tell(self._node, "absence", "this site")

@@ -40,8 +40,8 @@ from p2pfl.group.loop.program import ReadOnce, checked_weight, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
-from p2pfl.group.status.notices import FragmentsDropped, MeanUndone
-from p2pfl.node.events import Trouble
+from p2pfl.group.status.notices import FragmentsDropped, MeanUndone, RoundAveraged
+from p2pfl.node.events import Event
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 
@@ -288,6 +288,7 @@ class GroupRounds(Generic[ModelT]):
             self._script.begin_average(round.number)
         is_counted = await self._average(round, weight)
         self._script.end_average(round.number)
+        self._emit(RoundAveraged(round.number + 1, is_counted))
         if self._noise is not None and self._settings.overlap:  # no load will replace what is trained from here on
             self._noise.begin_round(round.number, self._model)
         return is_counted
@@ -394,7 +395,14 @@ class GroupRounds(Generic[ModelT]):
         self._task.note_end()
         self._backend.close(was_entered=was_entered)
         if was_entered:  # otherwise there is no global model, and the script keeps its own
+            self._tell_counts()
             self._load_last_model(phase)
+
+    def _tell_counts(self) -> None:
+        """Say who was in how many means, unless all were in all."""
+        counts = self._backend.counts()
+        if counts is not None and not counts.is_complete:
+            self._emit(counts)
 
     def _load_last_model(self, left: LoopPhase) -> None:
         """Give the script the global model with which its loop ends. `left`: the phase in which it has ended."""
@@ -414,7 +422,7 @@ class GroupRounds(Generic[ModelT]):
         """See `ScriptState.tell_of_dropped`."""
         self._script.tell_of_dropped()
 
-    def _emit(self, event: Trouble) -> None:
+    def _emit(self, event: Event) -> None:
         self._backend.node.emit(event)
 
     @property

@@ -18,7 +18,7 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.stay import MemberProgram, ProcessEntry
 from p2pfl.group.ranks.trees import SplitTree
 from p2pfl.group.ranks.voice import SiteVoice
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import Event
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
@@ -121,7 +121,7 @@ class RankRounds(GroupRounds[ModelT]):
     def is_open(self) -> bool:
         return self._share is not None and not self._has_left
 
-    def _emit(self, event: Trouble) -> None:
+    def _emit(self, event: Event) -> None:
         if self._voice.ranks.speaks:
             super()._emit(event)
 

@@ -28,7 +28,7 @@ class MeansCounted(Event):
 
     total: int
     counts: dict[str, int]
-    """By name."""
+    """By the names of the sites."""
     unit: str
     """Such as "means"."""
 

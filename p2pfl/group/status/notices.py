@@ -8,17 +8,66 @@ from p2pfl.group.calls.results import KEPT_RESULTS
 from p2pfl.host.status.words import size
 from p2pfl.modules.buffers import KEEP_LOCAL
 from p2pfl.node.events import Event, Note, Trouble
+from p2pfl.text import some
 
 __all__ = [
     "SEED_OR_KEEP", "BuffersAveraged", "BuffersShown", "BuffersUncompared", "FragmentsDropped", "LaterLoopBegun",
     "LoopLeftAlone", "MeanLost", "MeanUndone", "ModelShared", "OldResult", "OlderRelease", "RanksDiffer",
-    "ResultsForgotten", "RoundsAbandoned", "RunFinished", "RunJoined", "StartReplaced", "UnequalWeights",
-    "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
+    "ResultIncomplete", "ResultsForgotten", "RoundAveraged", "RoundsAbandoned", "RunFinished", "RunJoined",
+    "ScriptWarning", "StartReplaced", "UnequalWeights", "VarianceNegative", "WeightsDiscarded", "ZeroUpdate",
 ]  # fmt: skip
 
 _KEEP = f"{KEEP_LOCAL} everywhere, or leave it out of your pytree"
 SEED_OR_KEEP = f"if such a buffer is random, use one seed at all sites; to keep it at its site, {_KEEP}"
 """The cure for buffers that differ and cannot be averaged."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptWarning(Trouble):
+    """Something that the user of a script must know."""
+
+    sentence: str
+
+    def __str__(self) -> str:
+        return f"WARNING: {self.sentence}"
+
+
+@dataclass(frozen=True, slots=True)
+class _TypedWarning(ScriptWarning):
+    """An event that was a plain `ScriptWarning` with a server or in gossip up to 0.9.0, and so still has to be one."""
+
+    sentence: str = field(default="", init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        Event.__post_init__(self)
+        object.__setattr__(self, "sentence", str(self).removeprefix("WARNING: "))
+
+
+@dataclass(frozen=True, slots=True)
+class RoundAveraged(Event):
+    """A script's `round.average` has returned, in any topology. Rounds count from 1."""
+
+    round: int
+    counted: bool
+    """The same as `round.counted`."""
+
+    def __str__(self) -> str:
+        return f"round {self.round} has ended, and this site is {'counted' if self.counted else 'not counted'}"
+
+
+@dataclass(frozen=True, slots=True)
+class ResultIncomplete(_TypedWarning):
+    """The result of `group.sum` or `group.average` lacks these sites. Each is named once for each absence."""
+
+    call: str
+    missing: tuple[str, ...]
+    """Their names. A site that has made the call with the weight 0 is not missing."""
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: the result of {self.call} lacks {some(self.missing)}; group.contributors has the sites of each "
+            "result"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +86,7 @@ class RunJoined(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class RunFinished(Trouble):
+class RunFinished(_TypedWarning):
     """A loop of rounds was over before this member had run any."""
 
     run: str
@@ -45,17 +94,21 @@ class RunFinished(Trouble):
     count: int
     is_in_place: bool
     """Whether the user's model could be loaded in place."""
+    is_final: bool = False
+    """Whether the run can get no further rounds, as with a server or in gossip."""
 
     def as_told(self) -> Event:
         """This warning, or a note if the script has what it asks for: all its rounds, and their model."""
-        if self.is_in_place and self.rounds >= self.count:
-            return Note(str(self).removeprefix("WARNING: "))
+        if self.is_in_place and (self.is_final or self.rounds >= self.count):
+            return Note(self.sentence)
         return self
 
     def __str__(self) -> str:
         model = "its model is loaded" if self.is_in_place else "its model is in `rounds.state`, not in your pytree"
         cure = f"pass a count above {self.count} to train further, or another name in run= to begin a new run"
-        if self.rounds >= self.count:
+        if self.is_final:
+            cure = "pass another name in run= to begin a new run"
+        if self.is_final or self.rounds >= self.count:
             return (
                 f"WARNING: {self.run} has finished after {self.rounds} rounds, so the loop is skipped and {model}; "
                 f"{cure}"
@@ -80,13 +133,19 @@ class LaterLoopBegun(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class OldResult(Trouble):
+class OldResult(_TypedWarning):
     """A call in or after a loop of rounds gets a result that was made for an earlier one."""
 
     call: str
-    step: int
+    step: int | None = None
+    """None with a server or in gossip, where the sites share no count of steps."""
 
     def __str__(self) -> str:
+        if self.step is None:
+            return (
+                f"WARNING: {self.call} returns a stored result and ignores the values passed now, because the sites "
+                "have made this call already, or have finished the run"
+            )
         return (
             f"WARNING: {self.call} returns the earlier result of step {self.step} and ignores the values passed now, "
             "because the group has made this call already. For a new result, give it another name= at all sites"
@@ -110,7 +169,7 @@ class RoundsAbandoned(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class LoopLeftAlone(Trouble):
+class LoopLeftAlone(_TypedWarning):
     """This member's script has left a loop in which others go on, as by `break` or a caught Ctrl-C."""
 
     def __str__(self) -> str:

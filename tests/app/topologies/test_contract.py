@@ -136,7 +136,8 @@ def test_a_call_that_loses_a_site_gives_the_true_result_of_the_others(topology, 
         script.run()
         assert script.pooled(0) >= script.pooled(1) == script.sites - {0}
         assert all(script.calls[0][index].counted for index in script.sites - {0})
-    assert ("in one masked sum and not in another" if topology == "peers" else "lacks site-0") in caplog.text
+    assert "lacks site-0" in caplog.text
+    assert topology != "peers" or "in one masked sum and not in another" in caplog.text
 
 
 def test_the_next_adder_finishes_a_masked_sum_of_gossip(tmp_path):

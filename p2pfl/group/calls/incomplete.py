@@ -1,0 +1,78 @@
+"""Tells a script that the result of a pooled call lacks a site.
+
+Among peers, a result names only those whose values are in it. Only the leader knows which of the others have made the
+call with the weight 0, so it says who is missing. That is no part of the state, since no voter could check it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.step_messages import ReportStatus
+from p2pfl.group.status.notices import ResultIncomplete
+from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.wire.message import Message
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["AbsenceWatch", "MissingCallers", "SeatsMissing"]
+
+
+class AbsenceWatch:
+    """Names each site once for each absence, in every topology."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._missing: set[str] = set()  # from the last result
+
+    def note(self, call: str, missing: Collection[str]) -> None:
+        """`missing`: the names of the sites that the result of this call lacks."""
+        news = tuple(name for name in missing if name not in self._missing)
+        if news:
+            self._node.emit(ResultIncomplete(call, news))
+        self._missing = set(missing)
+
+
+class SeatsMissing(Message, tag="group/missing", reveals=Reveals.CALL):
+    """The pooled result with this version lacks the members in these seats."""
+
+    version: int
+    seats: tuple[int, ...]
+
+
+class MissingCallers:
+    """The role that brings `SeatsMissing` from the leader to the members."""
+
+    def __init__(self, node: Node, consensus: ConsensusDriver) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._news = SeatsMissing(0, ())  # the latest
+
+    def announce(self, result: StepResult, reports: Mapping[str, ReportStatus]) -> None:
+        """Say who is missing in a result. Call it before the vote, so that the news arrives before the result."""
+        watching = {
+            peer_id
+            for peer_id, report in reports.items()
+            if report.status.phase == "watching"
+            and report.status.call is not None
+            and report.status.call.position == result.call.position
+        }
+        expected = {seat for peer_id, seat in self._consensus.seats.items() if peer_id not in watching}
+        self._news = SeatsMissing(result.version, tuple(sorted(expected.difference(result.seats))))
+        if self._news.seats:  # in a task, since a frozen member must not hold up the vote
+            self._node.spawn(self._node.tell_all(self._consensus.members(), self._news))
+
+    @SeatsMissing.handler
+    def hear(self, news: SeatsMissing, peer: Peer) -> None:
+        leadership = self._consensus.leadership
+        if leadership is not None and leadership.seat == self._consensus.seats.get(peer.id):
+            self._news = news
+
+    def missing_in(self, result: StepResult) -> set[str]:
+        """The ids of the members that a result lacks."""
+        if self._news.version != result.version:
+            return set()
+        seats = set(self._news.seats).difference(result.seats)  # the next leader may have made another sum
+        return {peer_id for peer_id, seat in self._consensus.seats.items() if seat in seats}

@@ -7,6 +7,7 @@ from collections import defaultdict
 import pytest
 
 from p2pfl import LoopLeftAlone, MeanMissed, MeansCounted, ResultIncomplete, RoundAveraged, RoundsAbandoned
+from p2pfl.app.topologies.means import AskRecord
 from p2pfl.app.topologies.meeting import ScriptWarning
 from p2pfl.group.status.notices import OldResult, RunFinished
 from p2pfl.node.events import Observer, UpdateMissing
@@ -199,3 +200,17 @@ def test_an_observer_of_script_warnings_gets_the_events_that_replace_them(event)
             assert f"WARNING: {sentence}" == str(event) == str(ScriptWarning(sentence))
         case _:
             pytest.fail("it is no ScriptWarning")
+
+
+def test_a_server_counts_no_rounds_beyond_those_of_the_run():
+    records = []
+
+    class Asking(Observed):
+        async def after(self, group, round):
+            if (group.index, round.number) == (0, 0):
+                records.append(await group.node.at(0).ask(AskRecord(10**12)))
+
+    script = Asking("plain-star")
+    script.run()
+    assert records[0].tally.total == 1
+    assert not any(script.warnings(index) for index in script.sites)

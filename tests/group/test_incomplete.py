@@ -2,7 +2,8 @@
 
 from types import SimpleNamespace
 
-from p2pfl.group.calls.incomplete import AbsenceWatch, MissingCallers, SeatsMissing
+from p2pfl.group.calls.incomplete import MissingCallers, SeatsMissing
+from p2pfl.group.status.absences import AbsenceWatch
 from p2pfl.group.status.notices import ResultIncomplete
 
 

@@ -1,38 +1,22 @@
-"""Tells a script that the result of a pooled call lacks a site.
+"""Tells the members whom the result of a pooled call lacks; `AbsenceWatch` then warns.
 
-Among peers, a result names only those whose values are in it. Only the leader knows which of the others have made the
+A result names only those whose values are in it. Only the leader knows which of the others have made the
 call with the weight 0, so it says who is missing. That is no part of the state, since no voter could check it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import ReportStatus
-from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["AbsenceWatch", "MissingCallers", "SeatsMissing"]
-
-
-class AbsenceWatch:
-    """Names each site once for each absence, in every topology."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._missing: set[str] = set()  # from the last result
-
-    def note(self, call: str, missing: Collection[str]) -> None:
-        """`missing`: the names of the sites that the result of this call lacks."""
-        news = tuple(name for name in missing if name not in self._missing)
-        if news:
-            self._node.emit(ResultIncomplete(call, news))
-        self._missing = set(missing)
+__all__ = ["MissingCallers", "SeatsMissing"]
 
 
 class SeatsMissing(Message, tag="group/missing", reveals=Reveals.CALL):

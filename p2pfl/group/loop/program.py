@@ -35,7 +35,6 @@ from p2pfl.group.calls.comparison import CallsDiffer
 from p2pfl.group.calls.departures import Grace
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import MAX_NAME, MEAN_PLACE, NO_ROUND, CallId, Operation, Position
-from p2pfl.group.calls.incomplete import AbsenceWatch
 from p2pfl.group.calls.results import LoopEnd, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls, SourceLine
 from p2pfl.group.calls.step_messages import CallVerdict
@@ -43,7 +42,7 @@ from p2pfl.group.loop.noise import GroupNoise, NoiseSite
 from p2pfl.group.loop.recorder import HistoryRecorder, NumberNames
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.member.member import GroupMember
-from p2pfl.group.status.absences import Excuse
+from p2pfl.group.status.absences import AbsenceWatch, Excuse
 from p2pfl.group.status.notices import OldResult, ResultsForgotten, RunJoined, StartReplaced
 from p2pfl.group.status.pooled import PooledHistory
 from p2pfl.group.status.script import LoopEnding

@@ -1,14 +1,17 @@
-"""The reasons why a group goes on without a host, in words."""
+"""The reasons why a group goes on without a host, in words, and the warning of a result that lacks one."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.host.status.status import AbsenceReason
 from p2pfl.node.events import Trouble
+from p2pfl.node.node import Node
 
-__all__ = ["ABSENCE_WORDS", "AbsenceWords", "Excuse", "HostLeftOut"]
+__all__ = ["ABSENCE_WORDS", "AbsenceWatch", "AbsenceWords", "Excuse", "HostLeftOut"]
 
 Excuse = Literal["tree", "settings", "policy", "disk"]
 """The reasons that only the host itself knows."""
@@ -64,3 +67,18 @@ class HostLeftOut(Trouble):
     def __str__(self) -> str:
         words = ABSENCE_WORDS[self.reason]
         return f"WARNING: {self.host} is left out, because {words.cause}; {words.advice}"
+
+
+class AbsenceWatch:
+    """Names each site once for each absence, in every topology."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._missing: set[str] = set()  # from the last result
+
+    def note(self, call: str, missing: Collection[str]) -> None:
+        """`missing`: the names of the sites that the result of this call lacks."""
+        news = tuple(name for name in missing if name not in self._missing)
+        if news:
+            self._node.emit(ResultIncomplete(call, news))
+        self._missing = set(missing)

@@ -25,6 +25,7 @@ from p2pfl.group.status import watching
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.group.status.board import GroupBoard
 from p2pfl.group.status.roll_call import GroupRollCall
+from p2pfl.host.status import saving
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
 from tests.group.members import Hosts, all_of, until
@@ -243,7 +244,7 @@ def test_the_status_file_is_not_written_in_each_step(tmp_path, monkeypatch):
         real(folder, name, *content, durable=durable)
 
     monkeypatch.setattr(Folder, "store", store)
-    monkeypatch.setattr(watching, "time", type("Clock", (), {"monotonic": lambda: 0.0}))
+    monkeypatch.setattr(saving, "time", type("Clock", (), {"monotonic": lambda: 0.0}))
     run_virtual(Hosts(3, tmp_path).run(three_rounds))
     assert writes == [False] * 6  # at the start and at the end
 

@@ -25,6 +25,7 @@ from p2pfl.app.status.stored import saved_status
 from p2pfl.app.status.troubles import TroubleList
 from p2pfl.errors import JournalError
 from p2pfl.host.status.machine import machine_status
+from p2pfl.host.status.saving import keep_saving
 from p2pfl.host.status.seat_history import SeatHistory
 from p2pfl.host.status.status import (
     BudgetStatus,
@@ -34,7 +35,6 @@ from p2pfl.host.status.status import (
     PrivacyStatus,
     RunState,
 )
-from p2pfl.host.status.status_file import SAVE_SECONDS
 from p2pfl.node.events import Event, PeerLost, PeerNamed
 from p2pfl.node.naming import with_name
 from p2pfl.node.node import Node
@@ -104,11 +104,13 @@ class StatusBoard:
             self.save(self._last)
 
     async def keep_saved(self) -> None:
-        """Save the status again and again, until this is cancelled."""
-        while True:
+        """Save the status again and again, until this is cancelled. See `keep_saving` for the pace."""
+
+        async def save() -> None:
             if self.folder is not None:
                 await asyncio.to_thread(self.save, self.status())
-            await asyncio.sleep(SAVE_SECONDS)
+
+        await keep_saving(self.tracker.node, save)
 
     def save(self, status: NodeStatus) -> None:
         """Write status.json, on any thread. On a full disk the older one stays, and readers see its age."""

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
-import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -14,16 +12,14 @@ from msgspec.structs import replace
 
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.group.status.board import GroupBoard
-from p2pfl.host.status.status_file import SAVE_SECONDS
+from p2pfl.host.status.saving import keep_saving
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
-from p2pfl.node.waits.polling import next_poll
 
 __all__ = ["GROUP_EPSILON", "GROUP_STATUS", "watched"]
 
 GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
 GROUP_EPSILON = "group.epsilon"  # in the home of a run with RecordNoise
-_RESTING_SECONDS = 600.0  # of virtual time, which an idle simulation passes well within SAVE_SECONDS of real time
 
 
 @asynccontextmanager
@@ -60,13 +56,11 @@ async def _follow(board: GroupBoard) -> None:
 
 
 async def _keep_saved(board: GroupBoard) -> None:
-    """The file is limited by the real time, since virtual time may pass a million times faster."""
-    saved = -math.inf
-    while board.folder is not None:
-        if time.monotonic() - saved >= SAVE_SECONDS / 2:
-            saved = time.monotonic()
-            _save(board)
-        await next_poll(board.node, SAVE_SECONDS, asyncio.get_running_loop().time() + _RESTING_SECONDS)
+    async def save() -> None:
+        _save(board)
+
+    if board.folder is not None:
+        await keep_saving(board.node, save)
 
 
 def _save(board: GroupBoard) -> None:

@@ -41,6 +41,7 @@ class GuestProcess(NodeProcess):
         self._is_dialled = is_dialled
         self._tag = COURSE if is_dialled else digest_of(options.runs.name)
         self._check_owner()
+        self._check_pages()
         self.node = new_guest(owner)
         if not is_dialled:
             self.node.ports = Ports(())
@@ -64,6 +65,18 @@ class GuestProcess(NodeProcess):
             "new run, with another run= at all sites",
         )
 
+    def _check_pages(self) -> None:
+        """The pages at the user's port are those of the application, so the course's need a port of their own."""
+        monitor = self._options.monitor
+        require(
+            not monitor.metrics_open,
+            "metrics_open is given, but a node of your own has no pages at its port; use metrics_listen instead",
+        )
+        require(
+            monitor.live_token is None or bool(monitor.metrics_listen),
+            "live_token is given, but a node of your own has no pages at its port; add metrics_listen",
+        )
+
     def close(self) -> None:
         """It has locked nothing."""
 
@@ -74,7 +87,8 @@ class GuestProcess(NodeProcess):
         async with AsyncExitStack() as held:
             self._check_tag()
             held.enter_context(owner.runs.entered(self._tag, node))
-            await held.enter_async_context(self._monitor)
+            if self._options.monitor.metrics_listen:  # Its timer is only for the pages, and slows virtual time down.
+                await held.enter_async_context(self._monitor)
             await held.enter_async_context(node)
             await held.enter_async_context(self._monitor.up())
             await held.enter_async_context(interrupted_by(self._stopped))

@@ -45,7 +45,7 @@ class Places:
 
 
 @asynccontextmanager
-async def places(kind):
+async def places(kind, new_node=lambda number: p2pfl.Node()):
     """`kind`: "own" lets each Group make its node. The user's nodes are in "memory", or "mounted" on aiohttp."""
     async with AsyncExitStack() as held:
         if kind == "memory":
@@ -58,7 +58,7 @@ async def places(kind):
         if kind == "own":
             yield Places(addresses, [{"listen": address} for address in addresses])
             return
-        nodes = [p2pfl.Node() for _ in addresses]
+        nodes = [new_node(number) for number in range(SITES + 1)]
         for node, address in zip(nodes, addresses, strict=True):
             runner = web.AppRunner(p2pfl.mount(web.Application(), node), access_log=None)
             await runner.setup()

@@ -14,6 +14,7 @@ from p2pfl.errors import AggregationAborted, TooFewMembers
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.app.simulation.test_scripts import outage
+from tests.app.topologies.users_nodes import OnUsersNodes, new_group, on_users_nodes, run_sites
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,8 @@ TOPOLOGIES = {  # each with the fewest sites that can lose one
 }
 GOSSIP = ("ring", "torus")
 TRAINING_SECONDS = 10
-everywhere = pytest.mark.parametrize("topology", sweep(TOPOLOGIES, ["peers", "star", "ring"]))
+ON_USERS_NODES = [on_users_nodes("star"), *(on_users_nodes(each, pytest.mark.costly) for each in ("ring", "peers"))]
+everywhere = pytest.mark.parametrize("topology", [*sweep(TOPOLOGIES, ["peers", "star", "ring"]), *ON_USERS_NODES])
 
 
 def only(*topologies):
@@ -46,6 +48,7 @@ class Script:
     """In round r, site i adds 1 to the entry [r, i] of the model. It then pools the model's rounds in the entry [i]."""
 
     def __init__(self, topology, rounds=3, weight=lambda index, round: 1, patience=0, **settings):
+        self.topology = topology
         self.settings = {**TOPOLOGIES[topology], "train_seconds": 0.01, "network.latency_ms": 50, **settings}
         self.sites = set(range(self.settings["nodes"]))
         self.rounds = rounds
@@ -59,10 +62,10 @@ class Script:
 
     def run(self, **options):
         """Returns each site's last model."""
-        return p2pfl.simulate(self.site, settings=self.settings, **options).results
+        return run_sites(self.topology, self.site, self.settings, **options)
 
     async def site(self):
-        async with p2pfl.Group(patience=self.patience) as group:
+        async with new_group(patience=self.patience) as group:
             self.ids[group.node.id] = group.index
             self.starts[group.index] += 1
             await self.pool(group, "before", 1)
@@ -431,35 +434,37 @@ WARNINGS = {"none": None, "outlier": "the learning rate", "zero": "exactly zero"
 @everywhere
 @pytest.mark.parametrize("mistake", WARNINGS)
 def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
-    def site():
-        with p2pfl.Group() as group:
+    async def site():
+        async with new_group() as group:
             own = mistake if group.index == 2 else "none"
             draw = np.random.default_rng(group.index)
-            for round in group.rounds(np.full(16, float(own == "checkpoint"), np.float32), 2):
+            async for round in group.rounds(np.full(16, float(own == "checkpoint"), np.float32), 2):
                 round.state += {"outlier": 1000, "zero": 0}.get(own, 1) * draw.normal(size=16).astype(np.float32)
-                round.average(weight=100)
+                await round.average(weight=100)
 
-    p2pfl.simulate(site, settings=TOPOLOGIES[topology])
+    run_sites(topology, site, TOPOLOGIES[topology])
     found = {name for name, words in WARNINGS.items() if words and words in caplog.text}
     assert found == {mistake} - {"none"}
 
 
 @everywhere
 def test_a_buffer_that_differs_is_named(topology, caplog):
-    def site():
+    async def site():
         model = torch.nn.BatchNorm1d(1)
-        with p2pfl.Group() as group:
+        async with new_group() as group:
             model.register_buffer("scale", torch.tensor([5.0 if group.index == 2 else 3.0]))
-            for round in group.rounds(model, 1):
-                round.average()
+            async for round in group.rounds(model, 1):
+                await round.average()
         return model.scale.item()
 
     scale, words = (3.5, "differ in scale") if topology == "peers" else (3, "including scale")
-    assert np.allclose(p2pfl.simulate(site, settings=TOPOLOGIES[topology]).results, scale) and words in caplog.text
+    assert np.allclose(run_sites(topology, site, TOPOLOGIES[topology]), scale) and words in caplog.text
 
 
 @everywhere
 def test_only_gossip_says_that_a_pooled_number_describes_the_sites_own_models(topology, caplog):
-    Script(topology, rounds=2).run()
-    assert caplog.text.count("sites' own models") == (topology in GOSSIP)
+    script = Script(topology, rounds=2)
+    script.run()
+    lines = len(script.sites) if isinstance(topology, OnUsersNodes) else 1  # a simulation merges those of its sites
+    assert caplog.text.count("sites' own models") == lines * (topology in GOSSIP)
     assert topology in GOSSIP or not caplog.messages

@@ -15,7 +15,6 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, P2pflError, PolicyError
-from p2pfl.group.places.simulated import simulated_host
 from p2pfl.link.memory.link import MemoryLink
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.neighbourhood import JoinSum
@@ -24,6 +23,7 @@ from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Masked, Seeds
 from p2pfl.text import toml_value
 from p2pfl.wire.codec import decode, unpack
+from tests.app.topologies.users_nodes import OnUsersNodes, host_index, new_group, on_users_nodes, run_sites
 from tests.studies.kit import in_memory
 from tests.studies.scripts.in_process import run_scripts_as_tasks
 from tests.studies.scripts.kit import APPROVED, list_script
@@ -38,6 +38,7 @@ TOPOLOGIES = {
     "gossip": {"nodes": 5, "topology.family": "full"},
     "job": {"nodes": 5},
 }
+PLACES = [*TOPOLOGIES, on_users_nodes("star"), on_users_nodes("gossip")]
 KINDS = ("update", "pooled")
 SECURE = {"require": "secure-sum"}
 
@@ -135,13 +136,22 @@ async def results_of(group, kind, weight, times):
         yield round.state
 
 
+def settings_of(topology, case):
+    settings = {"train_seconds": 1, **TOPOLOGIES[topology]}
+    if topology == "gossip" and not case.is_weighed:
+        settings["course.weights"] = "equal"
+    if isinstance(topology, OnUsersNodes):  # A simulated server learns this from its sites.
+        settings["unmasked"] = not case.is_masked
+    return settings
+
+
 def tapped(topology, kind, case, monkeypatch, times=1):
     """Give each site's value so many times, and return the tap."""
     tap = Tap(monkeypatch, taps_neighbourhoods=(topology, kind) == ("gossip", "update"))
 
     async def site(is_guarded, policy=None):
         try:
-            async with asyncio.timeout(PATIENCE_SECONDS), p2pfl.Group(policy=policy, masked=case.is_masked) as group:
+            async with asyncio.timeout(PATIENCE_SECONDS), new_group(policy=policy, masked=case.is_masked) as group:
                 if is_guarded:
                     tap.guarded_id = group.node.id
                 weight = case.weights[min(group.index, len(case.weights) - 1)]
@@ -153,8 +163,8 @@ def tapped(topology, kind, case, monkeypatch, times=1):
             if is_guarded:
                 tap.error = error
 
-    async def simulated_site():
-        is_guarded = simulated_host().plan.index == GUARDED
+    async def placed_site():
+        is_guarded = host_index() == GUARDED
         await site(is_guarded, p2pfl.Policy(**case.policy) if is_guarded else None)
 
     if topology == "job":
@@ -162,10 +172,7 @@ def tapped(topology, kind, case, monkeypatch, times=1):
         with tempfile.TemporaryDirectory() as home:
             run_virtual(as_job(Path(home), case.policy))
         return tap
-    settings = {"train_seconds": 1, **TOPOLOGIES[topology]}
-    if topology == "gossip" and not case.is_weighed:
-        settings["course.weights"] = "equal"
-    p2pfl.simulate(simulated_site, settings=settings)
+    run_sites(topology, placed_site, settings_of(topology, case))
     return tap
 
 
@@ -186,11 +193,11 @@ async def as_job(home, policy):
 
 @pytest.mark.costly(
     but=[f"{each}-{kind}-unequal_sums among tiny weights" for each in ("star", "gossip") for kind in KINDS]
-    + ["job-update-noise"]
+    + ["job-update-noise", "users-star-update-min_cohort"]
 )
 @pytest.mark.parametrize("rule", BREACHES)
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", PLACES)
 def test_no_value_leaves_against_a_rule(topology, kind, rule, monkeypatch):
     tap = tapped(topology, kind, BREACHES[rule], monkeypatch)
     assert not tap.has_left and not tap.guarded_is_in_a_result
@@ -216,14 +223,14 @@ def test_without_a_policy_a_giant_is_warned(topology, kind, monkeypatch, caplog)
 @pytest.mark.costly
 @pytest.mark.parametrize("rule", ["min_cohort among weights of 0", "unequal_sums among tiny weights", "min_rows"])
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", PLACES)
 def test_the_same_value_leaves_without_the_rule(topology, kind, rule, monkeypatch):
     assert tapped(topology, kind, BREACHES[rule]._replace(policy={}), monkeypatch).has_left
 
 
 @pytest.mark.costly(but=["gossip-update"])
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", PLACES)
 def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monkeypatch):
     tap = tapped(topology, kind, Case({}, (100, 100, 0), is_weighed=False), monkeypatch)
     assert all(len(ids & tap.ids_with_weight) > 1 for ids in tap.sums_with_guarded)
@@ -232,7 +239,7 @@ def test_without_a_policy_the_weight_0_hides_nobody_either(topology, kind, monke
 
 @pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", PLACES)
 def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypatch):
     tap = tapped(topology, kind, Case({"sessions_per_hour": 2}, is_weighed=False), monkeypatch, times=3)
     assert len(tap.sums_with_guarded) == 2
@@ -276,7 +283,7 @@ def test_the_table_has_each_rule_that_forbids_something():
 @pytest.mark.costly
 @pytest.mark.parametrize("rule", KEPT)
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", PLACES)
 def test_a_value_leaves_if_the_rules_are_kept(topology, kind, rule, monkeypatch):
     case = KEPT[rule]
     tap = tapped(topology, kind, case, monkeypatch)

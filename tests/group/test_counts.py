@@ -11,10 +11,10 @@ import pytest
 from p2pfl import Policy
 from p2pfl.app.status.stored_group import group_status
 from p2pfl.group.calls.misses import MeanMissed
-from p2pfl.group.status import watching
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import LoopLeftAlone, RoundsAbandoned
 from p2pfl.group.status.watching import GROUP_STATUS
+from p2pfl.host.status import saving
 from tests.group.members import Hosts
 from tests.group.sites import Sites, both_ways, now
 from tests.sweeps import full
@@ -137,7 +137,7 @@ async def test_a_run_that_all_have_left_has_finished_and_says_when(tmp_path):
 
 @pytest.mark.parametrize("fault", ["dead", "left"])
 async def test_the_status_names_a_member_for_which_the_others_have_patience(fault, tmp_path, monkeypatch):
-    monkeypatch.setattr(watching, "time", SimpleNamespace(monotonic=now))
+    monkeypatch.setattr(saving, "time", SimpleNamespace(monotonic=now))
     sites = Sites(Hosts(4, tmp_path, patience=3000), 4)
     sites.breaks = {3: 2}
     await sites.reach(2)

@@ -382,7 +382,7 @@ async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_pa
             await asyncio.sleep(1)
             await round.average()
 
-    monkeypatch.setattr("p2pfl.group.status.watching.time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    monkeypatch.setattr("p2pfl.host.status.saving.time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
     hosts = Hosts(4, tmp_path)
     for number in range(4):
         hosts.start(number, program)

@@ -271,7 +271,7 @@ class Group:
     def node(self) -> Node:
         """This member's node. Its `id` stands for it in `members`, and its `events` tell what the group does.
 
-        On a node of your own, a named run or a topology gets a guest of that node, with its id and links of its own.
+        On a node of your own, a named run or a topology gets a second node, with the same id and its own links.
         """
         return self._entered().node
 
@@ -540,6 +540,10 @@ class BlockingGroup:
     @property
     def members(self) -> tuple[str, ...]:
         return self._thread.call(lambda: self._group.members)
+
+    @property
+    def neighbours(self) -> list[Peer]:
+        return self._thread.call(lambda: self._group.neighbours)
 
     @property
     def leader(self) -> str | None:

@@ -47,6 +47,8 @@ def test_three_scripts_train_and_stop_early():
 
 def test_it_has_all_of_a_group_with_the_same_arguments():
     for name, member in vars(Group).items():
+        if name == "serve":  # a server enters no `with`
+            continue
         if not name.startswith("_") and inspect.isfunction(member):
             blocking = inspect.signature(getattr(BlockingGroup, name)).parameters
             assert blocking == inspect.signature(member).parameters

@@ -130,4 +130,4 @@ def test_a_plain_with_has_the_same_members() -> None:
     for blocking, title in pairs.items():
         described = set(re.findall(r"^\| `(?:async )?(\w+)", section(title).partition("| member |")[2], re.MULTILINE))
         attributes = set(re.findall(r"self\.([a-z]\w*) =", inspect.getsource(blocking)))
-        assert {name for _, name in declared(blocking)} | attributes == described
+        assert {name for _, name in declared(blocking)} | attributes == described - {"serve"}  # it needs no `with`

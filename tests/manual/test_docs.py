@@ -197,8 +197,8 @@ def test_pages_use_the_words_of_the_glossary() -> None:
 
 
 def test_no_page_sends_a_user_to_a_source_file() -> None:
-    """Only the pages for those who change p2pfl name files of the package."""
-    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+|\]\((\.\./)*tests/[\w/.]+")
+    """Only the pages for those who change p2pfl name files of the package. "p2pfl/own" is a field on the wire."""
+    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE|own\b)[\w/.]+|\]\((\.\./)*tests/[\w/.]+")
     none_of(
         f"{page.relative_to(ROOT)}: {found[0]}"
         for page in MANUAL

@@ -28,14 +28,14 @@ from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["MissedEnd"]
+__all__ = ["EndWatch"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _ANSWER_SECONDS = 30.0  # A frozen peer must not keep the others from being asked.
 _RETRY_SECONDS = 2.0  # A peer that has just started may not have its roles yet.
 
 
-class MissedEnd:
+class EndWatch:
     """One site's knowledge of the nodes that have finished its run."""
 
     def __init__(self, meeting: ScriptMeeting, places: Whereabouts, results: ScriptResults) -> None:

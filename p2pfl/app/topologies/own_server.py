@@ -12,7 +12,7 @@ from p2pfl.app.topologies.place import CoursePlace
 from p2pfl.app.topologies.record import RunHome
 from p2pfl.app.topologies.seat import ScriptSeat
 from p2pfl.errors import CourseError, require
-from p2pfl.group.loop.added_roles import AddedRoles
+from p2pfl.group.loop.group_roles import GroupRoles
 from p2pfl.group.member.site import GroupOptions
 
 __all__ = ["serve"]
@@ -38,7 +38,7 @@ async def serve(given: GroupOptions) -> None:
 async def _with_own_roles(given: GroupOptions, seat: ScriptSeat) -> AsyncIterator[None]:
     seat.meeting.hear_patience(given.patience)
     seat.node.members.index_of = Neighbours(seat.meeting).index_of
-    roles = AddedRoles(given.roles)
+    roles = GroupRoles(given.roles)
     async with roles.on(seat.node):
         roles.start()
         yield

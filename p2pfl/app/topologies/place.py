@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from p2pfl.app.course.building.script_tables import chosen_tables, graph_config, with_sites
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
@@ -53,7 +54,8 @@ class CoursePlace:
         if options.sites:
             return with_sites(tables, options.sites, is_default=not options.is_course_own)
         listed = len(options.peers) if len(options.peers) > 1 else None  # A single address is only a place to meet.
-        if options.is_course_own and not tables["topology"].keys() & {"n", "file"}:
+        written = CourseShape(tables)
+        if options.is_course_own and not (written.topology_n or written.topology_file):
             shape = graph_config(tables).shape
             if shape.flow == "server" and not shape.settings.server_trains:
                 raise ConfigError("sites is missing; give the number of sites, and only the server's address in peers")

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from p2pfl.errors import UserError
-from p2pfl.group.loop.added_roles import AddedRoles
 from p2pfl.group.loop.backend import LoopBackend
+from p2pfl.group.loop.group_roles import GroupRoles
 from p2pfl.group.loop.last_loop import LastLoop
 from p2pfl.group.loop.program import LastResult, TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
@@ -129,7 +129,7 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         self._admission: asyncio.Task[ProgramT] | None = None
         self._waiting = 0  # the number of callers that wait in `admitted`
         self._loop = LastLoop()
-        self._roles = AddedRoles(options.roles)
+        self._roles = GroupRoles(options.roles)
 
     @abstractmethod
     async def backend(self, settings: LoopSettings) -> LoopBackend:
@@ -232,14 +232,20 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
         return admission.result()
 
     async def close(self, error: type[BaseException] | None) -> None:
-        closing = asyncio.create_task(self._close(error))
-        await outlast_cancellations(closing, hurry=closing.cancel)
+        try:
+            # The loop ends first, since `_leave` saves where it has ended, and must know if its task has failed. That
+            # is judged here, because it depends on which task leaves the group.
+            error = self._loop.close(error)
+        except BaseException as failure:
+            error = type(failure)
+            raise
+        finally:
+            closing = asyncio.create_task(self._close(error))
+            await outlast_cancellations(closing, hurry=closing.cancel)
 
     async def _close(self, error: type[BaseException] | None) -> None:
         """A cancellation ends the waits for other sites. It comes only once, so all that follows is cleaned up."""
         async with self._stack:  # its end stops the member's tasks and closes the site, whatever fails before
-            # The loop ends first, since `_leave` saves where it has ended, and must know if its task has failed.
-            error = self._loop.close(error)
             # An admission that is under way would go on adding to the stack, and could still set `program`.
             if self._admission is not None:
                 was_running = self._admission.cancel()

@@ -11,13 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.group.places.variables import HostSettings
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.policy import Policy
-from p2pfl.privacy.policy_reader import POLICY, read_policy
+from p2pfl.privacy.policy_reader import read_policy
 
-__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy", "policy_file", "site_policy"]
+__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,19 +84,6 @@ def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_fo
             ("sessions_per_hour",),
         )
     return policy
-
-
-def policy_file(folder: Path) -> Path | None:
-    """The file that a group would read in this working folder; None if there is none. Raises ConfigError."""
-    named = HostSettings.here().policy
-    file = folder / (named or POLICY)
-    return file if named or file.exists() or file.is_symlink() else None
-
-
-def site_policy(folder: Path) -> Policy | None:
-    """The policy in that file. Raises ConfigError."""
-    file = policy_file(folder)
-    return None if file is None else given_policy(file)
 
 
 def given_policy(path: object) -> Policy:

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.calls.commits import RESILIENCE
-from p2pfl.group.member.site_rules import checked_policy, policy_file, site_policy
+from p2pfl.group.member.site_rules import checked_policy
+from p2pfl.group.places.site_policy import policy_file, site_policy
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.studies.consent.review import OpenRefusal, member_objections
 from p2pfl.studies.jobs.jobs import DataOffer, StudyJob

@@ -20,7 +20,7 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.host.service.site_access import access_of
 from p2pfl.errors import P2pflError, UserError, require
-from p2pfl.group.member.site_rules import site_policy
+from p2pfl.group.places.site_policy import site_policy
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.link.tcp.sockets import start_unix_server

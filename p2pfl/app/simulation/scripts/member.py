@@ -15,6 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.simulation.scripts.deadlines import Deadline, NewDeadlines
 from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteRecord, node_name
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
@@ -250,7 +251,8 @@ def _require_topology(options: GroupOptions, tables: Mapping[str, Any]) -> None:
         is_named = bool(tables)
         option, value = "course", str(options.course)
     else:
-        is_named = bool(tables.get("topology", {}).keys() & {"family", "file"})
+        shape = CourseShape(tables)
+        is_named = bool(shape.topology_family or shape.topology_file)
         option, value = "topology.family", options.course_settings["topology.family"]
     if not is_named:
         raise ConfigError(

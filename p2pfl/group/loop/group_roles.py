@@ -13,12 +13,12 @@ from p2pfl.node.events import Note
 from p2pfl.node.node import Node, Runs
 from p2pfl.node.own_roles import run_beside
 
-__all__ = ["AddedRoles"]
+__all__ = ["GroupRoles"]
 
 log = logging.getLogger("p2pfl.events")
 
 
-class AddedRoles:
+class GroupRoles:
     """The roles in `roles=`, and those that the program adds to `group.node`. See `RoleKeeper`."""
 
     def __init__(self, given: Sequence[object]) -> None:

@@ -14,7 +14,7 @@ import asyncio
 import copy
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import torch
 from aiohttp import ClientSession, web
@@ -25,6 +25,7 @@ import p2pfl
 SITES = 4
 ROUNDS = 10
 WORK = web.AppKey("WORK", asyncio.Task[None])
+TRAINED = web.AppKey("TRAINED", asyncio.Event)
 
 
 class Service:
@@ -37,7 +38,9 @@ class Service:
         torch.manual_seed(0)  # all sites begin with the same weights
         self.model = nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 1))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.5)
-        self.publish(rounds=0)
+        self.served: nn.Module | None = None  # until the group has given its model
+        self.served_rounds = 0
+        self.is_trained = asyncio.Event()
 
     def publish(self, rounds: int) -> None:
         """Call it only while nothing writes to the model. It does not await, so no request comes in between."""
@@ -58,12 +61,18 @@ class Service:
                 await asyncio.to_thread(self.train)  # the event loop stays free for requests
                 await round.average(weight=len(self.points))
             self.publish(ROUNDS)
+            self.is_trained.set()
+            # A site that restarts gets the final model only from one that is still in the group.
+            with suppress(asyncio.CancelledError):
+                await asyncio.Future()
 
     async def predict(self, request: web.Request) -> web.Response:
         try:
             point = torch.tensor([float(request.query[name]) for name in ("x", "y")])
         except (KeyError, ValueError):
             raise web.HTTPBadRequest(text="give two numbers, as in /predict?x=0.1&y=0.2") from None
+        if self.served is None:
+            raise web.HTTPServiceUnavailable(text="there is no model yet")
         with torch.no_grad():
             probability = self.served(point).sigmoid().item()
         return web.json_response({"rounds": self.served_rounds, "inside": round(probability, 3)})
@@ -88,6 +97,7 @@ def site(number: int, topology: str, peers: list[str]) -> web.Application:
     can_mask = topology != "ring"  # a site of a ring has too few neighbours for secure aggregation
     service = Service(p2pfl.Group(node, peers=peers, topology=topology, sites=SITES, masked=can_mask), number)
     app = application(node, service.learn)
+    app[TRAINED] = service.is_trained
     app.router.add_get("/predict", service.predict)
     return app
 
@@ -102,12 +112,12 @@ async def ask(session: ClientSession, address: str) -> str:
         return f"{response.status} {await response.text()}"
 
 
-async def visit(addresses: list[str], works: list[asyncio.Task[None]]) -> None:
+async def visit(addresses: list[str], apps: list[web.Application]) -> None:
     """A visitor who asks the first service until the training is over, and then all of them."""
     async with ClientSession() as session:
-        while not all(work.done() for work in works):
+        while not all(app[TRAINED].is_set() for app in apps[:SITES]):
             print("meanwhile: ", await ask(session, addresses[0]))
-            done, _ = await asyncio.wait(works, timeout=0.3)
+            done, _ = await asyncio.wait([app[WORK] for app in apps], timeout=0.3)
             for work in done:
                 work.result()  # raises its error
         for address in addresses:
@@ -129,7 +139,7 @@ async def main(topology: str) -> None:
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
             await web.SockSite(runner, listener).start()
-        await visit(addresses[:SITES], [app[WORK] for app in apps])
+        await visit(addresses[:SITES], apps)
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ def run_python(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 )
 def test_services_answer_while_they_train_and_end_with_one_model(topology: str) -> None:
     done = run_python("-W", "error", EXAMPLES / "embed_in_aiohttp.py", topology)
-    meanwhile = r'(meanwhile:  200 \{"rounds": \d+, "inside": [\d.]+\}\n)+'
+    meanwhile = r'(?:meanwhile:  503 .+\n)*(meanwhile:  200 \{"rounds": \d+, "inside": [\d.]+\}\n)+'
     afterwards = r'(afterwards: 200 \{"rounds": 10, "inside": (0\.9\d*|1\.0)\}\n)\2{3}'
     assert re.fullmatch(meanwhile + afterwards, done.stdout), done.stdout
     assert not [line for line in done.stderr.splitlines() if not line.startswith("note: ")], done.stderr

@@ -8,7 +8,24 @@ import msgspec
 
 from p2pfl.app.course.run_files import REPORT
 
-__all__ = ["FetchedScript", "fetched_runs", "fetched_script"]
+__all__ = ["FetchedScript", "ScriptOrigin", "fetched_runs", "fetched_script"]
+
+
+class ScriptOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """The job that has made a run, as its signed texts tell it. Any text may come from a peer."""
+
+    job: str
+    submitter: str
+    digests: dict[str, str]
+    """That of each site's code, by the site's name."""
+    submitted: float
+    started: float | None = None
+    ended: float | None = None
+    """For these three: seconds since 1970. None if that has not happened, or a site of 0.9.0 has not told it."""
+    unfinished: str = ""
+    """The reason why the job has ended before its script did; empty for a job that is done."""
+    earlier: tuple[ScriptOrigin, ...] = ()
+    """The jobs that this one has continued, the first one first."""
 
 
 class FetchedScript(msgspec.Struct, frozen=True, tag_field="kind", tag="fetched script"):
@@ -20,7 +37,9 @@ class FetchedScript(msgspec.Struct, frozen=True, tag_field="kind", tag="fetched 
     model: str = ""
     """Words for the model; empty if the script has only pooled numbers."""
     warnings: tuple[str, ...] = ()
-    """For whoever loads the model."""
+    """Those of the run, and those for whoever loads the model."""
+    origin: ScriptOrigin | None = None
+    """The submitter's own service adds it. None in a result that 0.9.0 has fetched."""
 
 
 def fetched_script(folder: Path) -> FetchedScript | None:

@@ -21,9 +21,10 @@ __all__ = ["SCRIPT", "ScriptRequest", "is_script", "offered_name", "script_sites
 SCRIPT = "script"
 """The value of `course.name` in such a job."""
 _MOST_CHARACTERS = 4000  # of all arguments, which a person must be able to read
+_JobId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]  # a script may get it as a part of a path
 
 
-class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
+class ScriptRequest(Struct, frozen=True, omit_defaults=True, tag_field="name", tag=SCRIPT):
     """The table [course] of such a job. The job's `data` is the `offered_name`."""
 
     arguments: Annotated[str, Meta(max_length=_MOST_CHARACTERS)]
@@ -32,6 +33,8 @@ class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
     """The SHA-256 of each site's own file, by seat."""
     names: tuple[Annotated[str, Meta(max_length=100)], ...]
     """The sites by seat, for the scripts' logs. No decision depends on them."""
+    continues: Annotated[tuple[_JobId, ...], Meta(max_length=1000)] = ()
+    """The ids of the stopped jobs whose run this one continues, the first one first."""
 
     @classmethod
     def of(cls, words: Sequence[str], offers: Mapping[str, DataOffer], names: Sequence[str]) -> ScriptRequest:
@@ -53,6 +56,10 @@ class ScriptRequest(Struct, frozen=True, tag_field="name", tag=SCRIPT):
         is_whole = len(request.digests) == len(request.names) == len(job.sites)
         require(is_whole and not job.study, "the job does not have the form of one for a script; submit it again")
         return request
+
+    def first_job(self, job_id: str) -> str:
+        """The id of the job that has begun the run, given that of the job with this request."""
+        return self.continues[0] if self.continues else job_id
 
     @property
     def words(self) -> list[str]:

@@ -155,6 +155,10 @@ class HeldFiles:
             self._last = {**state, **keys}, file
             return file
 
+    def spare(self, wanted: Collection[str]) -> list[str]:
+        """The files that the states in the `wanted` ones can do without. Call `states` first."""
+        return self._free(wanted, ())
+
     def _free(self, wanted: Collection[str], shared: Collection[str]) -> list[str]:
         """The files that have neither a wanted state, nor the one copy of an array that is still needed."""
         busy = set(wanted)

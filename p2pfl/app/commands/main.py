@@ -84,6 +84,7 @@ _ELSEWHERE = {
     "join": "app.commands.host:join_command",
     "remove": "app.commands.invite:remove_command",
     **{name: f"studies.commands:{name}_command" for name in ("sites", "submit", "jobs", "publish")},
+    "runs": "studies.runs_command:runs_command",
     "serve": "studies.serve_command:serve_command",
     "doctor": "app.host.doctor.doctor:doctor_command",
     "node": "app.commands.node:run_host",

@@ -5,16 +5,16 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 import orjson
 from rich.filesize import decimal
 
-from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.course.run_files import REPORT, SITE_STATE
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.reservation import LOG, reserved
@@ -26,7 +26,7 @@ from p2pfl.host.status.status_file import is_of_group
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.text import json_line, one_line
 
-__all__ = ["runs_command"]
+__all__ = ["JobRun", "runs_command"]
 
 _DAY = 86_400
 _GROUP, _SCRIPT = "group", "script"  # in place of an algorithm
@@ -34,6 +34,29 @@ _GROUP, _SCRIPT = "group", "script"  # in place of an algorithm
 _OF_A_GROUP = ("kept-*", "group.*", "older-model-*", "local-state-*", "after-loss-*/*")
 _TAIL = 1 << 20  # bytes at the end of metrics.jsonl in which the last round is looked for
 _PRECIOUS = ("*.key", "*.ledger", "*/course.json")  # identities, privacy budgets, other runs
+_RESUMABLE = ("unfinished", "failed", "cancelled", "expired", "refused")  # the last four are states of jobs
+
+
+class JobRun(Protocol):
+    """The run of a script's job in a service's folder."""
+
+    @property
+    def script(self) -> str: ...
+
+    @property
+    def state(self) -> str:
+        """That of the job."""
+
+    @property
+    def folder(self) -> Path:
+        """That of the job, which also has files that must outlast the run."""
+
+    def round(self) -> int | None: ...
+
+    def files(self) -> list[Path]:
+        """Those that `remove` deletes."""
+
+    def remove(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +64,7 @@ class RunEntry:
     """One line of the list."""
 
     name: str
-    state: str  # running, finished or unfinished
+    state: str  # running, finished or unfinished; or that of a job
     algorithm: str
     round: int | None  # None at a client, which records no rounds
     changed: float  # seconds since 1970
@@ -52,6 +75,7 @@ class RunEntry:
 class RunsOptions:
     """List the runs in a folder, newest first, or remove some of them with their models.
 
+    In a service's folder, the runs of scripts' jobs are among them, as jobs/ID.
     For example: p2pfl runs remove --older-than 30 --keep 5
     """
 
@@ -64,7 +88,7 @@ class RunsOptions:
     older_than: float | None = None
     """Only runs that have not changed for so many days."""
     keep: int | None = None
-    """Leave out so many of the newest runs."""
+    """Leave out so many of the newest runs, and as many of the newest jobs."""
     unfinished: bool = False
     """Also remove runs that could be resumed."""
     yes: bool = False
@@ -73,16 +97,19 @@ class RunsOptions:
     """One JSON object per run."""
 
 
-def runs_command(arguments: list[str]) -> int:
-    """Run the command. Returns the exit code; raises UserError."""
+def runs_command(arguments: list[str], job_runs_in: Callable[[Path], Sequence[JobRun]] = lambda state: ()) -> int:
+    """Run the command. `job_runs_in` reads the state of a service. Returns the exit code; raises UserError."""
     options = parse(RunsOptions, arguments, "p2pfl runs")
     for option, value in (("--keep", options.keep), ("--older-than", options.older_than)):
         require(value is None or value >= 0, f"{option} is {value}; it must be 0 or more")
     require(not options.runs.is_file(), f"--runs: {options.runs} is a file; name the folder that has the runs")
     try:
-        runs = _chosen(options)
+        state = options.runs.parent / SITE_STATE
+        has_jobs = options.runs.name == "runs" and state.is_dir()
+        jobs = {f"jobs/{job.folder.name}": job for job in job_runs_in(state)} if has_jobs else {}
+        runs = _chosen(options, jobs)
         if options.action == "remove":
-            _remove(_removable(runs, options), options)
+            _remove(_removable(runs, options), options, jobs)
         else:
             _show(runs, options)
     except OSError as error:
@@ -90,22 +117,36 @@ def runs_command(arguments: list[str]) -> int:
     return 0
 
 
-def _chosen(options: RunsOptions) -> list[RunEntry]:
+def _chosen(options: RunsOptions, jobs: Mapping[str, JobRun]) -> list[RunEntry]:
     base = options.runs
     folders = (file.parent for file in base.glob("*/course.json"))
     runs = [_read(each) for each in folders if not each.is_symlink() and (each / "log.txt").is_file()]
     runs += (_read_group(path, base) for path in group_runs(base))
     scripts = (*scripts_in(base), *(run.parent for run in course_runs(base) if base in run.parent.parents))
     runs += (_read_script(each, base) for each in scripts if not each.is_symlink())
-    runs.sort(key=lambda run: (-run.changed, run.name))
+    of_jobs = [entry for name, job in jobs.items() if (entry := _read_job(name, job)) is not None]
     names = {
         Path(name).name if Path(name).parent.resolve() in (base.resolve(), Path.cwd()) else name
         for name in options.names
     }
-    for name in sorted(names - {run.name for run in runs}):
+    for name in sorted(names - {run.name for run in (*runs, *of_jobs)}):
         raise ConfigError(f"{base} has no run {name!r}; `p2pfl runs` lists them, and --runs names another folder")
-    runs = [run for run in runs[options.keep or 0 :] if not names or run.name in names]
+    # They are counted apart, or the jobs of other people would push the user's own runs out of --keep.
+    older = [*_newest_first(runs)[options.keep or 0 :], *_newest_first(of_jobs)[options.keep or 0 :]]
+    runs = [run for run in _newest_first(older) if not names or run.name in names]
     return [run for run in runs if not options.older_than or run.changed < time.time() - options.older_than * _DAY]
+
+
+def _newest_first(runs: list[RunEntry]) -> list[RunEntry]:
+    return sorted(runs, key=lambda run: (-run.changed, run.name))
+
+
+def _read_job(name: str, job: JobRun) -> RunEntry | None:
+    """None if the job has no run here, or no longer."""
+    files = job.files()
+    if not files:
+        return None
+    return RunEntry(name, job.state, job.script, job.round(), *_changed_and_size(files))
 
 
 def _read(folder: Path) -> RunEntry:
@@ -162,7 +203,8 @@ def _changed_and_size(paths: Iterable[Path]) -> tuple[float, int]:
     for path in paths:
         with suppress(FileNotFoundError):  # a running node replaces its files
             files.append(path.lstat())
-    return max(file.st_mtime for file in files), sum(file.st_size for file in files)
+    sizes = {(file.st_dev, file.st_ino): file.st_size for file in files}  # an older model may be a second name
+    return max((file.st_mtime for file in files), default=0.0), sum(sizes.values())
 
 
 def _show(runs: list[RunEntry], options: RunsOptions) -> None:
@@ -194,11 +236,11 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
         precious = _precious(options.runs / run.name, is_script=run.algorithm == _SCRIPT)
         if run.algorithm == _GROUP:
             why = "the other members of its group rely on its votes; delete its folder by hand, on every host"
-        elif run.state == "running":
+        elif run.state in ("running", "waiting"):
             why = "a running process uses it; stop that first"
         elif precious is not None:
             why = f"it contains {precious}; move that away first"
-        elif run.state == "unfinished" and not options.unfinished:
+        elif run.state in _RESUMABLE and not options.unfinished:
             why = "it is unfinished; add --unfinished if nobody will resume it"
         else:
             found.append(run)
@@ -217,7 +259,7 @@ def _precious(folder: Path, *, is_script: bool) -> Path | None:
     return next((file for file in files if file not in made), None)
 
 
-def _remove(runs: list[RunEntry], options: RunsOptions) -> None:
+def _remove(runs: list[RunEntry], options: RunsOptions, jobs: Mapping[str, JobRun]) -> None:
     _show(runs, options)
     sys.stdout.flush()
     if runs and not options.yes:
@@ -227,8 +269,17 @@ def _remove(runs: list[RunEntry], options: RunsOptions) -> None:
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             runs = []
     for run in runs:
+        if run.name in jobs:
+            _remove_job(run.name, jobs[run.name])
+            continue
         reserve = _members_reserved if run.algorithm == _SCRIPT else reserved
         with reserve(options.runs / run.name) as free:
             require(free, f"{run.name} has just been resumed, so it stays; start this command again for the rest")
             shutil.rmtree(options.runs / run.name)
     sys.stderr.write(f"removed {_summed(runs)}\n")
+
+
+def _remove_job(name: str, job: JobRun) -> None:
+    with _members_reserved(job.folder) as free:
+        require(free, f"the script of {name} has not ended yet, so its run stays; start this command again later")
+        job.remove()

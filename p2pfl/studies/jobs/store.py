@@ -21,7 +21,17 @@ from p2pfl.journal.writable import check_writable, remedy_for
 from p2pfl.studies.jobs.jobs import FINAL, JobState, SignedText, SiteDecision, StudyDecision, StudyJob, StudyProposal
 from p2pfl.studies.jobs.objections import Objection
 
-__all__ = ["FORMAT", "JobRecord", "JobStore", "SignedRecord", "StoredJob", "StudyRecord", "load", "save"]
+__all__ = [
+    "FORMAT",
+    "JobRecord",
+    "JobStore",
+    "SignedRecord",
+    "StoredJob",
+    "StudyRecord",
+    "load",
+    "read_records",
+    "save",
+]
 
 FORMAT = 1
 """The format of a service's folder. Raise it only for a change that older releases would misread."""
@@ -205,6 +215,12 @@ class JobRecord(SignedRecord):
         _append(self.folder / SENT, SentItem(time=time.time(), round=0, what=what, to=to, bytes=size))
 
 
+def read_records(folder: Path, kind: type[RecordT]) -> dict[str, RecordT]:
+    """The jobs or the studies in a folder by their ids, the oldest first. Raises JournalError."""
+    found = (kind(each, stored) for each in folder.glob("*/") if (stored := load(each / _JOB, StoredJob)))
+    return {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}
+
+
 class _Mark(msgspec.Struct):
     format: int
     node: str = ""
@@ -226,13 +242,8 @@ class JobStore:
         except OSError as error:
             raise JournalError(f"{folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
         folder.chmod(0o700)
-        self.records = self._read("jobs", JobRecord)
-        self.studies = self._read("studies", StudyRecord)
-
-    def _read(self, name: str, kind: type[RecordT]) -> dict[str, RecordT]:
-        folders = self.folder.glob(f"{name}/*/")
-        found = (kind(each, stored) for each in folders if (stored := load(each / _JOB, StoredJob)))
-        return {each.id: each for each in sorted(found, key=lambda each: each.stored.received)}
+        self.records = read_records(folder / "jobs", JobRecord)
+        self.studies = read_records(folder / "studies", StudyRecord)
 
     def add(self, signed: SignedText, now: float) -> JobRecord:
         """Store a new job."""

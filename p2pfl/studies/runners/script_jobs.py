@@ -23,6 +23,7 @@ from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.jobs.store import JobRecord, JobStore, load, save
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.training_links import CHILD
+from p2pfl.studies.scripts.job_pruning import mark_for_pruning
 from p2pfl.studies.scripts.published_runs import latest_points
 from p2pfl.studies.scripts.served_script import ScriptReview
 from p2pfl.studies.training.plan import FINISHED, OUTCOME, RELEASED, ScriptPlan, TrainingOutcome
@@ -105,6 +106,7 @@ class ScriptJobs:
             ledgers=str(local.ledgers.folder),
             ledger_name=local.ledgers.data,
         )
+        mark_for_pruning(record)
         outcome = await self._children.outcome(local, "script_child", plan, partial(self._release_groups, record))
         if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
             raise JobScriptFailed(end)

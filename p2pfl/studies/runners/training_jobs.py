@@ -25,6 +25,7 @@ from p2pfl.studies.jobs.runner import LocalJob
 from p2pfl.studies.jobs.store import JobStore
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.runners.children import JobChildren
+from p2pfl.studies.scripts.job_runs import require_run
 from p2pfl.studies.training.plan import KEY, PUBLISHED, RUN, TrainingOutcome, TrainingPlan
 from p2pfl.studies.training.published import FetchPart, FilePart, download, read_part
 from p2pfl.studies.training.slots import LEASE_SECONDS
@@ -115,6 +116,7 @@ class TrainingJobs:
         result = msgspec.json.decode(record.result_file.read_bytes(), type=TrainingOutcome)
         require(not result.withheld, f"the model of job {record.id[:8]} stays at the sites: {plain(result.withheld)}")
         if self._node.id == record.job.leader and result.files:  # that of a script has no other run folder
+            require_run(record, "this site")
             return str(record.folder / PUBLISHED)
         try:
             await download(self._node.peer(record.job.leader), record.id, result, record.folder / PUBLISHED)
@@ -127,6 +129,7 @@ class TrainingJobs:
         record = self._store.records.get(request.job)
         if record is None or record.state != "done" or peer.id not in record.parties:
             raise CourseError("only the parties of a finished job get its model")
+        require_run(record, self._node.name)
         part = await asyncio.to_thread(read_part, record.folder / PUBLISHED, request)
         record.note_sent(Reveals.FINAL_MODEL.value, [peer.label], part.data.nbytes)
         return part

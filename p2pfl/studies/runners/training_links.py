@@ -27,13 +27,13 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.sites.control import socket_address
+from p2pfl.studies.training.plan import CHILD
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = ["CHILD", "ChildTransport", "LinkCarrier", "seat_address"]
 
-CHILD = "child"
 """The folder of the child process, in that of its job."""
 _CHUNK = 1 << 20  # bytes
 _Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]

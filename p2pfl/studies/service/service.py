@@ -45,6 +45,7 @@ from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.table_jobs import TableJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
+from p2pfl.studies.scripts.job_pruning import prune_ended_jobs
 from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.service.job_flow import JobFlow, SiteParts
 from p2pfl.studies.service.job_views import JobViews
@@ -111,6 +112,7 @@ class SiteService:
         federation, refreshed = self.federation, None
         overdue = {each.id for each in self._open.values() if each.job.expires <= self._now()}
         self._resume()
+        self._tasks["pruning"] = asyncio.create_task(prune_ended_jobs(self.store, busy=self._tasks))
         try:
             while True:
                 seen = node.changes

@@ -9,14 +9,17 @@ from msgspec import Struct
 from p2pfl.data.specs import OwnExport
 
 __all__ = [
-    "AGREED", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "RUN", "ScriptPlan",
-    "TrainingOutcome", "TrainingPlan",
+    "AGREED", "CHILD", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "REMOVED", "RUN",
+    "UNPRUNED", "ScriptPlan", "TrainingOutcome", "TrainingPlan",
 ]  # fmt: skip
 
+CHILD = "child"
 KEY, PLAN, OUTCOME = "child/identity.key", "child/plan.json", "child/outcome.json"
 RUN, PUBLISHED = "run", "published"
 AGREED = "child/agreed"  # exists once gossip has ended with the mean of all sites
 LOG = "training.log"
+UNPRUNED = "unpruned"  # exists from the start of a script until the spare copies of its model are deleted
+REMOVED = "removed"  # exists once the site's user has removed the job's run
 FINISHED = "child/finished"  # the number of groups that a script can end without the other sites
 RELEASED = "child/released"  # the number of those that all sites can
 

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import os
 import re
+import unicodedata
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -29,7 +30,7 @@ from p2pfl.crypto.noise import KeyPair
 from p2pfl.errors import IdentityError
 from p2pfl.text import decode_text
 
-__all__ = ["Identity", "NetworkKey", "Succession", "is_peer_id", "peer_id_of", "short_id", "verify"]
+__all__ = ["Identity", "NetworkKey", "Succession", "is_peer_id", "peer_id_of", "short_id", "verify", "written_id"]
 
 SEED_BYTES = 32
 PUBLIC_KEY_BYTES = 32
@@ -65,6 +66,22 @@ def is_peer_id(text: str) -> bool:
     False
     """
     return _PEER_ID.fullmatch(text) is not None
+
+
+def written_id(entry: str) -> str:
+    """The peer id in an entry of a list that a person has written or pasted. Any other entry stays as it is.
+
+    A name and a colon may come before the id. Quotes, separators and capitals from a spreadsheet are accepted.
+
+    >>> written_id("north: " + "A" * 52 + ",") == "a" * 52, written_id("North")
+    (True, 'North')
+    """
+    # Mail programs add soft hyphens, spaces without width, and marks for the direction of the text.
+    visible = "".join(sign for sign in entry if unicodedata.category(sign) != "Cf")
+    name, _, rest = visible.lower().rpartition(":")
+    peer_id = "".join(rest.split()).strip(",;\"'")
+    has_second_id = _PEER_ID.search(name) is not None  # which must not be dropped in silence
+    return peer_id if is_peer_id(peer_id) and not has_second_id else entry
 
 
 def short_id(peer_id: str) -> str:

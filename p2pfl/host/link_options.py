@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from p2pfl.crypto.identity import Identity
+from p2pfl.crypto.identity import Identity, written_id
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import IdentityError
 from p2pfl.link.trust import parse_trust
@@ -103,7 +103,7 @@ class IdentityOptions:
         said += ["--insecure-open"] if "open" in self.policies and self.insecure_open else []
         said += ["--tls-ca CERTIFICATE"] if self.tls_cert else []
         if "allow_list" in self.policies:
-            said.append(" ".join(("--allow", peer_id, *self.allow)))
+            said.append(" ".join(("--allow", peer_id, *map(written_id, self.allow))))
             said += [f"--allow-file {shlex.quote(self.allow_file.name)}"] if self.allow_file else []
         return "".join(f" {each}" for each in said)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import unicodedata
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -18,7 +19,7 @@ from typing import Protocol
 import orjson
 
 from p2pfl.atomic import locked, whole_file
-from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id
+from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id, written_id
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.link.address import is_loopback
 from p2pfl.link.successors import Successors
@@ -132,6 +133,8 @@ class AllOf(TrustPolicy):
 
 class AllowList(TrustPolicy):
     """Admits the peers on a list of ids, or in a text file with one id per line ("#" starts a comment).
+
+    An id may follow a name, as in `north: ID`. The name is only for the reader.
 
     The file is read again when it changes, so that peers can be added and removed while the node runs. A damaged file
     admits no peer until it is repaired, so that an editing mistake cannot admit a banned peer. Open links stay open
@@ -418,16 +421,18 @@ def parse_trust(
 
 
 def _checked(ids: Iterable[str], field_name: str) -> Iterable[str]:
-    for peer_id in ids:
+    for peer_id in map(written_id, ids):
         if not is_peer_id(peer_id):
-            raise ConfigError(f"{field_name}: '{peer_id}' is not a peer id; it must have all 52 characters")
+            raise ConfigError(f"{field_name}: {peer_id!r} is not a peer id; it must have all 52 characters")
         yield peer_id
 
 
 def _entries(lines: Iterable[str]) -> Iterable[str]:
-    """The peer ids in the lines of a file. Quotes, separators and capitals from a spreadsheet are accepted."""
-    bare = (line.partition("#")[0].strip(" \t,;\"'").lower() for line in lines)
-    return filter(None, bare)
+    """The lines of a file without their comments, unless only separators and invisible characters are left."""
+    for line in lines:
+        entry = line.partition("#")[0].strip()
+        if any(sign not in "\t,;\"'" and unicodedata.category(sign) not in ("Cf", "Zs") for sign in entry):
+            yield entry
 
 
 def _host_of(label: str) -> str:

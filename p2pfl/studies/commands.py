@@ -18,18 +18,21 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse, values_of
-from p2pfl.errors import ConfigError, require
+from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, StudyView, local_time
 from p2pfl.studies.jobs.script_request import SCRIPT
+from p2pfl.studies.scripts.served_script import project_of
 from p2pfl.studies.sites.control import SiteClient
+from p2pfl.studies.sites.site_file import read_site_file
+from p2pfl.studies.training.script_project import ProjectReader
 from p2pfl.text import one_line
 
 __all__ = ["jobs_command", "publish_command", "sites_command", "submit_command"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SitesOptions:
-    """List the members of this site's federation: who is online, with which data and rules."""
+class ServiceOptions:
+    """The options that these commands share."""
 
     folder: Path = Path()
     """The folder in which `p2pfl serve` runs."""
@@ -42,7 +45,15 @@ class SitesOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class SubmitOptions(SitesOptions):
+class SitesOptions(ServiceOptions):
+    """List the members of this site's federation: who is online, with which data and rules."""
+
+    files: str = field(default="", kw_only=True)
+    """The name of a script of this site: list the SHA-256 of each file that its digest covers, and no members."""
+
+
+@dataclass(frozen=True, slots=True)
+class SubmitOptions(ServiceOptions):
     """Give a course to the sites that offer these data, or have sites run a script that they list. Wait for the job,
     and fetch its result. Ctrl-C leaves it running."""
 
@@ -63,7 +74,7 @@ class SubmitOptions(SitesOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class JobsOptions(SitesOptions):
+class JobsOptions(ServiceOptions):
     """List the studies and jobs of this site, or act on one."""
 
     action: Positional[Literal["list", "show", "approve", "refuse", "cancel", "fetch", "page"]] = "list"
@@ -76,7 +87,7 @@ class JobsOptions(SitesOptions):
 
 
 @dataclass(frozen=True, slots=True)
-class PublishOptions(SitesOptions):
+class PublishOptions(ServiceOptions):
     """Serve the present content of a data set's file and dictionary. Until then, jobs read a frozen copy."""
 
     data: Positional[str]
@@ -87,12 +98,29 @@ class PublishOptions(SitesOptions):
 
 def sites_command(arguments: list[str]) -> int:
     """Run `p2pfl sites`. Like the others, it returns the exit code and raises UserError."""
-    service, display = parse(SitesOptions, arguments, "p2pfl sites").opened()
+    options = parse(SitesOptions, arguments, "p2pfl sites")
+    if options.files:
+        _list_files(options)
+        return 0
+    service, display = options.opened()
     for site in service.sites():
         display.row("site", **msgspec.to_builtins(site))
         lines = [f"{site.name}: {'this site' if site.is_own else 'online' if site.is_online else 'away'}"]
         _print(display, [*lines, *(line for offer in site.offers for line in _offer_lines(offer))])
     return 0
+
+
+def _list_files(options: SitesOptions) -> None:
+    """Print lines as `sha256sum` does. They come from the disk, so the names of a site's files never travel."""
+    scripts = read_site_file(options.folder).scripts
+    name = options.files.removesuffix(".py")
+    if name not in scripts:
+        raise unknown("--files: this site's script", name, scripts)
+    display = Display(as_json=options.json, total=0, bar=False)
+    for file, digest in ProjectReader(project_of(scripts[name], options.folder)).file_digests().items():
+        display.row("file", path=file, sha256=digest)
+        if not options.json:
+            print(f"{digest}  {one_line(file)}")  # noqa: T201 - for `diff`, so no line may be wrapped
 
 
 def _offer_lines(offer: DataOffer) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl.crypto.identity import Identity, Succession
 from p2pfl.errors import ConfigError, UntrustedPeer
+from p2pfl.group.places.variables import HostSettings
 from p2pfl.link.trust import AllOf, AllowList, HubTrust, NetworkKeyTrust, Open, Tofu, TrustPolicy, parse_trust
 
 ALICE, BOB, CAROL = (Identity.from_seed(letter * 32) for letter in (b"a", b"b", b"c"))
@@ -17,6 +18,21 @@ def refuses(policy: TrustPolicy, peer: Identity, label: str | None = None) -> st
     with pytest.raises(UntrustedPeer) as caught:
         policy.admit(peer.peer_id, label)
     return str(caught.value)
+
+
+def test_ids_may_have_names_and_invisible_characters(tmp_path: Path) -> None:
+    entries = [f"north: {ALICE.peer_id}", f"\u200e{BOB.peer_id[:30]}\u00ad{BOB.peer_id[30:]}\u00a0"]
+    (tmp_path / "ids.txt").write_text("\n\u200b\n".join(entries), "utf-8")
+    assert AllowList(entries).ids == AllowList(file=tmp_path / "ids.txt").ids == {ALICE.peer_id, BOB.peer_id}
+    for wrong in ("north:", f"north: {ALICE.peer_id} south: {BOB.peer_id}"):
+        with pytest.raises(ConfigError, match="is not a peer id"):
+            AllowList([wrong])
+
+
+def test_named_ids_pass_through_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    launched = HostSettings(allow=(f"St Mary: {ALICE.peer_id}",)).environment["P2PFL_ALLOW"]
+    monkeypatch.setenv("P2PFL_ALLOW", f"{launched}, south: {BOB.peer_id}")
+    assert AllowList(HostSettings.here().allow).ids == {ALICE.peer_id, BOB.peer_id}
 
 
 def test_allow_list_of_ids() -> None:

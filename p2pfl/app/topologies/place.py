@@ -16,6 +16,7 @@ from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.app.topologies.course import ScriptCourse
 from p2pfl.app.topologies.guest import GuestProcess
 from p2pfl.app.topologies.seat import at_home, make_home
+from p2pfl.crypto.identity import is_peer_id, written_id
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.member.own_node import GroupNetwork
@@ -150,7 +151,9 @@ def _securing_options(securing: dict[str, Any]) -> dict[str, Any]:
         if name != "allow":
             options[name] = Path(value).expanduser() if value else value
     allow = securing.get("allow", ())
-    if isinstance(allow, str | Path):
+    if isinstance(allow, str) and is_peer_id(written_id(allow)):
+        options["allow"] = (allow,)
+    elif isinstance(allow, str | Path):
         options["allow_file"] = Path(allow)
     else:
         options["allow"] = tuple(allow)

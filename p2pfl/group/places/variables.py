@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
 import msgspec
 
+from p2pfl.crypto.identity import written_id
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.tracker_processes import TrackerName, check_trackers
 
@@ -110,7 +112,10 @@ class HostSettings(TopologyChoice):
     @property
     def environment(self) -> dict[str, str]:
         """The variables from which `here` reads these settings."""
-        return {variable_of(name): _text_of(value) for name, value in self.given.items()}
+        given = self.given
+        if self.allow:  # without the names, whose spaces would split an entry
+            given["allow"] = tuple(map(written_id, self.allow))
+        return {variable_of(name): _text_of(value) for name, value in given.items()}
 
 
 def variable_of(name: str) -> str:
@@ -129,6 +134,8 @@ def _parsed(name: str, text: str, default: object) -> Any:
             return msgspec.json.decode(text, type=_IN_JSON[name])
         except msgspec.DecodeError as error:
             raise ConfigError(f"{variable_of(name)} is {text!r:.100} ({error}); correct it, or unset it") from None
+    if name == "allow":
+        text = re.sub(r":\s+", ":", text)  # `north: ID` is one entry
     if isinstance(default, tuple):
         return tuple(text.replace(",", " ").split())
     if isinstance(default, bool):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.crypto.identity import Identity, NetworkKey, is_peer_id
+from p2pfl.crypto.identity import Identity, NetworkKey, is_peer_id, written_id
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, IdentityError, require
 from p2pfl.link.address import parse_address
@@ -142,7 +142,7 @@ def _secret(given: str | Path | None) -> tuple[NetworkKey | None, Invitation | N
 
 
 def _allow_list(allow: str | Path | Iterable[str], successors: Path | None) -> AllowList:
-    if isinstance(allow, str) and is_peer_id(allow):
+    if isinstance(allow, str) and is_peer_id(written_id(allow)):
         return AllowList([allow], successors=successors)
     if isinstance(allow, str | Path):
         return AllowList(file=Path(allow).expanduser(), successors=successors)

@@ -30,7 +30,7 @@ class ScriptRequest(Struct, frozen=True, omit_defaults=True, tag_field="name", t
     arguments: Annotated[str, Meta(max_length=_MOST_CHARACTERS)]
     """The submitter's words, quoted as for a shell. No shell ever reads them."""
     digests: tuple[Annotated[str, Meta(pattern="^[0-9a-f]{64}$")], ...]
-    """The SHA-256 of each site's own file, by seat."""
+    """The digest of each site's own project, by seat."""
     names: tuple[Annotated[str, Meta(max_length=100)], ...]
     """The sites by seat, for the scripts' logs. No decision depends on them."""
     continues: Annotated[tuple[_JobId, ...], Meta(max_length=1000)] = ()
@@ -78,7 +78,8 @@ class ScriptRequest(Struct, frozen=True, omit_defaults=True, tag_field="name", t
         if len(holders) == 1:
             return ""
         versions = "; ".join(f"{digest[:12]} at {joined(sites, most=5)}" for digest, sites in holders.items())
-        return f"The sites have different scripts ({versions}). If they should not, cancel the job."
+        cure = "`p2pfl sites --files SCRIPT` at each site shows which file differs"
+        return f"The sites have different code ({versions}). If they should not, {cure}."
 
 
 class _Tables(Struct, frozen=True):

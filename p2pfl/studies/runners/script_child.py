@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl.errors import PolicyError, PrivacySpent, TooFewMembers, require
+from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, TooFewMembers, require
 from p2pfl.group.member.site import GroupOptions, JobService
 from p2pfl.group.places.job import JOB
 from p2pfl.group.places.placing import stand_in, unplaced
@@ -26,8 +26,9 @@ from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
 from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
-from p2pfl.studies.scripts.served_script import EDITED, digest_of_file
+from p2pfl.studies.scripts.served_script import EDITED
 from p2pfl.studies.training.plan import FINISHED, LOG, OUTCOME, PLAN, PUBLISHED, RELEASED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.training.script_project import ProjectReader, digest_of_file
 from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["host_of", "main"]
@@ -93,12 +94,15 @@ def _address_of(seat: int, name: str) -> str:
 
 
 def _run_script(plan: ScriptPlan) -> BaseException | None:
-    """Run the file as Python would. Returns the error that has ended it, if any."""
+    """Run the file or the module as Python would. Returns the error that has ended it, if any."""
     os.chdir(plan.home)
     sys.argv[:] = [plan.file, *plan.arguments]
-    sys.path.insert(0, str(Path(plan.file).parent))
+    sys.path.insert(0, plan.home if plan.module else str(Path(plan.file).parent))
     try:
-        runpy.run_path(plan.file, run_name="__main__")
+        if plan.module:
+            runpy.run_module(plan.module, run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(plan.file, run_name="__main__")
     except SystemExit as end:
         return end if end.code else None
     except Exception as error:  # noqa: BLE001 - the script is the user's
@@ -120,10 +124,19 @@ def _failure(error: BaseException, log: Path) -> TrainingOutcome:
     return TrainingOutcome(details, cause="its script has failed")
 
 
+def _edit_since_approval(plan: ScriptPlan) -> str:
+    """A sentence if the code is not the one that the site has agreed to run; otherwise empty."""
+    try:
+        digest = digest_of_file(Path(plan.file)) if plan.project is None else ProjectReader(plan.project).digest()
+    except ConfigError as error:
+        return str(error)
+    return "" if digest == plan.digest else f"{plan.file} or a file of its project has been edited since the approval"
+
+
 def _outcome(folder: Path) -> TrainingOutcome:
     plan = host_of(folder).plan
-    if digest_of_file(Path(plan.file)) != plan.digest:  # before each start, since the approval was for that file
-        return TrainingOutcome(f"{plan.file} has been edited since the approval", ("digest",), cause=EDITED)
+    if edit := _edit_since_approval(plan):  # before each start, since the approval was for that code
+        return TrainingOutcome(edit, ("digest",), cause=EDITED)
     if (error := _run_script(plan)) is not None:
         return _failure(error, folder / LOG)
     if not (folder / FINISHED).exists():  # the other sites would wait for it

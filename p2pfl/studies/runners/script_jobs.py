@@ -96,6 +96,8 @@ class ScriptJobs:
             name=script.name,
             file=str(script.file),
             digest=review.request.digests[local.seat],
+            project=review.project,
+            module=script.rules.module,
             arguments=review.arguments,
             given=review.request.arguments,
             home=str(script.folder),

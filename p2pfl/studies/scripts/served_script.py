@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import os
 import shlex
 from collections.abc import Collection
 from contextlib import suppress
@@ -23,20 +23,29 @@ from p2pfl.studies.scripts.job_policy import JobPolicy, stricter_policy
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.studies.sites.script_arguments import checked_arguments
 from p2pfl.studies.sites.site_file import ScriptRules
+from p2pfl.studies.training.script_project import JOB_MARK, ProjectReader, ScriptProject, digest_of_file, locate_module
 from p2pfl.sums.minimums import ALL_SITES
 from p2pfl.sums.thresholds import plan
 
-__all__ = ["EDITED", "ScriptReview", "ServedScript", "digest_of_file"]
+__all__ = ["EDITED", "ScriptReview", "ServedScript", "project_of"]
 
 EDITED = "its script has been edited since the job was submitted; submit again"
+_OF_ONE_FILE = "Its SHA-256 is {digest}. That does not cover the modules and files that it reads."  # the term of 0.9.0
 
 
-def digest_of_file(file: Path) -> str:
-    """The SHA-256 of a script; empty if it cannot be read, as while an editor saves it."""
-    try:
-        return hashlib.sha256(file.read_bytes()).hexdigest()
-    except OSError:
-        return ""
+def project_of(rules: ScriptRules, folder: Path) -> ScriptProject:
+    """The files of a script that the site in `folder` lists. Raises ConfigError."""
+
+    def absolute(path: str | Path) -> str:
+        return os.path.abspath(folder / Path(path).expanduser())  # noqa: PTH100 - `resolve` would follow links
+
+    if rules.module:
+        file, root = locate_module(rules.module, Path(absolute(".")))
+    else:
+        file = Path(absolute(rules.path))
+        root = file.parent
+    excluded = (*rules.exclude, *rules.output_folders)
+    return ScriptProject(str(file), str(root), tuple(map(absolute, rules.files)), tuple(map(absolute, excluded)))
 
 
 @dataclass(frozen=True)
@@ -51,6 +60,8 @@ class ScriptReview:
     objections: tuple[Objection, ...]
     difference: str
     """See `ScriptRequest.difference`."""
+    project: ScriptProject | None
+    """See `ScriptPlan.project`."""
 
 
 class ServedScript:
@@ -61,12 +72,14 @@ class ServedScript:
         self.name = offered_name(name)
         self.rules = rules
         self.folder = folder.absolute()
-        self.file = self.folder / Path(rules.path).expanduser()
         self.ledgers = HostLedgers(ledgers.expanduser().absolute(), rules.ledger)
         self.title = f"[scripts.{name}]"
-        self.offered_digest = digest_of_file(self.file)
-        if not self.offered_digest:
-            raise ConfigError(f"site.toml, {self.title}: {self.file} cannot be read; correct its path")
+        try:
+            self._reader = ProjectReader(project_of(rules, self.folder))
+            self.offered_digest = self._reader.digest()
+        except ConfigError as error:
+            raise ConfigError(f"site.toml, {self.title}: {error}") from error
+        self.file = Path(self._reader.project.file)
         self.policy: JobPolicy
         self.may_be_left_out = False
         """Whether the site consents in advance. It does not while its policy contradicts that, or cannot be read."""
@@ -98,15 +111,21 @@ class ServedScript:
         file = policy_file(self.folder)
         return "" if file is None else digest_of_file(file)
 
+    def _digest_to_offer(self) -> str:
+        try:
+            return self._reader.digest()
+        except ConfigError:  # as while an editor saves a file; if it lasts, each job fails with the reason
+            return self.offered_digest
+
     @property
     def is_edited(self) -> bool:
-        """Whether the file or the policy differs from the last offer."""
-        is_script_edited = digest_of_file(self.file) not in ("", self.offered_digest)
+        """Whether the project or the policy differs from the last offer."""
+        is_script_edited = self._digest_to_offer() != self.offered_digest
         return is_script_edited or self._digest_of_policy() != self._offered_policy
 
     def offer(self) -> DataOffer:
-        """The offer of the present file. Its `columns` are the arguments that a submitter may set."""
-        self.offered_digest = digest_of_file(self.file) or self.offered_digest
+        """The offer of the present files. Its `columns` are the arguments that a submitter may set."""
+        self.offered_digest = self._digest_to_offer()
         self._offered_policy = self._digest_of_policy()
         with suppress(ConfigError):  # each job is refused then, with the reason
             self.read_policy()
@@ -131,7 +150,7 @@ class ServedScript:
             return max(0.0, policy.example_epsilon_max - ledger.spent.epsilon(policy.epsilon_delta))
 
     def review(self, record: JobRecord, federation: Federation, records: Collection[JobRecord]) -> ScriptReview:
-        """Hold a job against the rules. Raises OpenRefusal, and ConfigError as `read_policy` does."""
+        """Hold a job against the rules. Raises OpenRefusal, and ConfigError for a mistake of this site."""
         job = record.job
         # First, so that a member who may not submit learns nothing else.
         objections = list(member_objections(record, self.rules, federation, records))
@@ -142,15 +161,20 @@ class ServedScript:
             raise OpenRefusal(str(error)) from error
         self.check_policy(job, federation)
         digest = request.digests[job.sites.index(federation.signer.peer_id)]
-        if digest != digest_of_file(self.file):
+        # A job that this site has reviewed with 0.9.0 keeps its terms. No submitter can choose the weaker digest.
+        is_of_one_file = _OF_ONE_FILE.format(digest=digest) in "\n".join(record.stored.terms)
+        project = None if is_of_one_file else self._reader.project
+        if digest != (digest_of_file(self.file) if is_of_one_file else self._reader.digest()):
             raise OpenRefusal(EDITED)
         if job.submitter not in federation.ids_of(self.rules.approved_for):
             sentence = f"site.toml does not approve {self.name} for {federation.name_of(job.submitter)}"
             objections.append(Objection("approved_for", sentence))
-        arguments = (*self.rules.fixed, *given)
+        mark = request.first_job(record.id)[:8]  # a continued job keeps its folder
+        arguments = (*(word.replace(JOB_MARK, mark) for word in self.rules.fixed), *given)
         difference = request.difference([federation.name_of(site) for site in job.sites])
-        terms = self._terms(job, federation, digest, arguments, difference)
-        return ScriptReview(self, request, arguments, terms, tuple(objections), difference)
+        covered = _OF_ONE_FILE.format(digest=digest) if is_of_one_file else self._term_of_digest(digest)
+        terms = self._terms(job, federation, covered, arguments, difference)
+        return ScriptReview(self, request, arguments, terms, tuple(objections), difference, project)
 
     def check_policy(self, job: StudyJob, federation: Federation) -> None:
         """Raise OpenRefusal unless the present policy allows sums of a job's sites. To the script, these are all."""
@@ -175,13 +199,18 @@ class ServedScript:
                 name = federation.name_of(min(ids)) if ids else partner
                 raise OpenRefusal(f"its policy has {ALL_SITES}, and the job lacks its partner {name}; add that site")
 
+    def _term_of_digest(self, digest: str) -> str:
+        listing = f"p2pfl sites --files {self.name.removesuffix('.py')}"
+        return f"Its digest is {digest}. That covers the files that `{listing}` lists, and no library or data."
+
     def _terms(
-        self, job: StudyJob, federation: Federation, digest: str, arguments: tuple[str, ...], difference: str
+        self, job: StudyJob, federation: Federation, covered: str, arguments: tuple[str, ...], difference: str
     ) -> tuple[str, ...]:
         partners = ", ".join(federation.name_of(site) for site in job.sites if site != federation.signer.peer_id)
+        program = ["-m", self.rules.module] if self.rules.module else [self.rules.path]
         of_job = [
-            f"This site runs its own file: {shlex.join([self.rules.path, *arguments])}",
-            f"Its SHA-256 is {digest}. That does not cover the modules and files that it reads.",
+            f"This site runs its own file: {shlex.join([*program, *arguments])}",
+            covered,
             f"Its partners are {partners}. There is no server.",
         ]
         if difference:

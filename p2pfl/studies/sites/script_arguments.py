@@ -6,13 +6,15 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import joined
 
 __all__ = ["ArgumentRule", "argument_rules", "checked_arguments"]
 
-_NAME = re.compile(r"-{0,2}[A-Za-z][A-Za-z0-9_.-]{0,63}")  # without dashes, as Hydra takes them
+_NAME = re.compile(r"(--?|\+\+?)?[A-Za-z][A-Za-z0-9_./@-]{0,63}")  # also Hydra's key, +key and group/key
+_SHORT_OPTION = re.compile(r"-[A-Za-z]")
 # Python's own parsers also read `1_0`, `nan` and the digits of other scripts, which the user's script may not.
 _INTEGER = re.compile(r"-?[0-9]{1,18}")
 _DECIMAL = re.compile(r"-?([0-9]{1,18}\.?[0-9]{0,30}|\.[0-9]{1,30})([eE][-+]?[0-9]{1,3})?")
@@ -30,9 +32,10 @@ class NumberRange:
     def _is_whole(self) -> bool:
         return isinstance(self.least, int) and isinstance(self.most, int)
 
-    def allows(self, value: str) -> bool:
+    def accepted(self, value: str) -> str | None:
+        """The text that the script gets for a submitter's value; None if the rule forbids it."""
         form = _INTEGER if self._is_whole else _DECIMAL
-        return bool(form.fullmatch(value)) and self.least <= float(value) <= self.most
+        return value if form.fullmatch(value) and self.least <= float(value) <= self.most else None
 
     def __str__(self) -> str:
         return f"{'an integer' if self._is_whole else 'a number'} from {self.least} to {self.most}"
@@ -40,12 +43,21 @@ class NumberRange:
 
 @dataclass(frozen=True, slots=True)
 class ListedValues:
-    """One of some texts that the site has written."""
+    """One of some texts and numbers that the site has written. The script gets it in the site's spelling."""
 
-    texts: tuple[str, ...]
+    choices: tuple[str | float, ...]
 
-    def allows(self, value: str) -> bool:
-        return value in self.texts
+    @property
+    def texts(self) -> tuple[str, ...]:
+        return tuple(map(str, self.choices))
+
+    def accepted(self, value: str) -> str | None:
+        if value in self.texts:
+            return value
+        if not _DECIMAL.fullmatch(value):
+            return None
+        numbers = (str(each) for each in self.choices if not isinstance(each, str))  # the text "1.10" is not "1.1"
+        return next((number for number in numbers if Decimal(number) == Decimal(value)), None)
 
     def __str__(self) -> str:
         return f"one of {', '.join(self.texts)}"
@@ -55,8 +67,8 @@ class ListedValues:
 class Switch:
     """An option without a value."""
 
-    def allows(self, value: str) -> bool:
-        return False
+    def accepted(self, value: str) -> str | None:
+        return None
 
     def __str__(self) -> str:
         return "a switch without a value"
@@ -79,7 +91,7 @@ def _rule(name: str, given: object) -> ArgumentRule:
         case "switch":
             return Switch()
         case [_, *_] if all(type(each) in (str, int, float) for each in given):
-            return ListedValues(tuple(map(str, given)))
+            return ListedValues(tuple(given))
         case {"least": int(least) | float(least), "most": int(most) | float(most), **others} if not others:
             is_range = -math.inf < least <= most < math.inf
             require(is_range, f"the argument {name} goes from {least} to {most}; give finite ends, the lower as least")
@@ -90,12 +102,10 @@ def _rule(name: str, given: object) -> ArgumentRule:
 def checked_arguments(words: Sequence[str], rules: Mapping[str, ArgumentRule]) -> list[str]:
     """A submitter's words as the script gets them. Raises ConfigError, whose sentence is for the submitter.
 
-    A value is joined to its name, so that no parser can take it for an option or for a path.
-
     >>> checked_arguments(["--lr", "1e-2", "--amp"], {"--lr": NumberRange(0.0, 1.0), "--amp": Switch()})
     ['--lr=1e-2', '--amp']
     """
-    checked: dict[str, str] = {}
+    checked: dict[str, list[str]] = {}
     remaining = iter(words)
     for word in remaining:
         name, has_value, value = word.partition("=")
@@ -104,10 +114,19 @@ def checked_arguments(words: Sequence[str], rules: Mapping[str, ArgumentRule]) -
             raise ConfigError(f"it lets a submitter set {listed}, and not {name[:60]!r}; leave that out")
         require(name not in checked, f"{name} is given twice; give it once")
         if isinstance(rule, Switch) and not has_value:
-            checked[name] = name
+            checked[name] = [name]
             continue
         if not has_value:
             value = next(remaining, "")
-        require(rule.allows(value), f"{name} is {value[:60]!r}, but must be {rule} there")
-        checked[name] = f"{name}={value}"
-    return list(checked.values())
+        if (accepted := rule.accepted(value)) is None:
+            raise ConfigError(f"{name} is {value[:60]!r}, but must be {rule} there")
+        checked[name] = _words_of(name, accepted)
+    return [word for argument in checked.values() for word in argument]
+
+
+def _words_of(name: str, value: str) -> list[str]:
+    """An argument in a form in which no parser takes its value for an option."""
+    if not _SHORT_OPTION.fullmatch(name):
+        return [f"{name}={value}"]
+    # click and getopt would read -e=3 as the value "=3".
+    return [name + value] if value.startswith("-") else [name, value]

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.atomic import whole_file
+from p2pfl.crypto.identity import written_id
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.member.site_rules import checked_policy
@@ -21,6 +22,7 @@ from p2pfl.privacy.policy import MIN_ROWS, Policy
 from p2pfl.privacy.policy_reader import policy_of, read_policy, rule_name
 from p2pfl.studies.sites.script_arguments import argument_rules
 from p2pfl.studies.training.process_group import TrainingLimits
+from p2pfl.studies.training.script_project import JOB_MARK
 from p2pfl.text import decode_text, toml_value
 
 __all__ = ["SITE_FILE", "DataRules", "MemberRules", "ScriptRules", "SiteFile", "add_data", "read_site_file"]
@@ -29,7 +31,8 @@ SITE_FILE = "site.toml"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 _OPTION_WITH_VALUE = re.compile(r"--?[\w.-]+\s")
 _USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
-_LISTS = {"approved_for", "fixed", "managers", "methods", "partners", "submitters"}
+_MEMBER_LISTS = {"approved_for", "managers", "partners", "submitters"}
+_LISTS = {"exclude", "files", "fixed", "methods", *_MEMBER_LISTS}
 _EXPORT = [each for each in fields(OwnExport) if each.name != "dictionary"]  # that has a file of its own
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
@@ -78,8 +81,15 @@ class MemberRules:
 class ScriptRules(MemberRules):
     """A table [scripts.NAME] of site.toml."""
 
+    path: str = ""
+    module: str = field(default="", kw_only=True)
+    """In place of `path`: a module, which runs as with `python -m`."""
+    files: tuple[str, ...] = field(default=(), kw_only=True)
+    """Files and folders that the digest covers beside the Python files."""
+    exclude: tuple[str, ...] = field(default=(), kw_only=True)
+    """Files and folders that the digest leaves out."""
     fixed: tuple[str, ...] = ()
-    """The site's own arguments, such as the paths of its data."""
+    """The site's own arguments, such as the paths of its data. See `JOB_MARK`."""
     arguments: dict[str, Any] = field(default_factory=dict)
     """An `ArgumentRule` for each one that a submitter may set."""
     approved_for: tuple[str, ...] = ()
@@ -91,11 +101,27 @@ class ScriptRules(MemberRules):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        require(bool(self.path) != bool(self.module), 'give either path = "train.py" or module = "package.train"')
+        require(not self.path.startswith("-m "), f"path is no file; write module = {toml_value(self.path[3:].strip())}")
+        is_module = not self.module or all(part.isidentifier() for part in self.module.split("."))
+        require(is_module, f'module is {self.module!r}; write the name that follows `python -m`, as "package.train"')
         checked_policy(self.policy, is_masked=True, has_folder=True)
         for word in filter(_OPTION_WITH_VALUE.match, self.fixed):
             raise ConfigError(f"fixed has {word!r} as one word; write {toml_value(word.split(maxsplit=1))}")
-        for name in self.arguments.keys() & {word.partition("=")[0] for word in self.fixed}:
-            raise ConfigError(f"{name} is in fixed and among the arguments; remove one of the two")
+        fixed_names = {word.partition("=")[0].lstrip("+") for word in self.fixed}  # Hydra's ++key overrides key
+        for name in self.arguments:
+            is_fixed = name.lstrip("+") in fixed_names
+            require(not is_fixed, f"{name} is in fixed and among the arguments; remove one of the two")
+
+    @property
+    def output_folders(self) -> list[str]:
+        """The paths in `fixed` that belong to one job, each up to the part with `JOB_MARK`."""
+        folders = []
+        for word in self.fixed:
+            before, mark, after = word.partition(JOB_MARK)
+            if mark:
+                folders.append(before.split("=", 1)[-1] + mark + after.partition("/")[0])
+        return folders
 
 
 @dataclass(frozen=True)
@@ -184,7 +210,8 @@ def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
         require(
             not isinstance(given[key], str), f"{key} is a text, but must be a list; write [{toml_value(given[key])}]"
         )
-    return msgspec.convert(given, kind)
+    members = {key: [*map(written_id, msgspec.convert(given[key], list[str]))] for key in given.keys() & _MEMBER_LISTS}
+    return msgspec.convert({**given, **members}, kind)
 
 
 def _check_name(name: str, kind: str = "data") -> None:

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 
 from p2pfl.data.specs import OwnExport
+from p2pfl.studies.training.script_project import ScriptProject
 
 __all__ = [
     "AGREED", "CHILD", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "REMOVED", "RUN",
@@ -44,7 +45,7 @@ class ScriptPlan(Struct, frozen=True, kw_only=True):
     name: str
     file: str
     digest: str
-    """That of the file which the site has agreed to run."""
+    """That of the code which the site has agreed to run."""
     arguments: tuple[str, ...]
     given: str
     """The submitter's part of the arguments. The site's own part may name its files."""
@@ -57,6 +58,10 @@ class ScriptPlan(Struct, frozen=True, kw_only=True):
     policy: dict[str, Any]
     ledgers: str
     ledger_name: str
+    module: str = ""
+    """If it is given, `file` runs under this name, as with `python -m`."""
+    project: ScriptProject | None = None
+    """The files that `digest` covers. None in a job of 0.9.0, where it covers only `file`."""
 
 
 class TrainingOutcome(Struct, frozen=True, omit_defaults=True):

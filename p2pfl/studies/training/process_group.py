@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ __all__ = ["TrainingLimits", "run_limited"]
 # The pipe closes however this process dies. A thread of the child would not do: native code may hold its GIL.
 _WATCHDOG = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _POLL_SECONDS = 0.25
+_PAGE_TOTALS = "/proc/{pid}/smaps_rollup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,7 @@ async def _holds_more(group: int, limit: float) -> bool:
     """Whether a process group holds more than `limit` bytes. Pages that its processes share count once."""
     if _total(group, _resident_bytes) <= limit:  # an upper bound, which is much quicker to read
         return False
-    return await asyncio.to_thread(_total, group, _proportional_bytes) > limit
+    return await asyncio.to_thread(_total, group, _unreclaimable_bytes) > limit
 
 
 def _total(group: int, measure: Callable[[psutil.Process], int]) -> int:
@@ -78,6 +80,21 @@ def _total(group: int, measure: Callable[[psutil.Process], int]) -> int:
 
 def _resident_bytes(process: psutil.Process) -> int:
     return int(process.memory_info().rss)
+
+
+def _unreclaimable_bytes(process: psutil.Process) -> int:
+    """As `_proportional_bytes`, without mapped files, whose pages the kernel drops when it needs the memory.
+
+    Shared memory, as that of a DataLoader's workers, has no disk behind it, and so it counts.
+    """
+    try:
+        totals = Path(_PAGE_TOTALS.format(pid=process.pid)).read_text()
+    except OSError:
+        totals = ""
+    kilobytes = re.findall(r"^Pss_(?:Anon|Shmem): +(\d+) kB", totals, re.MULTILINE)
+    if not kilobytes:  # only Linux tells the kinds apart, since 5.3
+        return _proportional_bytes(process)
+    return 1024 * sum(map(int, kilobytes))
 
 
 def _proportional_bytes(process: psutil.Process) -> int:

@@ -17,6 +17,10 @@ RULES = argument_rules(
         "--opt": ["sgd", "adam"],
         "--amp": "switch",
         "model.depth": [18, 50],
+        "--decay": [0.001, 1e-5, "1.10"],
+        "-e": {"least": -1.0, "most": 9},
+        "+seed": {"least": 0, "most": 9},
+        "model/head": ["linear"],
     }
 )
 
@@ -28,6 +32,9 @@ RULES = argument_rules(
         ("--lr 1e-3 --amp", "--lr=1e-3 --amp"),
         ("--shift -5 --opt=adam --lr 1", "--shift=-5 --opt=adam --lr=1"),
         ("model.depth=50", "model.depth=50"),
+        ("--decay 1e-3 model.depth=5e1", "--decay=0.001 model.depth=50"),
+        ("--decay 0.00001", "--decay=1e-05"),
+        ("+seed=3 model/head=linear", "+seed=3 model/head=linear"),
     ],
 )
 def test_a_value_is_joined_to_its_name(words, expected):
@@ -50,12 +57,27 @@ def test_a_value_is_joined_to_its_name(words, expected):
         ("--shift 0_1", "must be an integer"),
         ("--shift \u0663", "must be an integer"),
         ("--opt ../sgd", "must be one of sgd, adam"),
+        ("--decay 1.1", "must be one of"),
+        ("--decay 0.00_1", "must be one of"),
+        ("-e notes.csv", "must be a number"),
+        ("model/head=../x", "must be one of"),
         ("--lr 0.1 --lr 0.2", "given twice"),
     ],
 )
 def test_any_other_word_is_refused_with_the_cause(words, cause):
     with pytest.raises(ConfigError, match=cause):
         checked_arguments(words.split(), RULES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["3", "-1e-3"])
+def test_a_short_option_reaches_click_and_argparse(value):
+    click = pytest.importorskip("click")
+    words = checked_arguments(["-e", value], RULES)
+    parser = argparse.ArgumentParser()
+    parser.add_argument("-e")
+    assert parser.parse_args(words).e == value
+    assert click.Command("fit", params=[click.Option(["-e"])]).make_context("fit", words).params == {"e": value}
 
 
 def test_argparse_finds_only_listed_values_in_whatever_passes():
@@ -90,6 +112,8 @@ def test_argparse_finds_only_listed_values_in_whatever_passes():
         ('arguments = { "--lr" = { least = 0, most = inf } }', "finite ends"),
         ('arguments = { "--lr 1" = "switch" }', "no name of an option"),
         ('fixed = ["--lr=1"]\narguments = { "--lr" = [1, 2] }', "--lr is in fixed and among the arguments"),
+        ('fixed = ["lr=1"]\narguments = { "++lr" = [1, 2] }', "lr is in fixed and among the arguments"),
+        ('module = "fit"', "either path"),
         ('fixed = ["--data x.csv"]', r'write \["--data", "x.csv"\]'),
         ('approved_for = "anna"', r'must be a list; write \["anna"\]'),
         ('approve_for = ["anna"]', "approved_for"),
@@ -108,6 +132,15 @@ def test_a_wrong_title_is_named(tmp_path, title):
     (tmp_path / "site.toml").write_text(f'[{title}]\npath = "fit.py"')
     with pytest.raises(ConfigError, match=r"as in \[scripts.train\]"):
         read_site_file(tmp_path)
+
+
+def test_ids_may_have_names_and_invisible_characters(tmp_path):
+    peer_id = "b" * 51 + "a"
+    listed = f'["north: {peer_id}", "\u200b{peer_id}\u00a0", "South"]'
+    text = f'[scripts.fit]\npath = "fit.py"\npartners = {listed}\napproved_for = {listed}'
+    (tmp_path / "site.toml").write_text(text, "utf-8")
+    rules = read_site_file(tmp_path).scripts["fit"]
+    assert rules.partners == rules.approved_for == (peer_id, peer_id, "South")
 
 
 def test_a_submitter_who_forgets_the_dashes_is_told(capsys):

@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +13,7 @@ import psutil
 import pytest
 
 from p2pfl.errors import CourseError
+from p2pfl.studies.training import process_group
 from p2pfl.studies.training.process_group import TrainingLimits, run_limited
 
 pytestmark = pytest.mark.slow
@@ -60,8 +62,22 @@ def test_pages_that_forks_share_count_once(tmp_path: Path) -> None:
     assert asyncio.run(run_limited([sys.executable, "-c", forks], tmp_path / "log", limits)) == 0
 
 
+@pytest.mark.costly
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells which pages belong to files")
+def test_a_mapped_file_does_not_count_but_shared_memory_does(tmp_path: Path) -> None:
+    reader = "import mmap, time, zlib; pages = mmap.mmap({}, 10**8); zlib.crc32(pages); time.sleep(1)"
+    limits = TrainingLimits(memory_gb=0.06)
+    with tempfile.NamedTemporaryFile(dir="/var/tmp") as file:  # /tmp may be in memory
+        file.truncate(10**8)
+        command = [sys.executable, "-c", reader.format(f"(file := open({file.name!r}, 'r+b')).fileno()")]
+        assert asyncio.run(run_limited(command, tmp_path / "log", limits)) == 0
+    with pytest.raises(CourseError, match="memory_gb"):
+        asyncio.run(run_limited([sys.executable, "-c", reader.format(-1)], tmp_path / "log", limits))
+
+
 @pytest.mark.smoke
 def test_the_limit_holds_where_shared_pages_are_not_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process_group, "_PAGE_TOTALS", str(tmp_path / "missing"))
     monkeypatch.setattr(psutil.Process, "memory_full_info", Mock(side_effect=psutil.AccessDenied))
     with pytest.raises(CourseError, match=r"training\.memory_gb"):
         asyncio.run(run_limited(["sleep", "10"], tmp_path / "log", TrainingLimits(memory_gb=1e-6)))

@@ -77,9 +77,9 @@ class SubmitOptions(ServiceOptions):
 class JobsOptions(ServiceOptions):
     """List the studies and jobs of this site, or act on one."""
 
-    action: Positional[Literal["list", "show", "approve", "refuse", "cancel", "fetch", "page"]] = "list"
-    """`show` prints terms and a study's log, `cancel` also ends a study, `fetch` stores a result, and `page` prints the
-    link of the approval page."""
+    action: Positional[Literal["list", "show", "approve", "refuse", "cancel", "fetch", "continue", "page"]] = "list"
+    """`show` prints terms and a study's log, `cancel` also ends a study, `fetch` stores a result, `continue` goes on
+    with a script's job that has stopped, and `page` prints the link of the approval page."""
     job: Positional[str] = ""
     """The beginning of the id of a job or a study."""
     runs: Path = Path("runs")
@@ -136,14 +136,27 @@ def submit_command(arguments: list[str]) -> int:
     options, words = _parsed_submission(arguments)
     service, display = options.opened()
     job = service.job(_submitted(service, options, words))
-    _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
-    if options.script and job.advice:  # of different scripts, which a quick job would not wait long enough to tell
-        _print(display, [job.advice])
-    job = service.follow(job.id, display.line) if options.wait else job
-    display.row("job", **msgspec.to_builtins(job))
+    _announce(display, job)
     if options.wait:
-        _fetch(service, display, job, Path("runs"))
+        _follow(service, display, job, Path("runs"))
+    else:
+        display.row("job", **msgspec.to_builtins(job))
     return 0
+
+
+def _announce(display: Display, job: JobView) -> None:
+    _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
+    if job.method == SCRIPT and job.advice:  # of different code, which a quick job would not wait long enough to tell
+        _print(display, [job.advice])
+
+
+def _follow(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:
+    """Wait for a job, and fetch its result. Raises CourseError unless it is done."""
+    job = service.follow(job.id, display.line)
+    display.row("job", **msgspec.to_builtins(job))
+    if job.is_stopped:
+        raise service.fetch_stopped(job, runs / job.id[:8])
+    _fetch(service, display, job, runs)
 
 
 def _parsed_submission(arguments: list[str]) -> tuple[SubmitOptions, list[str]]:
@@ -176,6 +189,12 @@ def jobs_command(arguments: list[str]) -> int:
         display.line(link := service.page())
         display.row("page", link=link)
         return 0
+    if action == "continue":
+        require(bool(options.job), "the job is missing; write p2pfl jobs continue ID, with an id from `p2pfl jobs`")
+        job = service.job(service.continue_job(options.job))
+        _announce(display, job)
+        _follow(service, display, job, options.runs)
+        return 0
     if action == "list":
         jobs = service.jobs()
         _print(display, [line for each in jobs for line in _summary(each)] or ["there are no jobs yet"])
@@ -185,8 +204,10 @@ def jobs_command(arguments: list[str]) -> int:
         jobs = [job := service.wait(options.job, 0) if action == "fetch" else act(options.job)]
         advice = [job.advice] if job.advice and action != "approve" else []
         _print(display, [f"{job.title}: {job.standing}", *advice, *(_details(job) if action == "show" else ())])
-        if action == "show" and job.method == SCRIPT and job.state in ("running", "done"):
+        if action == "show" and job.method == SCRIPT and (job.state in ("running", "done") or job.is_stopped):
             _print(display, [point.line for point in service.curves(job.id)])
+        if action in ("show", "fetch"):
+            _print(display, [f"WARNING: {each}" for each in job.warnings])
         if action == "fetch":
             _fetch(service, display, job, options.runs)
     for job in jobs:
@@ -238,7 +259,8 @@ def _details(job: JobView) -> list[str]:
 
 def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:
     """Store the result of a job. Raises CourseError if it has none."""
-    result, folder = service.result(job.id), runs / job.id[:8]
+    folder = runs / job.id[:8]
+    result = b"" if job.is_stopped else service.result(job.id)
     if entry_of(job.method).kind == "tables":
         print_result(display, report := result_entries(job.method, result) | {"fetched": True})
         stored = {"report.json": msgspec.json.encode(report), "course.json": msgspec.json.encode(job.course)}
@@ -252,6 +274,8 @@ def _fetch(service: SiteClient, display: Display, job: JobView, runs: Path) -> N
             raise ConfigError(f"{folder}: {error.strerror}; fetch the job again, with another --runs") from error
     elif job.method == SCRIPT:
         service.fetch(job.id, folder)
+        if job.is_stopped:
+            display.line(f"this run is unfinished; its submitter goes on with `p2pfl jobs continue {job.id[:8]}`")
     else:
         print_verdict(display, Result.read(service.fetch(job.id, folder), may_be_empty=True).report)
     display.line(f"run folder {folder}")

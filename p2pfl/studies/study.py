@@ -200,12 +200,15 @@ class Study:
     def run(self, *arguments: object, runs: str | Path = "runs") -> Path:
         """Have the sites run the script with these arguments, such as "--lr", 0.01. Each call is a new job.
 
-        Returns its folder in `runs`, which `p2pfl.load_run` and `p2pfl report` open.
+        Returns its folder in `runs`, which `p2pfl.load_run` and `p2pfl report` open. If the job stops early, its run so
+        far is there too, and this raises CourseError.
         """
         require(self.name.endswith(".py"), f"{self.name or 'a rehearsal'} is no script; write study('tagger.py')")
         require(not self.settings, "a script chooses its own rows and columns; leave out where and derive")
         job_id = self._service.submit_script(self.name, arguments, at=self._sites)
-        self._service.follow(job_id, log.warning)
+        job = self._service.follow(job_id, log.warning)
+        if job.is_stopped:
+            raise self._service.fetch_stopped(job, Path(runs, job_id[:8]))
         self._service.result(job_id)  # raises the reason if it has none
         return self._service.fetch(job_id, Path(runs, job_id[:8]))
 

@@ -48,10 +48,11 @@ def names_in_rounds(numbers: Sequence[PooledNumber]) -> frozenset[str]:
     return frozenset(each["name"] for each in numbers if each["loop"]) - {"round.average"}
 
 
-def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:
+def rows_of_history(numbers: Sequence[PooledNumber], *, names_sites: bool = False) -> list[dict[str, Any]]:
     """The rounds of the latest loop, as metrics.jsonl has a course's. Without a loop, each step is a round.
 
     The last round also gets the numbers after the loop, such as a test's accuracy, unless the loop has their names.
+    `names_sites`: whether each row gets the names of the sites in its mean, as "counted".
     """
     loop = max((each["loop"] or 0 for each in numbers), default=0) or None
     inside = [each for each in numbers if each["loop"] == loop]
@@ -61,6 +62,8 @@ def rows_of_history(numbers: Sequence[PooledNumber]) -> list[dict[str, Any]]:
         row = rows.setdefault(round, {"round": round, "participants": len(each["counted"]), "metrics": {}})
         row["metrics"][each["name"]] = each["value"]
         row["participants"] = int(row["metrics"].get("round.average", row["participants"]))
+        if names_sites and (each["name"] == "round.average" or "counted" not in row):
+            row["counted"] = list(each["counted"])
     names = {each["name"] for each in inside}
     for each in numbers:
         if each["step"] > inside[-1]["step"] and each["name"] not in names:

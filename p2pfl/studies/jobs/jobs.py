@@ -161,6 +161,8 @@ class SiteDecision(Struct, frozen=True):
     """With `aside`, which ends the job so that the submitter asks the other sites: the reason."""
     wants_rare_cells: bool = False
     """With `failed`: whether the same question can succeed as a job with `rare_cells`."""
+    time: _Time = 0.0
+    """By the member's own clock. It is only shown, and 0.9.0 gives none."""
 
 
 class StudyDecision(SiteDecision, frozen=True):
@@ -288,6 +290,10 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Whether it has failed over rare values, which sites can allow if it is asked again."""
     advice: str = ""
     """Sentences for this member's user, such as the cure of a wait."""
+    warnings: tuple[str, ...] = ()
+    """Those of a script's run, in words that quote no data."""
+    is_stopped: bool = False
+    """Whether a script's job has ended early, and so gives its run so far, and can be continued."""
 
     @property
     def title(self) -> str:

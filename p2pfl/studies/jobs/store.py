@@ -190,6 +190,15 @@ class JobRecord(SignedRecord):
         return len(self.keys) == len(self.job.sites) and self._conditions <= self.consenting
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether it has begun, and has ended before its result, although no site has refused it or withdrawn."""
+        if not self.is_accepted or self.state not in ("failed", "cancelled", "expired"):
+            return False
+        # A site's word counts also if it has crossed the one that has ended the job.
+        cancellers = {each.site for each in self.decisions if each.answer == "cancelled"}
+        return cancellers <= {self.job.submitter} and all(each.answer != "refused" for each in self.decisions)
+
+    @property
     def wants_rare_cells(self) -> bool:
         """Whether it has failed over rare values, which sites can allow."""
         return self.ending is not None and self.ending.wants_rare_cells

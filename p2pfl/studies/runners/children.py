@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,7 +17,7 @@ from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.jobs.store import JobStore, save
 from p2pfl.studies.runners.training_links import LinkCarrier
 from p2pfl.studies.training.plan import LOG, OUTCOME, PLAN
-from p2pfl.studies.training.process_group import TrainingLimits, run_limited
+from p2pfl.studies.training.process_group import TrainingLimits, TrainingStopped, run_limited
 from p2pfl.studies.training.slots import SlotLeases
 
 __all__ = ["JobChildren"]
@@ -52,6 +53,11 @@ class JobChildren:
         while job_id in self._leases.held:
             await self._node.change()
 
+    def lacks_slot(self, job_id: str) -> bool:
+        """Whether other jobs have all slots of this site."""
+        held = self._leases.held
+        return job_id not in held and len(held) >= self._limits.slots
+
     def _has_finished(self, job_id: str) -> bool:
         return job_id in self._store.records and (self._store.records[job_id].folder / OUTCOME).exists()
 
@@ -67,7 +73,17 @@ class JobChildren:
                 code = await run_limited(command, log, self._limits)
                 if (folder / OUTCOME).exists():
                     return
-        raise CourseError(f"the training's process ended {_STARTS} times, last with code {code}; see {log}")
+        words = _words_for_exit(code)
+        raise TrainingStopped(f"the training's process {words}; see {log}", f"its training's process {words}")
+
+
+def _words_for_exit(code: int) -> str:
+    """For a process that has left no outcome in any of its starts. `code`: that of the last one."""
+    if code == -signal.SIGKILL:
+        return f"was killed {_STARTS} times, probably by the system for lack of memory"
+    if code < 0:
+        return f"has crashed {_STARTS} times ({signal.strsignal(-code)})"
+    return f"has exited {_STARTS} times without a result, last with code {code}"
 
 
 async def _left_behind(local: SiteJob) -> CourseError:

@@ -26,8 +26,19 @@ from p2pfl.studies.jobs.store import load, save
 from p2pfl.studies.runners.training_links import CHILD, ChildTransport
 from p2pfl.studies.scripts.job_policy import JobPolicy
 from p2pfl.studies.scripts.published_runs import has_ended_its_loops, publish_runs
+from p2pfl.studies.scripts.run_warnings import WarningLog
 from p2pfl.studies.scripts.served_script import EDITED
-from p2pfl.studies.training.plan import FINISHED, LOG, OUTCOME, PLAN, PUBLISHED, RELEASED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.training.plan import (
+    FINISHED,
+    LOG,
+    OUTCOME,
+    PLAN,
+    PUBLISHED,
+    RELEASED,
+    WARNINGS,
+    ScriptPlan,
+    TrainingOutcome,
+)
 from p2pfl.studies.training.script_project import ProjectReader, digest_of_file
 from p2pfl.sums.sum_record import SumRecord
 
@@ -55,17 +66,20 @@ class _ServiceHost:
         # All runs share the folder with the job's key, so a script's own folders become a part of their names.
         own_folder = stand_in(options.folder)
         transport_type = partial(ChildTransport, self._folder, plan.keys, addresses=self._addresses)
+        run = options.run if own_folder == USUAL_FOLDER else f"{own_folder}-{options.run}".rstrip("-")
+        policy = msgspec.convert(plan.policy, JobPolicy)
+        warnings = WarningLog(self._folder / WARNINGS, run, policy)
         return replace(
             unplaced(options),
             name=plan.names[plan.seat],
             folder=self._folder / CHILD,
-            run=options.run if own_folder == USUAL_FOLDER else f"{own_folder}-{options.run}".rstrip("-"),
+            run=run,
             peers=self._addresses,
             listen=(self._addresses[plan.seat],),
             securing={"allow": plan.keys},
-            policy=msgspec.convert(plan.policy, JobPolicy),
+            policy=policy,
             patience=math.inf,  # the services stop all scripts if a site stays away, and resume them when it is back
-            job=JobService(transport_type, self._await_others, self._record_of_sums),
+            job=JobService(transport_type, self._await_others, self._record_of_sums, warnings),
         )
 
     def _record_of_sums(self) -> SumRecord:
@@ -121,6 +135,8 @@ def _failure(error: BaseException, log: Path) -> TrainingOutcome:
         return TrainingOutcome(details, rules, cause=f"its script breaks its site's rules ({', '.join(rules)})")
     if isinstance(error, TooFewMembers):
         return TrainingOutcome(details, cause=_TOO_FEW)
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":  # torch's, which is not imported
+        return TrainingOutcome(details, cause="its script has run out of memory")
     return TrainingOutcome(details, cause="its script has failed")
 
 

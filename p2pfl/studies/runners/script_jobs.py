@@ -23,26 +23,18 @@ from p2pfl.studies.jobs.runner import SiteJob
 from p2pfl.studies.jobs.store import JobRecord, JobStore, load, save
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.training_links import CHILD
+from p2pfl.studies.scripts.continuation import take_over
 from p2pfl.studies.scripts.job_pruning import mark_for_pruning
 from p2pfl.studies.scripts.published_runs import latest_points
 from p2pfl.studies.scripts.served_script import ScriptReview
 from p2pfl.studies.training.plan import FINISHED, OUTCOME, RELEASED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.training.process_group import TrainingStopped
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["JobScriptFailed", "ScriptJobs"]
+__all__ = ["ScriptJobs"]
 
 _POLL_SECONDS = 0.25  # each `Group` of a script ends about so much later
-
-
-class JobScriptFailed(CourseError):
-    """A site's script has not come to its end. Its text stays at the site."""
-
-    def __init__(self, outcome: TrainingOutcome) -> None:
-        super().__init__(outcome.error)
-        self.cause = outcome.cause
-        """Words for the other parties."""
-        self.is_refusal = bool(outcome.broken_rules)
 
 
 class FinishedGroups(Message, tag="studies/finished-groups", reveals=Reveals.NOTHING):
@@ -80,7 +72,10 @@ class ScriptJobs:
         node.add(self)
 
     async def run(self, record: JobRecord, review: ScriptReview) -> bytes:
-        """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises JobScriptFailed."""
+        """Run a job that all have accepted, also after a restart; see `JobRunner.run`. Raises TrainingStopped."""
+        for former in review.request.continues:
+            await self._children.await_end(former)
+        take_over(record, self._store.records)
         script = review.script
         local = SiteJob(
             node=self._node,
@@ -111,7 +106,7 @@ class ScriptJobs:
         mark_for_pruning(record)
         outcome = await self._children.outcome(local, "script_child", plan, partial(self._release_groups, record))
         if (end := msgspec.json.decode(outcome, type=TrainingOutcome)).error:
-            raise JobScriptFailed(end)
+            raise TrainingStopped(end.error, end.cause, is_refusal=bool(end.broken_rules))
         if not local.seat:  # the result ends the job, and no service starts the script of such a job again
             await self._await_others(record, lambda progress: progress.has_ended)
         return outcome

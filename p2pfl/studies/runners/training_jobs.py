@@ -127,8 +127,8 @@ class TrainingJobs:
     @FetchPart.handler
     async def send_part(self, request: FetchPart, peer: Peer) -> FilePart:
         record = self._store.records.get(request.job)
-        if record is None or record.state != "done" or peer.id not in record.parties:
-            raise CourseError("only the parties of a finished job get its model")
+        if record is None or not (record.state == "done" or record.is_stopped) or not record.gets_result(peer.id):
+            raise CourseError("only the sites and the submitter of a finished or stopped job get its model")
         require_run(record, self._node.name)
         part = await asyncio.to_thread(read_part, record.folder / PUBLISHED, request)
         record.note_sent(Reveals.FINAL_MODEL.value, [peer.label], part.data.nbytes)

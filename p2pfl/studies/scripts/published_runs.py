@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from p2pfl.app.course.run_files import MODEL, REPORT
-from p2pfl.app.inference.group_model import stored_model
+from p2pfl.app.inference.group_model import StoredModel, stored_model
 from p2pfl.app.runs.fetched_scripts import FetchedScript
 from p2pfl.app.runs.group_runs import rows_of_history
 from p2pfl.errors import ConfigError
@@ -22,7 +22,7 @@ from p2pfl.studies.jobs.store import save
 from p2pfl.studies.training.plan import ScriptPlan, TrainingOutcome
 from p2pfl.studies.training.published import ROUNDS, fingerprint
 
-__all__ = ["has_ended_its_loops", "latest_points", "publish_runs"]
+__all__ = ["has_ended_its_loops", "latest_points", "publish_runs", "steps_in"]
 
 _LATEST = 50  # rounds in one answer; a follower that asks every few seconds misses none that it could read
 _MOST_BYTES = 100_000  # of such an answer, which must fit into the head of a message
@@ -40,7 +40,7 @@ def latest_points(member: Path) -> list[PooledRound]:
     return points
 
 
-def publish_runs(member: Path, folder: Path, plan: ScriptPlan) -> TrainingOutcome:
+def publish_runs(member: Path, folder: Path, plan: ScriptPlan, *, is_stopped: bool = False) -> TrainingOutcome:
     """Write a run folder, or one below it for each of several runs. `member`: the folder of the script's groups."""
     runs = stored_runs(member)
     names = Counter(run.name for run in runs)
@@ -48,10 +48,15 @@ def publish_runs(member: Path, folder: Path, plan: ScriptPlan) -> TrainingOutcom
     for run in runs:
         name = run.name if run.name and names[run.name] == 1 else run.home.name
         below = "" if len(runs) == 1 else f"{re.sub('[^A-Za-z0-9_-]', '_', name)}/"
-        for file, content in _files_of(run, plan).items():
+        for file, content in _files_of(run, plan, is_stopped=is_stopped).items():
             save(folder / below / file, content)
             files[below + file] = fingerprint(folder / below / file)
     return TrainingOutcome(files=files)
+
+
+def steps_in(member: Path) -> int:
+    """The number of sums and means in all runs of a member. Raises JournalError."""
+    return sum(run.state().step for run in stored_runs(member))
 
 
 def has_ended_its_loops(member: Path) -> bool:
@@ -63,17 +68,30 @@ def has_ended_its_loops(member: Path) -> bool:
 def _rows(run: StoredGroupRun) -> list[dict[str, Any]]:
     reader = HistoryReader(run.home)
     reader.update()
-    return rows_of_history(reader.history.numbers())
+    return rows_of_history(reader.history.numbers(), names_sites=True)
 
 
-def _files_of(run: StoredGroupRun, plan: ScriptPlan) -> dict[str, bytes]:
+def _files_of(run: StoredGroupRun, plan: ScriptPlan, *, is_stopped: bool) -> dict[str, bytes]:
     files = {ROUNDS: msgspec.json.Encoder().encode_lines(_rows(run))}
     about = FetchedScript(plan.name, plan.given)
-    try:
-        model = stored_model(run.path)
-    except ConfigError:  # the script has only pooled numbers
+    model = _model_of(run, is_stopped=is_stopped)
+    if model is None:
         return files | {REPORT: msgspec.json.encode(about)}
     warnings = tuple(each for each in model.warnings if str(run.folder) not in each)  # a path stays at its site
     about = msgspec.structs.replace(about, model=model.description, warnings=warnings)
     content = b"".join(tensors_file(model.tensors, {"format": "pt", "model": model.description}))
     return files | {REPORT: msgspec.json.encode(about), MODEL: content}
+
+
+def _model_of(run: StoredGroupRun, *, is_stopped: bool) -> StoredModel | None:
+    """None if the script has only pooled numbers, or was stopped before its first mean."""
+    loop = None
+    if is_stopped:  # until its first mean, a loop has the weights of one site, which only its partners may get
+        numbers = [each.call.position.stage // 2 + 1 for each in run.state().loops if each.rounds]
+        if not numbers:
+            return None
+        loop = max(numbers)
+    try:
+        return stored_model(run.path, loop=loop)
+    except ConfigError:
+        return None

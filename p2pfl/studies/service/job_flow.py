@@ -10,9 +10,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, P2pflError, PolicyError, require
+from p2pfl.group.member.stored_runs import stored_runs
 from p2pfl.node.node import Node
 from p2pfl.studies.consent.consent import SiteConsent, allows_lone_categories, consent_words
 from p2pfl.studies.consent.design_holds import DesignHolds
@@ -41,13 +44,15 @@ from p2pfl.studies.jobs.standing_aside import (
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.rows.served_data import ServedData
-from p2pfl.studies.runners.script_jobs import JobScriptFailed, ScriptJobs
+from p2pfl.studies.runners.script_jobs import ScriptJobs
 from p2pfl.studies.runners.table_jobs import NeedsRareCells, NoResult
-from p2pfl.studies.scripts.served_script import ScriptReview, ServedScript
+from p2pfl.studies.runners.training_links import CHILD
+from p2pfl.studies.scripts.continuation import review_continuation
+from p2pfl.studies.scripts.served_script import EDITED, ScriptReview, ServedScript
 from p2pfl.studies.service.job_views import JobViews
 from p2pfl.studies.sites.exchange import JobExchange
 from p2pfl.studies.sites.federation import Federation
-from p2pfl.studies.training.plan import KEY
+from p2pfl.studies.training.process_group import TrainingStopped
 
 __all__ = ["JobFlow", "SiteParts"]
 
@@ -126,12 +131,14 @@ class JobFlow:
         if self._node.id in record.keys or record.ending is not None:
             return review
         needs, of_sites = self._consent.script_needs(record)
-        ruling = StudyRuling((*review.objections, *of_sites))
+        continuation = review_continuation(record, self._store.records, self._node.id)
+        ruling = StudyRuling((*review.objections, *of_sites, *continuation.objections))
+        terms = (*review.terms, *continuation.terms)
         if ruling.is_held(record):
-            self._ask(record, ruling, terms=review.terms, objections=ruling.texts)
+            self._ask(record, ruling, terms=terms, objections=ruling.texts)
         else:
-            key = Identity.load_or_create(record.folder / KEY).peer_id
-            self.say(record, "yes", key=key, needs=needs, terms=review.terms)
+            key = Identity.load_or_create(continuation.key_file).peer_id
+            self.say(record, "yes", key=key, needs=needs, terms=terms)
         return review
 
     def _script_of(self, record: JobRecord) -> ServedScript:
@@ -246,7 +253,11 @@ class JobFlow:
         if isinstance(error, StandsAside):
             self._stand_aside(record, error)
             return
-        if isinstance(error, JobScriptFailed):
+        cause = error.cause if isinstance(error, TrainingStopped) else str(error)
+        if cause == EDITED and stored_runs(record.folder / CHILD):  # a refusal would cost all rounds so far
+            self.say(record, "failed", "its code has been edited since it agreed to the job")
+            return
+        if isinstance(error, TrainingStopped):
             answer = "refused" if error.is_refusal else "failed"
             self.say(record, answer, f"{error.cause}; {_DETAILS}", objections=(str(error),))
             return
@@ -286,6 +297,7 @@ class JobFlow:
             decision = SiteDecision(
                 record.id, self._node.id, answer, reason[:_MAX_REASON], key, digest, needs, aside, wants_rare_cells
             )
+            decision = msgspec.structs.replace(decision, time=self._exchange.now())
             self._exchange.enter(record, [SignedText.of(decision, self._federation.signer)], result, **notes)
             self._exchange.spread(record)
 

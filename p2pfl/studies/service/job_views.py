@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.fetched_scripts import ScriptOrigin
 from p2pfl.errors import ConfigError
 from p2pfl.studies.consent.consent import consent_words
 from p2pfl.studies.consent.site_studies import SiteStudies
@@ -19,9 +20,11 @@ from p2pfl.studies.jobs.standing_aside import (
     successor_of,
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
+from p2pfl.studies.runners.script_progress import ScriptProgressBook
+from p2pfl.studies.scripts.run_warnings import sentences_of
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.sums.thresholds import FEWEST_MASKED
-from p2pfl.text import one_line
+from p2pfl.text import joined, one_line
 
 __all__ = ["JobViews"]
 
@@ -29,12 +32,15 @@ __all__ = ["JobViews"]
 class JobViews:
     """One member's view of the jobs that it knows."""
 
-    def __init__(self, own: str, store: JobStore, federation: Federation, studies: SiteStudies) -> None:
+    def __init__(
+        self, own: str, store: JobStore, federation: Federation, studies: SiteStudies, progress: ScriptProgressBook
+    ) -> None:
         """`own`: the id of this member."""
         self._own = own
         self._store = store
         self._federation = federation
         self._studies = studies
+        self._progress = progress
 
     def of(self, record: JobRecord) -> JobView:
         """A job as the commands and the page show it."""
@@ -43,15 +49,52 @@ class JobViews:
         if ending is not None and ending.answer not in ("done", "expired"):
             reason = f"{name_of(ending.site)}: {reason}"
         following = successor_of(record, self._store.records.values())
+        state = record.state
+        waits = self.waits(record)
+        if state == "running" and not waits:
+            waits = {name_of(site): "has no free slot" for site in self._progress.without_slot(record)}
+            if waits:
+                state = "waiting"
+            else:
+                waits = {name_of(site): words for site, words in self._progress.awaited(record).items()}
         return JobView(
-            id=record.id, state=record.state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
+            id=record.id, state=state, method=one_line(CourseShape(tables).algorithm), data=one_line(job.data),
             submitter=name_of(job.submitter), sites=tuple(map(name_of, job.sites)), created=job.created,
-            expires=job.expires, reason=reason, waits_for=self.waits(record), wants_rare_cells=record.wants_rare_cells,
+            expires=job.expires, reason=reason, waits_for=waits, wants_rare_cells=record.wants_rare_cells,
             needs_approval=self.is_held(record) and not self._studies.stands_in_for(record),
             objections=record.stored.objections, terms=record.stored.terms, course=tables, folder=str(record.folder),
             left_out=reasons_of(job, name_of), replaced_by=following.id if following else "",
-            advice=" ".join(self._advice(record)),
+            advice=" ".join(self._advice(record)), warnings=self._warnings(record),
+            is_stopped=is_script(tables) and record.is_stopped,
         )  # fmt: skip
+
+    def _warnings(self, record: JobRecord) -> tuple[str, ...]:
+        name_of = self._federation.name_of
+        return sentences_of({name_of(site): each for site, each in self._progress.warnings(record).items()})
+
+    def result_notes(self, record: JobRecord) -> tuple[ScriptOrigin, tuple[str, ...]]:
+        """The origin and the warnings for the result of a script's job. Raises ConfigError."""
+        warnings = self._warnings(record)
+        if unheard := sorted(map(self._federation.name_of, self._progress.unheard(record))):
+            warnings += (f"{joined(unheard)} did not answer, so its latest warnings may be missing",)
+        records = self._store.records
+        formers = [records[job_id] for job_id in ScriptRequest.read(record.job).continues if job_id in records]
+        return self._origin(record, tuple(map(self._origin, formers))), warnings
+
+    def _origin(self, record: JobRecord, earlier: tuple[ScriptOrigin, ...] = ()) -> ScriptOrigin:
+        view = self.of(record)
+        agreements = [each.time for each in record.decisions if each.answer in ("yes", "consents")]
+        ended = 0.0 if record.ending is None else record.ending.time
+        return ScriptOrigin(
+            job=record.id,
+            submitter=view.submitter,
+            digests=dict(zip(view.sites, ScriptRequest.read(record.job).digests, strict=True)),
+            submitted=view.created,
+            started=max(agreements, default=0.0) or None,
+            ended=ended or None,
+            unfinished="" if view.state == "done" else view.standing,
+            earlier=earlier,
+        )
 
     def _advice(self, record: JobRecord) -> Iterator[str]:
         if self.is_held(record) and (lapse := self._studies.lapse_of(record)):

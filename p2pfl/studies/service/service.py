@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.runs.fetched_scripts import ScriptOrigin
 from p2pfl.errors import CourseError, require, unknown
 from p2pfl.node.node import Node
 from p2pfl.studies.consent.consent import SiteConsent
@@ -32,7 +33,7 @@ from p2pfl.studies.jobs.jobs import (
 )
 from p2pfl.studies.jobs.runner import JobRunner
 from p2pfl.studies.jobs.same_question import question_key
-from p2pfl.studies.jobs.script_request import ScriptRequest, offered_name, script_sites
+from p2pfl.studies.jobs.script_request import ScriptRequest, is_script, offered_name, script_sites
 from p2pfl.studies.jobs.standing_aside import (
     latest,
     successor_of,
@@ -43,8 +44,11 @@ from p2pfl.studies.rows.erasure import erase_traces
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.script_jobs import ScriptJobs
+from p2pfl.studies.runners.script_progress import ScriptProgressBook
+from p2pfl.studies.runners.stopped_jobs import StoppedJobs
 from p2pfl.studies.runners.table_jobs import TableJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
+from p2pfl.studies.scripts.continuation import continuation_of
 from p2pfl.studies.scripts.job_pruning import prune_ended_jobs
 from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.service.job_flow import JobFlow, SiteParts
@@ -60,7 +64,10 @@ _LOOK_SECONDS = 1.0  # expiries and invitations cause no event
 _CATCH_UP_SECONDS = 10.0  # after a start, to hear of results before jobs count as expired or stranded
 _MAX_EXPIRY_SECONDS = 366 * 86400
 _CONSENT = " consent"  # after the id of a job, in the name of a task
-_CALLS = ("sites", "submit", "submit_script", "jobs", "job", "wait", "result", "approve", "refuse", "cancel", "publish")
+_CALLS = (
+    "sites", "submit", "submit_script", "continue_job", "jobs", "job", "wait", "result", "fetch", "result_notes",
+    "approve", "refuse", "cancel", "publish",
+)  # fmt: skip
 
 
 class SiteService:
@@ -89,14 +96,15 @@ class SiteService:
         self.trainings = TrainingJobs(node, children, self.data, self.store)
         self.script_jobs = ScriptJobs(node, children, self.store)
         self.calls: dict[str, Callable[..., Awaitable[Any]]] = {name: getattr(self, name) for name in _CALLS}
-        self.calls["fetch"] = self.trainings.fetch
+        self._stopped = StoppedJobs(node, children, self.store, self.federation)
+        self._progress = ScriptProgressBook(node, children, self.store)
         self.calls["curves"] = self.script_jobs.curves
         self.calls["propose"] = self.studies.propose
         self.report: Callable[[JobView], None] = lambda view: None
         """Gets each job that has ended, and each job or study that has begun to wait for a person."""
         self._open = {each.id: each for each in self.store.records.values() if each.ending is None}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._views = JobViews(node.id, self.store, self.federation, self.studies)
+        self._views = JobViews(node.id, self.store, self.federation, self.studies, self._progress)
         parts = SiteParts(
             node, self.store, self.data, self.federation, self.exchange, self.studies, self.consent, self._views,
             self.scripts, self.script_jobs,
@@ -250,7 +258,7 @@ class SiteService:
     ) -> str:
         """A script's files have no version, so an equal job is not the same question, and runs again."""
         _check_expiry(expires_seconds)
-        name, now = offered_name(script), self._now()
+        name = offered_name(script)
         views = self.federation.views()
         own = self.scripts.get(name)
         if own is not None and own.rules.partners is not None and not at:  # as for data, it asks only its partners
@@ -258,9 +266,35 @@ class SiteService:
             views = [view for view in views if view.is_own or view.id in partners]
         offers = script_sites(views, name, at)
         request = ScriptRequest.of(words, offers, [self.federation.name_of(site) for site in offers])
-        versions = (0,) * len(offers)
-        job = StudyJob(request.course, name, tuple(offers), versions, self.node.id, 0, now, now + expires_seconds)
-        left_out = tuple(LeftOut(site, "not_chosen") for site in self.federation.offers(name) if site not in offers)
+        return self._add_script(request, name, tuple(offers), expires_seconds)
+
+    async def continue_job(self, job_id: str, expires_seconds: float = EXPIRES_SECONDS) -> str:
+        _check_expiry(expires_seconds)
+        named = self.store.find(job_id)
+        job = named.job
+        require(is_script(job.tables), f"job {named.id[:8]} has no script; submit its course again")
+        require(job.submitter == self.node.id, f"job {named.id[:8]} is not yours; ask its submitter to continue it")
+        # Any job of a run stands for the latest one, also an attempt to continue it that a site has turned down.
+        first = self.store.records[ScriptRequest.read(job).first_job(named.id)]
+        record = continuation_of(first, self.store.records.values()) or first
+        name = f"job {record.id[:8]}"
+        if record.ending is None:  # the same command again, as after Ctrl-C
+            return record.id
+        require(record.state != "done", f"{name} is done; for more rounds, submit a new job")
+        require(
+            self._stopped.gives_run(record),
+            f"{name} has never begun, or a site has refused it or withdrawn; submit a new job",
+        )
+        former = ScriptRequest.read(record.job)
+        offers = script_sites(self.federation.views(), job.data, job.sites)
+        digests = tuple(offers[site].digest for site in job.sites)
+        request = msgspec.structs.replace(former, digests=digests, continues=(*former.continues, record.id))
+        return self._add_script(request, job.data, job.sites, expires_seconds)
+
+    def _add_script(self, request: ScriptRequest, name: str, sites: tuple[str, ...], expires_seconds: float) -> str:
+        now = self._now()
+        job = StudyJob(request.course, name, sites, (0,) * len(sites), self.node.id, 0, now, now + expires_seconds)
+        left_out = tuple(LeftOut(site, "not_chosen") for site in self.federation.offers(name) if site not in sites)
         return self._add(msgspec.structs.replace(job, left_out=left_out))
 
     def _add(self, job: StudyJob) -> str:
@@ -271,11 +305,17 @@ class SiteService:
         return record.id
 
     async def jobs(self) -> list[JobView]:
+        for record in list(self._open.values()):
+            await self._progress.refresh(record)
         return self.studies.among([self._views.of(record) for record in self.store.records.values()])
 
     async def job(self, job_id: str) -> JobView:
         study = self.store.find_study(job_id)
-        return self.studies.view(study) if study else self._views.of(self.store.find(job_id))
+        return self.studies.view(study) if study else await self._present_view(self.store.find(job_id))
+
+    async def _present_view(self, record: JobRecord) -> JobView:
+        await self._progress.refresh(record)
+        return self._views.of(record)
 
     async def wait(self, job_id: str, seconds: float | None = None) -> JobView:
         record, records = self.store.find(job_id), self.store.records.values()
@@ -283,7 +323,7 @@ class SiteService:
             async with asyncio.timeout(seconds):
                 while (record := latest(record, records)).ending is None:
                     await record.ended.wait()
-        return self._views.of(record)
+        return await self._present_view(record)
 
     async def result(self, job_id: str) -> bytes:
         if (view := await self.wait(job_id, 0)).state != "done":
@@ -292,6 +332,18 @@ class SiteService:
         is_told = self.store.records[view.id].gets_result(self.node.id)
         require(is_told, f"job {view.id[:8]} has left this site out; ask its submitter for the result")
         return self.store.records[view.id].result_file.read_bytes()
+
+    async def fetch(self, job_id: str) -> str:
+        record = self.store.find(job_id)
+        has_stopped = is_script(record.job.tables) and record.ending is not None and record.state != "done"
+        if has_stopped and record.is_accepted and record.gets_result(self.node.id):
+            return str(await self._stopped.fetch(record))
+        return await self.trainings.fetch(job_id)
+
+    async def result_notes(self, job_id: str) -> tuple[ScriptOrigin, tuple[str, ...]]:
+        record = self.store.find(job_id)
+        await self._progress.refresh(record)
+        return self._views.result_notes(record)
 
     async def approve(self, job_id: str) -> JobView:
         if study := self.store.find_study(job_id):

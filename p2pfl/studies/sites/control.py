@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from p2pfl.app.course.run_files import SITE_STATE
+from p2pfl.app.course.run_files import REPORT, SITE_STATE
+from p2pfl.app.runs.fetched_scripts import ScriptOrigin, fetched_runs, fetched_script
 from p2pfl.errors import ConfigError, CourseError, require_posix
 from p2pfl.studies.jobs.jobs import EXPIRES_SECONDS, JobView, PooledRound, PublishedData, SiteView
 from p2pfl.studies.jobs.script_request import SCRIPT
@@ -88,6 +89,10 @@ class SiteClient:
         """Ask the sites named in `at`, or all that list this script, to run it. Returns the id of a new job."""
         return self._call(str, "submit_script", script, [str(each) for each in arguments], expires_seconds, at)
 
+    def continue_job(self, job_id: str, expires_seconds: float = EXPIRES_SECONDS) -> str:
+        """Go on with a script's job that has stopped, from its last round. Returns the id of the job that does so."""
+        return self._call(str, "continue_job", job_id, expires_seconds)
+
     def curves(self, job_id: str) -> list[PooledRound]:
         """The numbers that the scripts of a job have pooled in their latest rounds."""
         return self._call(list[PooledRound], "curves", job_id)
@@ -108,7 +113,7 @@ class SiteClient:
         return self._call(JobView, "wait", job_id, seconds)
 
     def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:
-        """Wait for the end of a job. If that takes a while, tell each change of its state, and a script's rounds."""
+        """Wait for the end of a job. Meanwhile, tell each change of its state, and a script's rounds and warnings."""
         told = ""
         shown: set[str] = set()
         while not (job := self.wait(job_id, 3.0)).is_final:
@@ -120,9 +125,10 @@ class SiteClient:
         return job
 
     def _tell_rounds(self, job: JobView, shown: set[str], tell: Callable[[str], object]) -> None:
-        if job.method != SCRIPT or job.state not in ("running", "done"):
+        if job.method != SCRIPT or not (job.state in ("running", "done") or job.is_stopped):
             return
-        for line in (one_line(point.line) for point in self.curves(job.id)):
+        rounds = [one_line(point.line) for point in self.curves(job.id)]
+        for line in (*rounds, *(f"WARNING: {each}" for each in job.warnings)):
             if line not in shown:  # a round is told again if the script has added numbers to it
                 shown.add(line)
                 tell(line)
@@ -132,11 +138,27 @@ class SiteClient:
         return self._call(bytes, "result", job_id)
 
     def fetch(self, job_id: str, to: str | Path) -> Path:
-        """Copy the run folder of a finished training to a new folder, which `p2pfl predict` opens."""
+        """Copy the run folder of a finished training, or of a script that has stopped, to a new folder.
+
+        `p2pfl predict` or `p2pfl.load_run` opens it. The result of a script may replace an earlier copy of itself.
+        """
+        source = Path(self._call(str, "fetch", job_id))
         try:
-            return Path(shutil.copytree(self._call(str, "fetch", job_id), to))
+            if not fetched_runs(source):
+                return Path(shutil.copytree(source, to))
+            origin, warnings = self._call(tuple[ScriptOrigin, tuple[str, ...]], "result_notes", job_id)
+            return _copy_with_notes(source, Path(to), origin, warnings)
         except OSError as error:
             raise ConfigError(f"{to} cannot be written ({error.strerror or error}); name a new folder") from error
+
+    def fetch_stopped(self, job: JobView, to: Path) -> CourseError:
+        """Fetch the run so far of a job that `is_stopped`. Returns the error that says so, and how to go on."""
+        try:
+            kept = f"its unfinished run is in {self.fetch(job.id, to)}"
+        except (ConfigError, CourseError) as error:  # the reason for the stop matters more
+            kept = f"nothing is fetched ({error})"
+        cure = f"go on with `p2pfl jobs continue {job.id[:8]}`"
+        return CourseError(f"job {job.id[:8]} has stopped: {job.standing}; {kept}; {cure}")
 
     def approve(self, job_id: str) -> JobView:
         """Accept a job or a study that waits for a person at this site."""
@@ -175,3 +197,16 @@ class SiteClient:
         if status != "ok":
             raise (ConfigError if status == "mistake" else CourseError)(value)
         return msgspec.convert(value, kind)
+
+
+def _copy_with_notes(source: Path, to: Path, origin: ScriptOrigin, warnings: tuple[str, ...]) -> Path:
+    """The origin is this member's own knowledge, so it replaces whatever a site has written. Raises OSError."""
+    former = (fetched_script(run) for run in fetched_runs(to))
+    is_same_job = any(each and each.origin and each.origin.job == origin.job for each in former)
+    shutil.copytree(source, to, dirs_exist_ok=is_same_job)
+    for run in fetched_runs(to):
+        about = fetched_script(run)
+        assert about is not None, "`fetched_runs` has found it"
+        about = msgspec.structs.replace(about, origin=origin, warnings=(*warnings, *about.warnings))
+        (run / REPORT).write_bytes(msgspec.json.encode(about))
+    return to

@@ -67,6 +67,10 @@ class JobExchange:
         self._linked: set[str] = set()
         self._telling: set[str] = set()
 
+    def now(self) -> float:
+        """The time at this member."""
+        return self._now()
+
     def greet(self, *, everybody: bool) -> None:
         """Send the profiles and the open studies and jobs to the members that have just been linked, or to all."""
         before, self._linked = self._linked, {peer.id for peer in self._node.peers}

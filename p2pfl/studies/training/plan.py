@@ -11,7 +11,7 @@ from p2pfl.studies.training.script_project import ScriptProject
 
 __all__ = [
     "AGREED", "CHILD", "FINISHED", "KEY", "LOG", "OUTCOME", "PLAN", "PUBLISHED", "RELEASED", "REMOVED", "RUN",
-    "UNPRUNED", "ScriptPlan", "TrainingOutcome", "TrainingPlan",
+    "UNPRUNED", "WARNINGS", "ScriptPlan", "TrainingOutcome", "TrainingPlan",
 ]  # fmt: skip
 
 CHILD = "child"
@@ -21,6 +21,7 @@ AGREED = "child/agreed"  # exists once gossip has ended with the mean of all sit
 LOG = "training.log"
 UNPRUNED = "unpruned"  # exists from the start of a script until the spare copies of its model are deleted
 REMOVED = "removed"  # exists once the site's user has removed the job's run
+WARNINGS = "child/warnings.json"
 FINISHED = "child/finished"  # the number of groups that a script can end without the other sites
 RELEASED = "child/released"  # the number of those that all sites can
 

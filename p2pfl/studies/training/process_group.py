@@ -19,12 +19,22 @@ from p2pfl.bounds import bounded, check_bounds
 from p2pfl.capacity import ram_bytes
 from p2pfl.errors import CourseError
 
-__all__ = ["TrainingLimits", "run_limited"]
+__all__ = ["TrainingLimits", "TrainingStopped", "run_limited"]
 
 # The pipe closes however this process dies. A thread of the child would not do: native code may hold its GIL.
 _WATCHDOG = ("/bin/sh", "-c", "trap '' HUP INT TERM; read line; kill -s KILL 0")
 _POLL_SECONDS = 0.25
 _PAGE_TOTALS = "/proc/{pid}/smaps_rollup"
+
+
+class TrainingStopped(CourseError):
+    """A training has not come to its end at this site. The text of the error stays there."""
+
+    def __init__(self, details: str, cause: str, *, is_refusal: bool = False) -> None:
+        super().__init__(details)
+        self.cause = cause
+        """Words for the other parties, which cannot quote the data."""
+        self.is_refusal = is_refusal
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +53,7 @@ class TrainingLimits:
 
 
 async def run_limited(command: Sequence[str], log: Path, limits: TrainingLimits) -> int:
-    """Run a command, and then kill all that it has started. Returns its exit code; raises CourseError at a limit."""
+    """Run a command, and then kill all that it has started. Returns its exit code; raises TrainingStopped."""
     end, memory = time.monotonic() + 3600 * limits.hours, 1e9 * limits.memory_gb or ram_bytes() / 2
     with (
         log.open("ab") as output,
@@ -53,14 +63,19 @@ async def run_limited(command: Sequence[str], log: Path, limits: TrainingLimits)
         try:
             while (code := child.poll()) is None:
                 if time.monotonic() > end:
-                    raise CourseError(f"the training took over {limits.hours:g} hours; raise training.hours")
+                    raise _over_limit(f"{limits.hours:g} hours", "hours")
                 if await _holds_more(watchdog.pid, memory):
-                    raise CourseError(f"the training took over {memory / 1e9:.3g} GB; raise training.memory_gb")
+                    raise _over_limit(f"{memory / 1e9:.3g} GB of memory", "memory_gb")
                 await asyncio.sleep(_POLL_SECONDS)
             return code
         finally:
             child.kill()  # it may have left the group
             os.killpg(watchdog.pid, signal.SIGKILL)
+
+
+def _over_limit(amount: str, key: str) -> TrainingStopped:
+    details = f"the training took over {amount}; raise training.{key} in site.toml, and start the service again"
+    return TrainingStopped(details, f"its training took over {amount}, which is its limit training.{key}")
 
 
 async def _holds_more(group: int, limit: float) -> bool:

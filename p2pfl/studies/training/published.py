@@ -111,8 +111,10 @@ async def download(leader: Peer, job: str, result: TrainingOutcome, folder: Path
     if len(result.files) > _MOST_FILES or not all(map(_is_published, result.files)):
         raise CourseError(f"{leader.label} has signed files that no training publishes; ask a site for a copy")
     await asyncio.to_thread(folder.mkdir, exist_ok=True)
-    for name in (name for name in result.files if not (folder / name).exists()):
-        size, digest = result.files[name]
+    for name, (size, digest) in result.files.items():
+        # A stopped job may have been fetched before, from a site that was a round behind.
+        if (folder / name).exists() and await asyncio.to_thread(fingerprint, folder / name) == (size, digest):
+            continue
         await asyncio.to_thread((folder / name).parent.mkdir, exist_ok=True)
         if size > shutil.disk_usage(folder).free / 2:
             raise CourseError(f"{name} has {size:,} bytes, over half of the free space in {folder}; make room")

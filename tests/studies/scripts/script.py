@@ -1,10 +1,13 @@
 """A site's script: a linear regression on its own file. A file named `hold-PLACE` stops it there, once.
 
-With a file named `break`, it leaves its loop before the last round.
+With a file named `break`, it leaves its loop before the last round. One named `raise-N`, `kill-N` or `spoil-N`
+makes the round N fail, kills the process in it, or makes its update far too large.
 """
 
 import argparse
 import asyncio
+import os
+import signal
 import time
 from pathlib import Path
 
@@ -38,7 +41,13 @@ def train(rows, lr, run, *, fails):
                 break
             if fails and group.index == 1:
                 raise ValueError("a secret of patient 17")
+            if Path(f"raise-{round.number}").exists():
+                raise MemoryError("a secret of patient 17")
+            if Path(f"kill-{round.number}").exists():
+                os.kill(os.getpid(), signal.SIGKILL)
             model["w"][:] = trained(model["w"], rows, lr)
+            if Path(f"spoil-{round.number}").exists():
+                model["w"] *= 10_000
             round.average(weight=len(rows))
             group.average({"loss": loss_of(model["w"], rows)}, weight=len(rows))
         hold(f"{run}-end")

@@ -1,0 +1,123 @@
+"""The warnings of a script's run, as the other parties of its job may read them.
+
+A warning's own text may quote the data, or name a path. So only its kind and its round leave the site, and the reader
+has the words.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta, Struct
+
+from p2pfl.errors import JournalError
+from p2pfl.group.status.notices import RoundAveraged
+from p2pfl.node.events import Bystander, Event, Observer
+from p2pfl.privacy.policy import Policy
+from p2pfl.studies.jobs.store import load, save
+from p2pfl.text import joined, one_line
+
+__all__ = ["MOST_WARNINGS", "RunWarning", "WarningLog", "sentences_of", "stored_warnings"]
+
+MOST_WARNINGS = 200  # of one site in one job; it has one of each kind for each of its runs
+
+
+class _Words(NamedTuple):
+    sentence: str
+    """`{sites}` stands for the sites that have warned. Without it, the finding is one about the whole run."""
+    shows_data: bool = False
+    """Whether it tells something of one site's own update or weight, which masks and noise are to hide."""
+
+
+_SPOILT = "OtherIsOutlier"
+_KINDS = {  # by the names of the events
+    _SPOILT: _Words("one site's update or weight has dominated the mean; check the scale of the inputs at each site"),
+    "OwnIsOutlier": _Words("the update or the weight of {sites} has dominated the mean", shows_data=True),
+    "RoundSatOut": _Words("{sites} has sat out as an outlier"),
+    "ZeroUpdate": _Words("the training at {sites} has changed nothing", shows_data=True),
+    "WeightDominates": _Words("{sites} has nearly all the weight of a mean", shows_data=True),
+    "VarianceNegative": _Words("the mean has negative variances, so the model may give NaN"),
+    "CallsDiffer": _Words("the sites' scripts make different calls"),
+    "MeanLost": _Words("a mean was lost, so the sites have trained that round further"),
+    "MeanMissed": _Words("a mean lacks {sites}"),
+    "ResultIncomplete": _Words("a pooled number lacks a site"),
+    "OldResult": _Words("a call at {sites} has got an earlier result"),
+    "LoopLeftAlone": _Words("{sites} has left the loop before the others"),
+    "RoundsAbandoned": _Words("the loop has ended early, because too few sites were left in it"),
+    "FragmentsDropped": _Words("the loop was left before a mean of the whole model"),
+    "StartReplaced": _Words("the script seems to average changes of weights in place of the weights"),
+    "MeanUndone": _Words("the training at {sites} has not begun at the global model"),
+    "ChangeDropped": _Words("the global model has replaced a change that the script at {sites} made outside a round"),
+    "FrozenChanged": _Words("the script at {sites} has changed parameters that are not shared"),
+    "RanksDiffer": _Words("the ranks at {sites} have different weights"),
+    "LocalStateBehind": _Words("the local state at {sites} has seen other rounds than the global model"),
+    "LocalStateUnsaved": _Words("the local state at {sites} is not saved, so a restart would lose it"),
+    "LocalStateDamaged": _Words("a file with the local state at {sites} is damaged"),
+    "SettingReplaced": _Words("a saved setting of the optimizer at {sites} has replaced the script's"),
+    "NoiseWarning": _Words("the privacy budget at {sites} is spent, or does not cover all that leaves"),
+    "RunForked": _Words("the sites' results contradict each other"),
+    "HistoryIncomplete": _Words("the curves at {sites} lack some numbers"),
+}
+
+
+class RunWarning(Struct, frozen=True):
+    """The first warning of one kind in one run."""
+
+    kind: Annotated[str, Meta(max_length=100)]
+    run: Annotated[str, Meta(max_length=200)]
+    round: int
+    """The number of rounds that had ended before it."""
+
+
+def stored_warnings(file: Path) -> list[RunWarning]:
+    """Raises JournalError."""
+    return load(file, list[RunWarning]) or []
+
+
+class WarningLog(Bystander, Observer):
+    """Keeps the warnings of one `Group` of a job's script in a file, for the site's service."""
+
+    def __init__(self, file: Path, run: str, policy: Policy) -> None:
+        self._file = file
+        self._run = run
+        self._is_protected = bool(policy.sum_rules or policy.noise_rule)
+        self._rounds = 0
+
+    def push(self, event: Event) -> None:
+        if isinstance(event, RoundAveraged):
+            self._rounds = event.round
+        kind = type(event).__name__
+        if kind not in _KINDS or event.level < logging.WARNING:
+            return
+        if kind == "OwnIsOutlier":  # if all other sites said this, the silence of this one would give it away
+            self._keep(_SPOILT)
+        if not (self._is_protected and _KINDS[kind].shows_data):
+            self._keep(kind)
+
+    def _keep(self, kind: str) -> None:
+        with suppress(JournalError):  # the site's log has the warning, and the run reports a full disk itself
+            kept = stored_warnings(self._file)
+            is_new = all((each.kind, each.run) != (kind, self._run) for each in kept)
+            if is_new and len(kept) < MOST_WARNINGS:
+                save(self._file, [*kept, RunWarning(kind, self._run, self._rounds)])
+
+
+def sentences_of(by_site: Mapping[str, Iterable[RunWarning]]) -> tuple[str, ...]:
+    """A sentence for each kind in each run, the earliest first. `by_site`: by the sites' names."""
+    found: dict[tuple[str, str], dict[str, int]] = {}
+    for site, warnings in by_site.items():
+        for each in warnings:
+            found.setdefault((each.run, each.kind), {})[site] = each.round
+    ordered = sorted(found.items(), key=lambda item: (item[0][0], min(item[1].values())))
+    return tuple(_sentence(run, kind, rounds) for (run, kind), rounds in ordered)
+
+
+def _sentence(run: str, kind: str, rounds: Mapping[str, int]) -> str:
+    of_later_release = _Words("{sites} has a warning that this release does not know; see training.log there")
+    words = _KINDS.get(kind, of_later_release).sentence.replace("{sites}", joined(sorted(rounds), most=5))
+    where = f"{run}, " if run else ""
+    return one_line(f"{where}from round {min(rounds.values()) + 1} on: {words}")

@@ -20,9 +20,10 @@ from p2pfl.studies.jobs.store import JobRecord, JobStore, load
 from p2pfl.studies.runners.children import JobChildren
 from p2pfl.studies.runners.training_links import CHILD
 from p2pfl.studies.scripts.continuation import continuation_of
+from p2pfl.studies.scripts.job_runs import require_run
 from p2pfl.studies.scripts.published_runs import publish_runs, steps_in
 from p2pfl.studies.sites.federation import Federation
-from p2pfl.studies.training.plan import PLAN, PUBLISHED, ScriptPlan, TrainingOutcome
+from p2pfl.studies.training.plan import PLAN, PUBLISHED, REMOVED, ScriptPlan, TrainingOutcome
 from p2pfl.studies.training.published import download
 from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.wire.message import Message, Request
@@ -95,9 +96,12 @@ class StoppedJobs:
 
     async def _own_steps(self, record: JobRecord) -> int:
         await self._children.await_end(record.id)
+        if (record.folder / REMOVED).exists():
+            return 0
         return await asyncio.to_thread(steps_in, record.folder / CHILD)
 
     async def _publish(self, record: JobRecord) -> TrainingOutcome:
+        require_run(record, self._node.name)
         plan = load(record.folder / PLAN, ScriptPlan)
         if plan is None:
             raise CourseError("this site has no run of that job")

@@ -17,7 +17,7 @@ from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
 from p2pfl.studies.jobs.store import JobRecord
 from p2pfl.studies.runners.training_links import CHILD
-from p2pfl.studies.training.plan import KEY, OUTCOME
+from p2pfl.studies.training.plan import KEY, OUTCOME, REMOVED
 
 __all__ = ["Continuation", "continuation_of", "review_continuation", "take_over"]
 
@@ -83,7 +83,8 @@ def _is_same_training(former: JobRecord, record: JobRecord) -> bool:
 def _holder(request: ScriptRequest, records: Mapping[str, JobRecord]) -> JobRecord | None:
     """The job that has the folder. It need not be the last, which may have stopped before its turn came here."""
     formers = (records[job_id] for job_id in reversed(request.continues))
-    return next((each for each in formers if (each.folder / KEY).exists()), None)
+    holder = next((each for each in formers if (each.folder / KEY).exists()), None)
+    return None if holder is None or (holder.folder / REMOVED).exists() else holder
 
 
 def take_over(record: JobRecord, records: Mapping[str, JobRecord]) -> None:

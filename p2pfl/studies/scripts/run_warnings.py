@@ -9,10 +9,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from p2pfl.errors import JournalError
 from p2pfl.group.status.notices import RoundAveraged
@@ -64,7 +65,8 @@ _KINDS = {  # by the names of the events
 }
 
 
-class RunWarning(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class RunWarning:
     """The first warning of one kind in one run."""
 
     kind: Annotated[str, Meta(max_length=100)]

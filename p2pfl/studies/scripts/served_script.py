@@ -221,7 +221,8 @@ class ServedScript:
             f"Updates and pooled numbers leave {masks}. The partners learn each sum.",
             "The first weights of one site go to the partners without a mask.",
             f"The submitter, {federation.name_of(job.submitter)}, gets the global model and all pooled numbers.",
-            "The script's output and its errors stay at this site.",
+            "It gets them also if the job stops early, unless a site refuses or cancels it.",
+            "The script's output and its errors stay at this site. Only the kinds of p2pfl's warnings leave.",
             f"The policy is: {'; '.join(policy.lines)}",
         ]
         if (left := self._epsilon_left()) is not None:

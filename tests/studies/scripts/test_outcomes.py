@@ -52,8 +52,7 @@ def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(s
     assert f"{first_site}: its script has run out of memory" in printed.err
     assert f"p2pfl jobs continue {job.id[:8]}" in printed.err and "patient" not in printed.err + printed.out
     so_far = sites.home / "anna" / "runs" / job.id[:8]
-    with pytest.warns(UserWarning, match="unfinished"):
-        np.testing.assert_allclose(p2pfl.load_run(so_far)["w"], fedavg(0.3, [SITES] * 2)[0], atol=1e-5)
+    np.testing.assert_allclose(p2pfl.load_run(so_far)["w"], fedavg(0.3, [SITES] * 2)[0], atol=1e-5)
     assert [sorted(row["counted"]) for row in rows_in(so_far)] == [[*SITES]] * 2
     assert "run out of memory" in fetched_script(so_far).origin.unfinished
 

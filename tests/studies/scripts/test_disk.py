@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 
 import p2pfl
 from p2pfl.app.commands.main import main
+from p2pfl.app.runs.reservation import reserved
 from p2pfl.errors import JournalError, P2pflError
 from p2pfl.group.member.pruning import prune_run
 from p2pfl.studies.training.plan import UNPRUNED
@@ -62,6 +64,11 @@ def runs(sites, capsys):
     return command
 
 
+def has_no_process(child):
+    with reserved(child, "group.lock") as free:
+        return free
+
+
 def models_in(folder, pattern="*"):
     return sum(file.stat().st_size for file in folder.rglob(pattern)) // MODEL_BYTES
 
@@ -91,6 +98,7 @@ def test_a_done_job_leaves_its_last_model_until_the_user_removes_it(sites, runs,
 
 
 def test_a_stopped_job_keeps_what_a_restart_needs_also_if_it_ends_while_the_service_is_down(sites, runs, tmp_path):
+    (sites.home / "north" / "held-3").unlink(missing_ok=True)
     job = sites.held("north", "3")
     code, _, said = runs("north", "remove", f"jobs/{job}", "--yes", "--unfinished")
     assert code and "running" in said
@@ -127,3 +135,19 @@ def test_a_stopped_job_keeps_what_a_restart_needs_also_if_it_ends_while_the_serv
     sites.fetched(later)
     sites.await_pruning(later)
     assert unmarked.exists()
+
+
+def test_scripts_resume_from_pruned_folders(sites):
+    (sites.home / "north" / "held-3").unlink(missing_ok=True)
+    job = sites.held("north", "3")
+    for name in SITES:
+        sites.kill(name)
+    for name in SITES:
+        child = sites.folder(name, job) / "child"
+        sites.until(partial(has_no_process, child))
+        prune_run(child, may_resume=True)
+        assert not models_in(child, "older-model-*")
+    for name in SITES:
+        sites.start(name)
+    np.testing.assert_allclose(p2pfl.load_run(sites.fetched(job))["w"], 4, atol=1e-4)
+    assert not any("damaged" in sites.log(name, job) or "lost the last" in sites.log(name, job) for name in SITES)

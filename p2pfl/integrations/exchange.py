@@ -15,6 +15,7 @@ from p2pfl.app.client.training_loop import Evaluate, join
 from p2pfl.errors import ConfigError, NoUpdates, require
 from p2pfl.group.group import BlockingGroup, Group
 from p2pfl.group.loop.settings import local_objects
+from p2pfl.integrations.metrics import Measured, Validate, metric_names, pool_metrics
 from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 from p2pfl.integrations.runs import TrainerCourse, TrainerGroup, TrainerRun
 from p2pfl.modules.meanings import attach_meanings
@@ -43,9 +44,11 @@ class Exchange:
         evaluate: Evaluate | None,
         options: NodeKeywords,
         of_rounds: Mapping[str, Any],
+        metrics: str | Sequence[str] = (),
     ) -> None:
         """`every_steps`: exchange after so many steps of the optimizer; None: after each epoch. `model`: the part of
-        the trainer's model that is shared; None: all of it. For the others, see `join` and `Group.rounds`.
+        the trainer's model that is shared; None: all of it. `metrics`: the names of those to pool. For the others, see
+        `join` and `Group.rounds`.
 
         Raises ConfigError.
         """
@@ -66,6 +69,17 @@ class Exchange:
             require(evaluate is None, "evaluate is an option of courses; with a group, let the trainer evaluate")
         elif self._of_rounds:
             raise ConfigError(f"{min(self._of_rounds)} is an option of groups; pass a p2pfl.Group, or leave it out")
+        self.pooled = metric_names(metrics)
+        """The names of the metrics that are pooled after each round."""
+        if self.pooled:
+            require(
+                isinstance(peers, Group | BlockingGroup),
+                "metrics is an option of groups; pass a p2pfl.Group, or in a course pass evaluate",
+            )
+            require(
+                not of_rounds["overlap"],
+                "metrics makes each round wait for the other sites, which overlap is meant to avoid; leave one out",
+            )
         self.every_steps = every_steps
         self.planned: PlannedRound | None = None
         """The round under way; None once the run is over."""
@@ -135,10 +149,11 @@ class Exchange:
             return ends_epoch
         return step >= self.planned.end
 
-    def exchange(self, step: int, examples: int, metrics: Mapping[str, float]) -> None:
+    def exchange(self, step: int, examples: int, metrics: Mapping[str, float], validate: Validate) -> None:
         """Send the weights. Then load those of the next round and plan it, or load the final ones.
 
-        `step`: the trainer's count. `examples`: those that all ranks have trained on in this round.
+        `step`: the trainer's count. `examples`: those that all ranks have trained on in this round. `metrics`:
+        those of the training. `validate` is called only if the script has named a metric that needs it.
         """
         assert self._run is not None, "the training has begun"
         with self._leaving_on_error():
@@ -147,6 +162,10 @@ class Exchange:
                 return
             self._counted += self._run.send(examples, metrics)
             self._sent += 1
+            if self.pooled:
+                assert isinstance(self._run, TrainerGroup), "a course refuses the option"
+                loss = Measured(metrics["loss"], examples) if "loss" in metrics else None
+                pool_metrics(self._run.group, self.pooled, loss, validate)
             self._number = self._run.next_round()
             self.planned = None
             if self._number is not None:

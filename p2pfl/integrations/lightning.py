@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
@@ -30,6 +30,8 @@ from p2pfl.integrations.lightning_progress import (
     skip_steps,
     stepped_schedules,
 )
+from p2pfl.integrations.lightning_validation import over_ranks, validate
+from p2pfl.integrations.metrics import Measured
 from p2pfl.integrations.pace import TrainerLength, keeping_rates
 from p2pfl.integrations.versions import check_trainer
 from p2pfl.modules.examples import ExampleCounter
@@ -99,16 +101,19 @@ class FederatedCallback(Callback):
         overlap: bool = False,
         local: object = (),
         outliers: Outliers = "warn",
+        metrics: str | Sequence[str] = (),
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
         LightningModule that is shared, if it is not all of it. `momentum`, `bits`, `overlap`, `local` and
-        `outliers` are for groups; see `Group.rounds`. The others are for courses; see `p2pfl.join`.
+        `outliers` are for groups; see `Group.rounds`. So is `metrics`, the names to pool after each round, weighted by
+        examples: "loss" of the training, or those that the validation logs, such as "val_loss". The others are for
+        courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(
-            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
+            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options, metrics=metrics,
             of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap, "local": local, "outliers": outliers},
         )  # fmt: skip
         self._counter: ExampleCounter
@@ -161,6 +166,8 @@ class FederatedCallback(Callback):
             self._losses = self._losses + outputs["loss"].float().mean() * size * trainer.accumulate_grad_batches
         if not self._counts_epochs and self._exchange.is_due(self._count(trainer), ends_epoch=False):
             self._swap(trainer)
+        if self._exchange.pooled and trainer.is_last_batch:  # its validation cannot run within the trainer's own
+            self.on_train_epoch_end(trainer, pl_module)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.is_last_batch:
@@ -270,17 +277,22 @@ class FederatedCallback(Callback):
                 skip_epochs(trainer, epochs(planned.first) - epochs(count))
 
     def _swap(self, trainer: Trainer) -> None:
+        metrics = self._training_metrics(trainer)
+        count = self._count(trainer)
+        mean = partial(trainer.strategy.reduce, reduce_op="mean")
+        examples = self._counter.of_site(self._examples, mean, trainer.strategy.root_device)
+        self._exchange.exchange(count, examples, metrics, partial(validate, trainer))
+        self._follow_round(trainer, count)
+
+    def _training_metrics(self, trainer: Trainer) -> dict[str, float]:
+        own = {} if isinstance(self._losses, float) else {"loss": float(self._losses) / self._examples}
+        if self._exchange.pooled:  # a loss that the module logs may be that of its last batch
+            return {name: over_ranks(trainer, Measured(value, self._examples)).value for name, value in own.items()}
         found = dict(trainer.callback_metrics)
         if trainer.validating:  # Lightning publishes the means of the epoch only after the validation
             found |= trainer.fit_loop.epoch_loop._results.metrics(on_step=False)["callback"]
         metrics = {name: value.item() for name, value in found.items()}
-        if not metrics.keys() & {"loss", "train_loss"} and not isinstance(self._losses, float):
-            metrics["loss"] = float(self._losses) / self._examples
-        count = self._count(trainer)
-        mean = partial(trainer.strategy.reduce, reduce_op="mean")
-        examples = self._counter.of_site(self._examples, mean, trainer.strategy.root_device)
-        self._exchange.exchange(count, examples, metrics)
-        self._follow_round(trainer, count)
+        return metrics if metrics.keys() & {"loss", "train_loss"} else metrics | own
 
 
 def _by_loader(trainer: Trainer, batch: Any) -> list[tuple[Any, Any]]:

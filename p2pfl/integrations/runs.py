@@ -122,7 +122,7 @@ class TrainerGroup:
             group = self._stack.enter_context(group)
         if self._needs_agreement:
             self.rounds = agreed_rounds(group, self.rounds, self._steps)
-        self._group = group
+        self.group = group
         self._step_before = group.step
         self._trained = {each.name for each in named_tensors(self._model) if each.tensor.requires_grad}
         self._rounds = group.rounds(self._model, self.rounds, **self._options)
@@ -136,7 +136,7 @@ class TrainerGroup:
             if self._options.get("overlap"):
                 self._show_global_model()
             return following.number
-        if self._round is None and self._group.step == self._step_before:
+        if self._round is None and self.group.step == self._step_before:
             raise NoUpdates("no round has begun, because too few members are left for a mean; start all sites again")
         self.load_newest()
         return None

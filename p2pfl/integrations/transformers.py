@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from copy import copy
 from functools import partial
+from numbers import Real
 from typing import TYPE_CHECKING, Any, Unpack
 
 from accelerate.utils.memory import should_reduce_batch_size  # type: ignore[import-untyped]  # it has no types
@@ -22,6 +24,7 @@ from p2pfl.app.client.training_loop import Evaluate
 from p2pfl.errors import UserError
 from p2pfl.group.loop.settings import Outliers
 from p2pfl.integrations.exchange import Exchange, Peers
+from p2pfl.integrations.metrics import Measured
 from p2pfl.integrations.pace import TrainerLength, keeping_rates, step_scheduler
 from p2pfl.integrations.transformers_data import ContinuedEpochs
 from p2pfl.integrations.versions import check_trainer
@@ -58,16 +61,19 @@ class FederatedCallback(TrainerCallback):
         overlap: bool = False,
         local: object = (),
         outliers: Outliers = "warn",
+        metrics: str | Sequence[str] = (),
         evaluate: Evaluate | None = None,
         **options: Unpack[NodeKeywords],
     ) -> None:
         """`peers`: a `Group`, which is entered for the training; one that you have entered; or the peers of a course.
         `every_steps`: steps of the optimizer between two exchanges; by default, an epoch. `model`: the part of the
         trainer's model that is shared, if it is not all of it. `momentum`, `bits`, `overlap`, `local` and
-        `outliers` are for groups; see `Group.rounds`. The others are for courses; see `p2pfl.join`.
+        `outliers` are for groups; see `Group.rounds`. So is `metrics`, the names to pool after each round, weighted by
+        examples: "loss" of the training, or those of `trainer.evaluate`, such as "eval_loss". The others are for
+        courses; see `p2pfl.join`.
         """
         self._exchange = Exchange(
-            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options,
+            peers, every_steps=every_steps, model=model, evaluate=evaluate, options=options, metrics=metrics,
             of_rounds={"momentum": momentum, "bits": bits, "overlap": overlap, "local": local, "outliers": outliers},
         )  # fmt: skip
         self._counter: ExampleCounter
@@ -233,7 +239,7 @@ class FederatedCallback(TrainerCallback):
         total_loss = self._total_loss()
         metrics = self._logged | {"loss": (total_loss - self._loss_before) / steps}
         self._loss_before = total_loss
-        self._exchange.exchange(state.global_step, seen, metrics)
+        self._exchange.exchange(state.global_step, seen, metrics, partial(_validate, self._trainer))
         self._follow_round(state)
         control.should_save |= self._owes_checkpoint
         control.should_evaluate |= self._owes_evaluation
@@ -242,6 +248,39 @@ class FederatedCallback(TrainerCallback):
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             control.should_evaluate |= args.eval_strategy == "steps"
+
+
+def _validate(trainer: Any) -> dict[str, Measured]:
+    """The metrics of `trainer.evaluate`. Callbacks do not see it, so none logs it or counts it for early stopping."""
+    if trainer.eval_dataset is None:
+        return {}
+    examples: dict[str, int] = {}  # by the prefix of the names, of which each of several data sets has its own
+    evaluation_loop = trainer.evaluation_loop
+
+    def counted(*arguments: Any, **keywords: Any) -> Any:
+        output = evaluation_loop(*arguments, **keywords)
+        examples[keywords.get("metric_key_prefix", "eval")] = output.num_samples
+        return output
+
+    callbacks = trainer.callback_handler.callbacks
+    control = trainer.control
+    logged = len(trainer.state.log_history)
+    trainer.callback_handler.callbacks = []
+    trainer.control = copy(control)  # an evaluation clears the wishes to log and to evaluate
+    trainer.evaluation_loop = counted
+    try:
+        values = trainer.evaluate()
+    finally:
+        trainer.callback_handler.callbacks = callbacks
+        trainer.control = control
+        trainer.evaluation_loop = evaluation_loop
+        del trainer.state.log_history[logged:]
+    found = {}
+    for prefix in sorted(examples, key=len):  # eval_a_b_loss belongs to the data set a_b, not to a
+        for name, value in values.items():
+            if name.startswith(f"{prefix}_") and isinstance(value, Real):
+                found[name] = Measured(float(value), examples[prefix])
+    return found
 
 
 def _stepped_schedulers(trainer: Any) -> list[Any]:

@@ -30,7 +30,7 @@ FOREIGN = {  # a library or the system gives nothing but text
 FORMATS = {  # releases have stored or send these words, so they cannot change anyway
     "app/report/document.py:limits",  # the lines of a verdict in report.json
     "app/report/document.py:results",
-    "app/status/html_page.py:_verdict",
+    "app/status/html_page.py:verdict_section",
     "app/terminal/console.py:line",  # the same prefix of a warning
     "host/status/prometheus.py:_longest_waits",  # the values of a label
     "rounds/server/end_reason.py:stored",

@@ -15,6 +15,7 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
+from p2pfl.app.runs.job_facts import run_warnings
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
 from p2pfl.app.runs.summaries import (
@@ -27,7 +28,7 @@ from p2pfl.app.runs.summaries import (
     summarise,
     unranked_note,
 )
-from p2pfl.app.runs.verdict_lines import as_block, print_verdict
+from p2pfl.app.runs.verdict_lines import WARNING, as_block, print_verdict
 from p2pfl.app.terminal.console import Display, plain_console, spread_table, table, writing
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
@@ -71,6 +72,9 @@ def report_command(arguments: list[str]) -> int:
         _tell_of_empty(options, results[0])
         return 0
     results = [result for result in results if result.rows or not result.group]
+    if all(result.job and not result.rows for result in results):
+        _tell_of_jobs_without_rounds(options, results)
+        return 0
     if any(method_of(result.report) for result in results):
         _describe(options, results)
         return 0
@@ -115,6 +119,17 @@ def _tell_of_empty(options: ReportOptions, result: Result) -> None:
         sys.stdout.write(f"{status_text(status_of(result))}\n")
 
 
+def _tell_of_jobs_without_rounds(options: ReportOptions, results: list[Result]) -> None:
+    """Show what has made these fetched jobs, and why they have ended."""
+    cure = "so there are no numbers; leave out --json and --csv to see why"
+    require(not options.json and options.csv is None, f"no round of these jobs has ended, {cure}")
+    if options.html:
+        require(len(results) == 1, "no round of these jobs has ended, so --html has nothing to compare; name one")
+        _write("--html", options.html, _document(results[0]))
+    if str(options.html) != "-":
+        _print_jobs(results)
+
+
 def _describe(options: ReportOptions, results: list[Result]) -> None:
     """Show the result of a method on tables."""
     result = next(each for each in results if method_of(each.report))
@@ -134,7 +149,7 @@ def _describe(options: ReportOptions, results: list[Result]) -> None:
 
 def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary], goal: Goal) -> None:
     reached = f"reaches {goal.target:g}" if goal.target else f"within {options.tolerance:g} of best"
-    columns, rows = _cells(summaries, reached)
+    columns, rows = _cells(results, summaries, reached)
     metric = options.metric or on_test_rows(goal.by, set.intersection(*({*each.metrics} for each in results)))
     means = seed_means(results, metric)
     by_run = {name: mean for names, mean in means.items() for name in names}
@@ -152,6 +167,7 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         _write("--csv", options.csv, _csv([*map(dict, records)]))
     if options.json or str(options.csv) == "-":
         _note_refusals(results)
+        sys.stderr.writelines(f"warning: {one_line(line)}\n" for line in _job_warnings(results))
     if options.json:
         sys.stdout.writelines(json_line(orjson.dumps(record)) for record in records)
     elif str(options.csv) != "-":
@@ -163,12 +179,27 @@ def _tell(options: ReportOptions, results: list[Result], summaries: list[Summary
         )
         for line in (line for result in results for line in as_block(f"verdict on {result.name}", result.verdict)):
             console.print(one_line(line), markup=False, soft_wrap=True)
+        sys.stdout.writelines(f"{WARNING}{one_line(line)}\n" for line in _job_warnings(results))
+        _print_jobs(results)
         _print_pooled(results)
         _print_simulations(results)
         print_result(Display(as_json=False, total=0), results[0].report if len(results) == 1 else {})
         for run, found in _over_nodes(results).items():
             console.print(f"run {one_line(run)}, spread over those of its nodes that you gave:", markup=False)
             console.print(spread_table(found))
+
+
+def _job_warnings(results: Sequence[Result]) -> list[str]:
+    from p2pfl.app.status.comparison import job_warnings  # noqa: PLC0415 - see `_read`
+
+    return job_warnings(results) if len(results) > 1 else []
+
+
+def _print_jobs(results: Sequence[Result]) -> None:
+    for result in results:
+        if result.job is not None:
+            sys.stdout.write(f"\n{one_line(result.name)}:\n")
+            sys.stdout.writelines(f"  {one_line(line)}\n" for line in result.job_lines)
 
 
 def _print_simulations(results: Sequence[Result]) -> None:
@@ -199,9 +230,17 @@ def _note_refusals(results: Sequence[Result]) -> None:
 def _records(results: Sequence[Result], summaries: Sequence[Summary]) -> list[dict[str, Any]]:
     """The summaries for programs. Only that of a simulated script says on whose rows it was measured."""
     return [
-        asdict(summary) | ({"measured_on": result.measured_on} if result.measured_on else {})
+        asdict(summary) | ({"measured_on": result.measured_on} if result.measured_on else {}) | _of_job(result)
         for result, summary in zip(results, summaries, strict=True)
     ]
+
+
+def _of_job(result: Result) -> dict[str, str]:
+    """For programs, `run` stays the folder of a fetched job."""
+    if result.job is None:
+        return {}
+    warnings = "; ".join(run_warnings(result.job))
+    return {"run": result.folder or result.name, "label": result.name, "warnings": warnings}
 
 
 def _of_seeds(metric: str, of: SeedMean | None) -> dict[str, Any]:
@@ -218,8 +257,11 @@ def _print_pooled(results: Sequence[Result]) -> None:
 
 def _document(result: Result) -> str:
     from p2pfl.app.report.document import report_document  # noqa: PLC0415 - loads numpy
-    from p2pfl.app.report.group_document import group_document  # noqa: PLC0415
+    from p2pfl.app.report.group_document import group_document, job_document  # noqa: PLC0415
+    from p2pfl.app.status.stored import status_of  # noqa: PLC0415
 
+    if result.job is not None:
+        return job_document(status_of(result))
     return report_document(result) if result.group is None else group_document(result.name, result.group)
 
 
@@ -232,17 +274,19 @@ def _fitting(console: Console, title: str, columns: list[str], rows: list[list[s
     return table(title, head, lines)
 
 
-def _cells(summaries: Sequence[Summary], reached: str) -> tuple[list[str], list[list[str]]]:
+def _cells(results: Sequence[Result], summaries: Sequence[Summary], reached: str) -> tuple[list[str], list[list[str]]]:
     """The titles and cells of all columns that are not empty. The column `reached` is always included."""
-    made = [_row(one, reached) for one in summaries]
+    made = [_row(one, result.folder, reached) for result, one in zip(results, summaries, strict=True)]
     told = [name for name in made[0] if name == reached or any(row[name] for row in made)]
     return told, [[row[name] for name in told] for row in made]
 
 
-def _row(one: Summary, reached: str) -> dict[str, str]:
+def _row(one: Summary, folder: str, reached: str) -> dict[str, str]:
+    """`folder`: that of a job with a label. Its script and all its arguments are below the table."""
     return {
         "run": one.run if one.ended else f"{one.run} (unfinished)",
-        "course": one.course,
+        "folder": folder,
+        "course": "" if folder else one.course,
         "best": _number(one.best),
         "in round": _number(one.best_round, 0),
         "last": _number(one.last),

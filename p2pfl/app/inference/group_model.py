@@ -16,6 +16,7 @@ from safetensors.numpy import load_file
 from p2pfl.app.course.run_files import FIRST_LAYOUT, MODEL
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import fetched_runs, fetched_script
+from p2pfl.app.runs.job_facts import run_warnings
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder, members_in
 from p2pfl.errors import ConfigError, JournalError, require
@@ -33,7 +34,7 @@ from p2pfl.learn.arrays import ArrayLayout, Laid
 from p2pfl.rounds.finish.events import EndedInMinority, is_final
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import Vector, vector_hash
-from p2pfl.text import joined
+from p2pfl.text import joined, one_line
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
@@ -105,6 +106,12 @@ def _fetched_model(folder: Path) -> StoredModel:
     """That of a script's job, at its submitter."""
     about = fetched_script(folder)
     assert about is not None, "`fetched_runs` has found it"
+    unfinished = about.origin.unfinished if about.origin else ""
+    if unfinished and not about.model:
+        raise ConfigError(
+            f"{folder} has no model, since its job ended before it had one ({one_line(unfinished)}); remove that "
+            "cause, and submit it again"
+        )
     require(bool(about.model), f"{folder} has no model, since its script has only pooled numbers")
     try:
         stored = deserialize((folder / MODEL).read_bytes())  # type: ignore[no-untyped-call]
@@ -112,7 +119,7 @@ def _fetched_model(folder: Path) -> StoredModel:
         raise ConfigError(f"the model in {folder} cannot be read ({error}); fetch the job again") from error
     specs = [TensorSpec(name, each["dtype"].lower(), tuple(each["shape"])) for name, each in stored]
     tensors = Tensors(specs, [memoryview(each["data"]) for _, each in stored])
-    return StoredModel(folder, tensors, about.model, list(about.warnings), [])
+    return StoredModel(folder, tensors, about.model, [*run_warnings(about)], [])
 
 
 def _without_state(run: StoredGroupRun, loss: JournalError, round: int | None, loop: int | None) -> StoredModel:

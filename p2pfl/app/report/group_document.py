@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
-from p2pfl.app.status.html_page import document, grid, simulation_section
+from p2pfl.app.status.html_page import document, grid, simulation_section, verdict_section
 from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.host.status.status import NodeStatus, PooledLoop
 
-__all__ = ["group_document"]
+__all__ = ["group_document", "job_document"]
 
 _OF_ONE_MEMBER = "These are the results that this member has got. Rounds that it has missed have no point."
 _LIMITS = (
@@ -37,6 +37,18 @@ def group_document(name: str, status: NodeStatus) -> str:
     return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)
 
 
+def job_document(status: NodeStatus) -> str:
+    """The whole HTML file about a run that the submitter of its job has fetched."""
+    loops = [] if status.group is None else status.group.pooled
+    parts = [
+        verdict_section("What made this run", status.verdict),
+        *(section("Pooled numbers", _loop(loop)) for loop in loops),
+        section("Limits", [bullets(_LIMITS)]),
+    ]
+    sentence = "".join(phrase.text for phrase in status.sentence)
+    return document(status.run, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)
+
+
 def _loop(loop: PooledLoop) -> Iterator[str]:
     unit = unit_of(loop)
     yield grid(["name", *NUMBER_COLUMNS], ([curve.name, *number_cells(curve, unit)] for curve in loop.curves))
@@ -50,4 +62,5 @@ def _loop(loop: PooledLoop) -> Iterator[str]:
             line = ChartLine(curve.name, points, 0, dots=len(points) <= _MOST_DOTS)
             charts.append(figure(curve.name, "", chart(curve.name, unit, [line])))
     yield f'<div class="figures">{"".join(charts)}</div>'
-    yield figure("Who was counted", "", grid(["member", f"in {unit}s", f"not in {unit}s"], counted_rows(loop)))
+    if loop.members:
+        yield figure("Who was counted", "", grid(["member", f"in {unit}s", f"not in {unit}s"], counted_rows(loop)))

@@ -12,7 +12,9 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.runs.fetched_scripts import fetched_script
+from p2pfl.app.runs.fetched_scripts import FetchedScript, fetched_script
+from p2pfl.app.runs.job_facts import job_lines
+from p2pfl.app.runs.job_labels import job_labels
 from p2pfl.app.runs.over_seeds import SeedMean, kept_by, repetitions, without_seed
 from p2pfl.app.runs.verdict_lines import HELD_OUT, OWN_MODELS_NOTE, training_rows_note, verdict_lines
 from p2pfl.errors import ConfigError, require
@@ -26,9 +28,11 @@ if TYPE_CHECKING:
     from p2pfl.host.status.status import NodeStatus
 
 __all__ = [
-    "Result", "Summary", "check_metric", "common_metric", "goal_for", "read_all", "run_names", "seed_means",
-    "summarise", "unranked_note",
+    "Result", "Summary", "check_metric", "common_metric", "goal_for", "labelled", "read_all", "run_names",
+    "seed_means", "summarise", "unranked_note",
 ]  # fmt: skip
+
+_SITES = "round.average"  # the curve that every script has: the number of sites in each mean
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,8 @@ class Result:
     is_baseline: bool = False
     pooled: frozenset[str] = frozenset()  # for the course of a script: the metrics that the script has named
     of_own_models: frozenset[str] = frozenset()  # those that it has pooled within rounds of gossip; see OWN_MODELS
+    job: FetchedScript | None = None  # only for the run of a script that its submitter has fetched
+    folder: str = ""  # the name of its folder, if `name` is a label in place of it
 
     @classmethod
     def read(cls, path: Path, name: str = "", *, may_be_empty: bool = False) -> Result:
@@ -66,7 +72,8 @@ class Result:
             raise ConfigError(f"{path} is no run folder: {_why(path, error)}") from error
         rows = [row for row in rows_of(content) if _is_whole(row)]
         report = object_of(path / "report.json")
-        if not rows and not may_be_empty and "result_hash" not in report:
+        job = fetched_script(path)  # one without a round still tells why it has ended
+        if not rows and not may_be_empty and job is None and "result_hash" not in report:
             if report:
                 raise ConfigError(f"{path} has ended without recording a round, as clients do; use the server's folder")
             raise ConfigError(f"{path} has no round yet; wait until its first round has ended")
@@ -75,16 +82,31 @@ class Result:
         run = str(object_of(path / "run.json").get("run", ""))
         torn = sum(bool(line.strip()) for line in content.splitlines()) - len(rows)
         result = cls(path, name or path.name, kind, rows, report, run, torn, config)
-        if (about := fetched_script(path)) is None:
+        if job is None:
             return result
         names = frozenset(name for row in rows for name in row["metrics"])
-        return replace(result, course=f"{about.script} {about.arguments}".rstrip(), pooled=names)
+        return replace(result, course=f"{job.script} {job.arguments}".rstrip(), pooled=names, job=job)
+
+    @property
+    def unfinished(self) -> str:
+        """The reason why a fetched job has ended before its script did, or else empty."""
+        return self.job.origin.unfinished if self.job and self.job.origin else ""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run has reached its end."""
+        return bool(self.report) and not self.unfinished
+
+    @property
+    def job_lines(self) -> list[str]:
+        """The lines on what has made a fetched run. Other runs have none."""
+        return [] if self.job is None else job_lines(self.job, self.rows)
 
     @property
     def metrics(self) -> list[str]:
         """The names of all metrics in any round, without their spread over clients."""
         names = dict.fromkeys(name for row in self.rows for name in row["metrics"])
-        spread = {} if self.group else spread_names(names)  # a script may name its own recall@10
+        spread = {} if self.group or self.job else spread_names(names)  # a script may name its own recall@10
         return [name for name in names if name not in spread]
 
     @property
@@ -110,7 +132,8 @@ class Result:
     @property
     def sent_bytes(self) -> int | None:
         """The bytes that all nodes of a simulation sent, or this one on its host."""
-        sent: int | None = self.report.get("bytes", self.report.get("bytes_sent", self.rows[-1].get("bytes")))
+        so_far = self.rows[-1].get("bytes") if self.rows else None
+        sent: int | None = self.report.get("bytes", self.report.get("bytes_sent", so_far))
         return sent
 
     @property
@@ -172,6 +195,15 @@ def read_all(paths: Sequence[Path], read: Callable[[Path, str], Result] = Result
     return [read(path, name) for path, name in zip(paths, run_names(paths), strict=True)]
 
 
+def labelled(results: Sequence[Result]) -> list[Result]:
+    """The same results. If several are fetched jobs, these are named by what differs between them."""
+    labels = job_labels({result.path.resolve(): result.job for result in results if result.job is not None})
+    return [
+        replace(result, name=label, folder=result.name) if (label := labels.get(result.path.resolve())) else result
+        for result in results
+    ]
+
+
 def run_names(paths: Sequence[Path]) -> list[str]:
     """Name each run by its path without the part that all share."""
     whole = [path.resolve() for path in paths]
@@ -196,7 +228,7 @@ def common_metric(results: Iterable[Result]) -> str:
     names = (*Goal(of_clients=of_clients).names, *USUAL)
     metrics = [set(run.metrics) for run in runs]
     pooled = {name for run in runs for name in (run.metrics if run.group else run.pooled)}
-    own = sorted(pooled - {"round.average"} or pooled, key=lambda name: (not _pooled_direction(name), name))
+    own = sorted(pooled - {_SITES} or pooled, key=lambda name: (not _pooled_direction(name), name))
     return max((*names, *own), key=lambda name: sum(name in each for each in metrics))
 
 
@@ -210,7 +242,12 @@ def goal_for(results: Sequence[Result], goal: Goal) -> Goal:
 
 def unranked_note(results: Sequence[Result], goal: Goal) -> str:
     """A sentence if nobody knows which value is best, or else empty. `goal`: from `goal_for`."""
-    if goal.better != "auto" or not any(result.group for result in results):
+    if goal.by == _SITES:
+        return (
+            f"{_SITES} only counts the sites, so no value is best; for a score, pool one in the script with "
+            "group.average, or name it in metrics= of FederatedCallback"
+        )
+    if goal.better != "auto" or not any(result.group or result.job for result in results):
         return ""
     return f"The name {goal.by!r} does not show which value is best; pass --best lowest or --best highest"
 
@@ -236,7 +273,7 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
     best = max(range(len(merits)), key=merits.__getitem__, default=None)
     enough = sign * goal.target if goal.target else max(merits, default=math.inf) - tolerance
     reached = next((row for row, merit in zip(measured, merits, strict=False) if merit >= enough), {})
-    report, last = result.report, result.rows[-1]
+    report, last = result.report, result.rows[-1] if result.rows else {"round": 0}
     found = (spreads(row["metrics"]) for row in result.rows)
     spread = [each for one in found if (each := one.get(name) or one.get(f"{CLIENT}{name}"))]
     return Summary(
@@ -255,7 +292,7 @@ def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:
         virtual_seconds=report.get("virtual_seconds", last.get("virtual_seconds")),
         seconds=report.get("seconds"),
         train_flops=report.get("train_flops"),
-        ended=bool(report),
+        ended=result.has_ended,
         spread=spread[-1] if spread else {},
     )
 
@@ -274,8 +311,8 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
 
 def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
     """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
-    parameters = without_seed(CourseShape(config).topology_parameters)
-    return {**config, "topology": {**config.get("topology", {}), "parameters": parameters}}
+    shape = CourseShape(config)
+    return {**config, "topology": {**shape.topology_table, "parameters": without_seed(shape.topology_parameters)}}
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

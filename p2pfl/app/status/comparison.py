@@ -12,14 +12,16 @@ from msgspec.structs import replace
 
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
+from p2pfl.app.runs.job_facts import code_warnings
 from p2pfl.app.runs.summaries import Result, check_metric, goal_for, unranked_note
 from p2pfl.app.runs.verdict_lines import OWN_MODELS, verdict_value
 from p2pfl.app.status.svg_charts import COLOURS, dash_pattern, thinned
+from p2pfl.errors import require
 from p2pfl.host.status.words import as_sentence, counted, listed, number, short
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["RunComparison", "comparison_of"]
+__all__ = ["RunComparison", "comparison_of", "job_warnings"]
 
 _MOST_COLUMNS = 8  # of the table with baselines; each number still has its chart
 _OWN_DATA = "the sites' own data"
@@ -83,22 +85,31 @@ class RunComparison(Struct, frozen=True, kw_only=True):
     clients: list[ComparedClient]
     columns: list[ComparedColumn]
     notes: list[ComparedNote]
+    warnings: list[str] = []
+    """The reasons why fetched jobs may not be comparable."""
+    jobs: list[ComparedNote] = []
+    """What has made each fetched job."""
 
 
 def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     """Compare two or more runs. Without a target, it takes a round value that all reach. Raises ConfigError."""
+    are_empty_jobs = all(result.job and not result.rows for result in results)
+    require(not are_empty_jobs, "no round of these jobs has ended, so there is nothing to compare; open each alone")
     goal = goal_for(results, goal)
     check_metric(goal.by, results)
     if any(result.is_baseline for result in results):
         return _with_baselines(results, goal)
     sign = -1 if goal.falls(goal.by) else 1
-    virtual = {"virtual_seconds" in result.rows[0] or result.rehearsal is not None for result in results}
+    virtual = {"virtual_seconds" in result.rows[0] or result.rehearsal is not None for result in results if result.rows}
     alike = len(virtual) == 1  # a simulation counts virtual time and the bytes of all nodes, a host its own
     curves = [_points(result, goal.by, costs=alike) for result in results]
     target = goal.target or _common_target(curves, sign)
     ranked = sorted(zip(results, curves, strict=True), key=lambda pair: _rank(pair[1], target, sign))
     names = _short_names([result.name for result in results])
-    runs = [_run(names[each.name], each.name, points, target, sign, n) for n, (each, points) in enumerate(ranked)]
+    runs = [
+        _run(names[each.name], each.folder or each.name, points, target, sign, place)
+        for place, (each, points) in enumerate(ranked)
+    ]
     results = [result for result, _ in ranked]
     scores = [result.client_scores(goal.by.removeprefix(CLIENT)) for result in results]
     clients = _clients(scores, sign) if _agree(results, "data", "partition", "seed") else []
@@ -111,6 +122,8 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         _column("MB in all", [_megabytes(result.sent_bytes) if alike else None for result in results], ",.2f", -1),
     ]
     sentence, detail = _sentence(runs, target, goal.by), _detail(runs, clients, goal.by, sign)
+    if all(result.job for result in results):
+        sentence, detail = _of_jobs(runs, goal.by, sign)
     if note := next(filter(None, (result.rows_note([goal.by]) for result in results)), ""):
         if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
             sentence, detail = "Training rows cannot tell which run is better", ""
@@ -122,7 +135,7 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         runs = [replace(run, reached=None, best=None) for run in runs]
         columns = [_column(f"last {goal.by}", [run.points[-1].value if run.points else None for run in runs], ".3f", 0)]
     return RunComparison(
-        title=f"{len(runs)} {'finished ' * all(result.report for result in results)}runs",
+        title=f"{len(runs)} {'finished ' * all(result.has_ended for result in results)}runs",
         about=_about(results),
         sentence=sentence,
         detail=detail,
@@ -132,7 +145,17 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
         clients=clients,
         columns=[column for column in columns if column is not None],
         notes=[ComparedNote(each.name, each.simulation_summary) for each in results if each.simulation_summary],
+        warnings=job_warnings(results),
+        jobs=[ComparedNote(each.name, each.job_lines) for each in results if each.job],
     )
+
+
+def job_warnings(results: Sequence[Result]) -> list[str]:
+    """The sentences that a reader needs before comparing the numbers of fetched jobs."""
+    jobs = {result.name: result.job for result in results if result.job is not None}
+    unfinished = [f'"{result.name}" is unfinished.' for result in results if result.unfinished]
+    warned = [f'"{label}" has warnings, which are listed below.' for label, job in jobs.items() if job.warnings]
+    return [*code_warnings(jobs), *unfinished, *warned]
 
 
 def _with_baselines(results: Sequence[Result], goal: Goal) -> RunComparison:
@@ -177,7 +200,7 @@ def _megabytes(count: float | None) -> float | None:
 
 
 def _points(result: Result, metric: str, *, costs: bool) -> list[ComparedPoint]:
-    began = result.rows[0].get("time")
+    began = result.rows[0].get("time") if result.rows else None
 
     def cost(row: Mapping[str, Any]) -> tuple[float | None, float | None]:
         real = row["time"] - began if began and "time" in row else None
@@ -227,6 +250,8 @@ def _agree(results: Sequence[Result], *keys: str) -> bool:
 
 
 def _about(results: Sequence[Result]) -> str:
+    if all(result.job for result in results):
+        return " and ".join(dict.fromkeys(result.job.script for result in results if result.job))
     if not all(result.config for result in results):
         return ""
     shapes = [CourseShape(result.config) for result in results]
@@ -270,6 +295,13 @@ def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
         tied = listed([run.name for run in runs if run.reached and run.reached.round == first.reached.round])
         return f"{tied} get to {goal} in round {first.reached.round}" + f"; {name} {traffic}{than}" * bool(more)
     return f"{name} gets to {goal} in {counted(lead, 'fewer round')}{than}" + f", and {traffic}" * bool(more)
+
+
+def _of_jobs(runs: Sequence[ComparedRun], metric: str, sign: int) -> tuple[str, str]:
+    """The sentence and its detail. Labels stay whole, since they often differ only at their ends."""
+    last = sorted((-sign * run.points[-1].value, run.name) for run in runs if run.points)
+    first, *others = (f'{number(-sign * loss, 3)} with "{name}"' for loss, name in last)
+    return f"The last {metric} is {first}", f"It is {', '.join(others[:3])}." if others else ""
 
 
 def _detail(runs: Sequence[ComparedRun], clients: Sequence[ComparedClient], metric: str, sign: int) -> str:

@@ -15,7 +15,7 @@ from p2pfl.host.status.page import common_style
 from p2pfl.learn.evaluation.fairness import spreads
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["document", "grid", "page", "simulation_section"]
+__all__ = ["document", "grid", "page", "simulation_section", "verdict_section"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
@@ -38,12 +38,15 @@ def page(
 ) -> str:
     """Make the whole file. `rows`: one table row per result. The charts of the metric of `goal` come first."""
     body = "\n".join(f"<figure><h2>{escape(name)}</h2>{lines}</figure>" for name, lines in _charts(results, goal.by))
-    verdicts = "".join(_verdict(result) for result in results if result.verdict)
+    verdicts = "".join(verdict_section(f"Verdict on {result.name}", result.verdict) for result in results)
     compared = comparison_of(results, goal)
     notes = "".join(simulation_section(note.title, note.lines) for note in compared.notes)
-    main = f'{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
+    notes += "".join(verdict_section(result.name, result.job_lines) for result in results)
+    warnings = verdict_section("Before you compare", [WARNING + each for each in compared.warnings])
+    main = f'{warnings}{grid(columns, rows, keyed=True)}\n{verdicts}\n<div class="charts">\n{body}\n</div>{notes}'
     footnote = "The symbol before the name of a run shows its line in all charts."
-    footnote += " In the table, a simulation counts the MB of all nodes, and a run on hosts those of one node."
+    if not all(result.job for result in results):
+        footnote += " In the table, a simulation counts the MB of all nodes, and a run on hosts those of one node."
     if any(result.is_baseline for result in results):
         title = compared.title
     return document(title, (compared.about, compared.sentence, compared.detail), main, footnote)
@@ -87,10 +90,11 @@ def simulation_section(title: str, lines: Sequence[str]) -> str:
     return f'<section class="verdict rehearsal"><h2>{escape(title)}</h2><ul>{items}</ul></section>' if items else ""
 
 
-def _verdict(result: Result) -> str:
+def verdict_section(title: str, lines: Sequence[str]) -> str:
+    """Lines of text, of which the warnings stand out; empty without lines."""
     kinds = {True: ' class="urgent"', False: ""}
-    items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in result.verdict)
-    return f'<section class="verdict"><h2>Verdict on {escape(result.name)}</h2><ul>{items}</ul></section>'
+    items = "".join(f"<li{kinds[line.startswith(WARNING)]}>{escape(line)}</li>" for line in lines)
+    return f'<section class="verdict"><h2>{escape(title)}</h2><ul>{items}</ul></section>' if items else ""
 
 
 def _charts(results: Sequence[Result], by: str) -> list[tuple[str, str]]:

@@ -14,10 +14,11 @@ from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.script_folders import is_of_script, run_title
-from p2pfl.app.runs.summaries import Result
+from p2pfl.app.runs.summaries import Result, labelled
 from p2pfl.app.runs.verdict_lines import OWN_MODELS, common_hash, verdict_value
 from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
+from p2pfl.app.status.stored_job import job_status
 from p2pfl.errors import ConfigError
 from p2pfl.host.status.answers import NO_NOISE
 from p2pfl.host.status.status import (
@@ -58,9 +59,9 @@ def read_result(path: Path, name: str, *, may_be_empty: bool = False) -> Result:
 
 
 def to_compare(results: Sequence[Result]) -> list[Result]:
-    """These results. A simulated script that is named alone is compared with its baselines."""
+    """These results, with labels for jobs. A simulated script that is named alone is compared with its baselines."""
     if len(results) != 1 or results[0].rehearsal is None:
-        return [*results]
+        return labelled(results)
     from p2pfl.app.status.stored_script import with_baselines  # noqa: PLC0415 - loads a whole node
 
     return with_baselines(results[0])
@@ -75,6 +76,8 @@ def status_of(result: Result) -> NodeStatus:
     """The status of a stored run. Members and what was sent are known only if the folder has a status.json."""
     if result.group is not None:
         return result.group
+    if result.job is not None:
+        return job_status(result)
     folder, report = result.path, result.report
     saved = _saved(result)
     status = saved or _rebuilt(result)

@@ -8,9 +8,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from p2pfl.app.runs.fetched_scripts import fetched_runs
 from p2pfl.app.runs.group_runs import group_runs
 from p2pfl.app.runs.script_folders import scripts_in, several_courses
-from p2pfl.app.runs.summaries import Result, common_metric
+from p2pfl.app.runs.summaries import Result, common_metric, labelled
 from p2pfl.app.status.comparison import RunComparison, comparison_of
 from p2pfl.app.status.stored import read_result, status_of, to_compare
 from p2pfl.errors import ConfigError
@@ -32,6 +33,8 @@ class ListedRun(Struct, frozen=True):
     when: str
     rounds: int
     result: str
+    label: str = ""
+    """For a fetched job among others: what differs between them."""
 
 
 class RunsAnswer(Struct, frozen=True):
@@ -47,6 +50,8 @@ class RunsAnswer(Struct, frozen=True):
 def runs_in(root: Path) -> dict[str, Path]:
     """The run folders in a folder, by name."""
     courses = {path.parent.name: path.parent for path in sorted(root.glob("*/metrics.jsonl"))}
+    for job in sorted({path.parent.parent for path in root.glob("*/*/metrics.jsonl")}):  # a script with several runs
+        courses |= {f"{job.name}/{run.name}": run for run in fetched_runs(job) if run != job}
     found = (*group_runs(root), *scripts_in(root), *several_courses(root))
     return {"." if path == root else path.name: path for path in found} | courses
 
@@ -70,14 +75,16 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
     results = to_compare(results)
     if len(results) > 1:
         comparison = comparison_of(results, goal or Goal())
-        pooled = {name for result in results if result.group for name in result.metrics} - {comparison.metric}
+        pooled = {name for result in results if result.group or result.job for name in result.metrics} - {
+            comparison.metric
+        }
         others = [comparison_of(results, Goal(name)) for name in sorted(pooled)[:_MAX_OTHERS]]
         return RunsAnswer(comparison=comparison, others=others)
     return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
 
 
 def _last_value(result: Result, status: NodeStatus) -> str:
-    if result.group is None:
+    if result.group is None and result.job is None:
         return f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
     metric = common_metric([result])
     points = result.points(metric, lambda row: row["round"])
@@ -85,14 +92,17 @@ def _last_value(result: Result, status: NodeStatus) -> str:
 
 
 def _listing(folders: Mapping[str, Path]) -> list[ListedRun]:
-    rows = []
+    read = []
     for name, path in folders.items():
         with suppress(ConfigError, FileNotFoundError):  # it was just removed, or belongs to another user
             result = read_result(path, name, may_be_empty=True)
-            status = status_of(result)
-            last = status.last_round_ended or status.ends or 0.0
-            state = "finished" if result.report else "not finished"
-            value = _last_value(result, status)
-            when = clock(last) if last else "not known"
-            rows.append((last, ListedRun(name, result.course, state, when, status.round, value)))
+            read.append((result, status_of(result)))
+    rows = []
+    for (result, status), named in zip(read, labelled([result for result, _ in read]), strict=True):
+        last = status.last_round_ended or status.ends or 0.0
+        state = "finished" if result.has_ended else "not finished"
+        value = _last_value(result, status)
+        when = clock(last) if last else "not known"
+        label = named.name if named.folder else ""
+        rows.append((last, ListedRun(result.name, result.course, state, when, status.round, value, label)))
     return [row for _, row in sorted(rows, key=lambda pair: -pair[0])]

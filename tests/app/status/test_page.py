@@ -37,6 +37,7 @@ from p2pfl.host.status.status import (
 from p2pfl.journal.sent import SentItem
 from p2pfl.tables.results.drawings import drawn
 from p2pfl.tables.results.shown import Bars, Estimate, ForestPlot, ShownResult, StepCurve, StepCurves
+from tests.app.runs.test_job_labels import week
 from tests.app.status.browser import Browser, serving
 from tests.app.status.group_folders import HOSTILE, write_runs
 from tests.app.status.run_folders import two_runs
@@ -400,3 +401,18 @@ def test_a_groups_page_shows_each_pooled_number_with_its_round_and_who_was_count
             browser.click(f"#history option:nth-child({place})")
             browser.sees("#history text.value", last)
             assert not browser.each("img") and "NaN" not in browser.each("#history", "it.innerHTML")[0]
+
+
+@pytest.mark.costly
+def test_jobs_are_told_apart_and_their_text_stays_text(browser: Browser, show: Show, tmp_path: Path) -> None:
+    jobs = [Path(folder).name for folder in week(tmp_path)]
+    show()
+    browser.execute_script("location.hash = arguments[0]", "&".join(f"run={job}" for job in jobs))
+    browser.sees("li.urgent", 'The sites of "--learning_rate 0.01, mixed code" ran different code')
+    assert browser.each("th a")[0] == "--learning_rate 0.003"
+    browser.click("th a[href='#run=9c41']")
+    browser.sees("h1", "Finished after 5 rounds")
+    browser.sees("li", "<b>west</b> is an outlier")
+    browser.execute_script("location.hash = 'run=aa17'")
+    browser.sees("h1", "Unfinished after 0 rounds")
+    assert not browser.errors()

@@ -17,8 +17,8 @@ function listView({ runs }) {
     },
   });
   if (!runs.length) return messageView("No run is stored yet", "A run appears here after its first round.");
-  const rows = runs.map(({ name, algorithm, state, when, rounds, result }) =>
-    [[tick(name), runsLink([name], name)], algorithm, state, when, grouped(rounds), result]);
+  const rows = runs.map(({ name, algorithm, state, when, rounds, result, label }) =>
+    [[tick(name), runsLink([name], label || name)], algorithm, state, when, grouped(rounds), result]);
   const chosen = runs.map((run) => run.name).filter((name) => ticked.has(name));
   return {
     title: "Runs",
@@ -32,7 +32,7 @@ function listView({ runs }) {
 function comparisonView(comparisons, width) {
   const choices = comparisons.map((each) => ({ ...each, key: each.metric, label: cutChoice(each.metric) }));
   const [comparison, chooser] = chosenOf(choices);
-  const { title, about, sentence, detail, runs, clients, columns, notes } = comparison;
+  const { title, about, sentence, detail, runs, clients, columns, notes, warnings, jobs } = comparison;
   const [left, right] = clients.length ? columnWidths(width, 630 / 1120) : [width];
   const rows = runs.map((run, n) => [
     [el("svg.key", { "aria-hidden": true }, runCurve(run, [{ x: 0, y: 6 }, { x: 30, y: 6 }])),
@@ -44,9 +44,11 @@ function comparisonView(comparisons, width) {
     sentence: [{ text: sentence }],
     footnote: columns.some(({ best }) => best.length) && `Bold is the ${runs.length > 2 ? "best" : "better one"}.`,
     body: [
+      verdictSection(warnings.map((text) => `WARNING: ${text}`), "Before you compare"),
       el("div.pictures", {}, curvesFigure(comparison, left, chooser), clients.length > 0 && clientsFigure(comparison, right)),
       scrolling("The runs in figures", table(["run", ...columns.map((column) => column.title)], rows)),
       notes.map(simulationSection),
+      jobs.map(({ title, lines }) => verdictSection(lines, title)),
     ],
   };
 }
@@ -56,13 +58,15 @@ function runCurve({ colour, dashes }, points) {
   return el("g", { "stroke-dasharray": dashes || null }, line(`curve.s${colour}`, ...points));
 }
 
-function curvesFigure({ metric, runs, time_unit }, width, chooser) {
+function curvesFigure({ metric, runs, time_unit, jobs }, width, chooser) {
   const known = (field) => runs.every((run) => run.points.every((point) => point[field] !== null));
   const tabs = Object.entries({ round: "by round", seconds: "by time", megabytes: "by traffic" });
   const by = known(comparedBy) ? comparedBy : "round";
   const unit = { round: "round", seconds: time_unit, megabytes: "MB" }[by];
   const narrow = width < NARROW;
-  const room = narrow ? 0 : Math.min(170, Math.max(...runs.map((run) => textWidth(shortName(run.name), "650 14px"))));
+  const [most, widest] = jobs.length ? [Infinity, width / 3] : [LONGEST_NAME, 170]; // labels differ at their ends
+  const widths = runs.map((run) => textWidth(shortName(run.name, Infinity, undefined, most), "650 14px"));
+  const room = narrow ? 0 : Math.min(widest, Math.max(...widths));
   const [right, bottom] = [width - room - 12, narrow ? 220 : 350];
   const points = runs.flatMap((run) => run.points);
   const up = axis(points.map((point) => point.value), bottom, 10, 34);
@@ -96,7 +100,7 @@ function curvesFigure({ metric, runs, time_unit }, width, chooser) {
         circle(`point.hollow.s${colour}`, place(reached), 4.5),
       ]),
       !narrow && ends.map(({ run, y }) =>
-        nameLabel(`run-name s${run.colour}`, { x: right + 12, y }, run.name, room, "650 14px")),
+        nameLabel(`run-name s${run.colour}`, { x: right + 12, y }, run.name, room, "650 14px", most)),
     ],
     stops: marks.map((at) => ({
       key: at, x: across.at(at),

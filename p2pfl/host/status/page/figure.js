@@ -18,8 +18,8 @@ const circle = (kind, { x, y }, r) => el(`circle.${kind}`, { cx: x, cy: y, r });
 const label = (kind, { x, y }, ...text) => el("text", { class: kind, x, y }, text);
 
 /** A name that is cut to fit, and whole when pointed at. */
-function nameLabel(kind, at, name, room, font) {
-  const short = shortName(name, room, font);
+function nameLabel(kind, at, name, room, font, most = undefined) {
+  const short = shortName(name, room, font, most);
   return label(kind, at, short, short !== name && el("title", {}, name));
 }
 

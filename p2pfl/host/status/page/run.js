@@ -35,9 +35,9 @@ function resultSections({ legend, notes, tables, figures }) {
   ];
 }
 
-function verdictSection(lines = []) {
+function verdictSection(lines = [], title = "Verdict") {
   const row = (text) => el("li", { class: text.startsWith("WARNING: ") && "urgent" }, text);
-  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, "Verdict"), el("ul", {}, lines.map(row)));
+  return lines.length > 0 && el("section.verdict", {}, el("h2", {}, title), el("ul", {}, lines.map(row)));
 }
 
 /** The summary of a simulated script, as the terminal has it. */

@@ -43,10 +43,10 @@ function textWidth(text, font = "650 12.5px") {
 }
 
 /** Cuts a name to 24 characters, and to `room` pixels. The end stays, because host names often differ only there. */
-function shortName(name, room = Infinity, font = undefined) {
+function shortName(name, room = Infinity, font = undefined, most = LONGEST_NAME) {
   const letters = [...name];
   const cut = (n) => (n < letters.length ? [...letters.slice(0, n - 4), "…", ...letters.slice(-3)].join("") : name);
-  let length = Math.min(letters.length, LONGEST_NAME);
+  let length = Math.min(letters.length, most);
   while (length > 6 && room < Infinity && textWidth(cut(length), font) > room) length -= 1;
   return cut(length);
 }

@@ -29,16 +29,27 @@ from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.tables.columns.persons import persons_in
 
-__all__ = ["ConsentWords", "SiteConsent", "allows_lone_categories", "consent_words"]
+__all__ = ["LEFT_OUT_TERMS", "OWN_TOTALS", "ConsentWords", "SiteConsent", "allows_lone_categories", "consent_words"]
 
-_OWN_TOTALS = Objection(
+OWN_TOTALS = Objection(
     "sites",
     "the answer can show this site's own totals, with answers from other sets of sites, or in a category that fewer "
     "than three sites have",
     "covered",
 )
 _OWN_UPDATE = Objection("sites", "with jobs of other sets of sites, this one can show this site's updates and numbers")
-_LEFT_OUT = "It leaves this site out. Nothing of this site's data is sent, and this site gets no result."
+_LEFT_OUT = (
+    "The job",
+    "  - It leaves this site out. Nothing of this site's data is sent, and this site gets no result.",
+)
+LEFT_OUT_TERMS = (
+    *_LEFT_OUT,
+    "  - Subtracted from an answer that has this site, its result shows this site's own totals.",
+)
+_SCRIPT_LEFT_OUT_TERMS = (
+    *_LEFT_OUT,
+    "  - Subtracted from a job that has this site, its results show this site's updates and pooled numbers.",
+)
 _Group = tuple[str, bytes]  # a column, and the places of the few rows of a group that have it
 
 
@@ -49,11 +60,7 @@ class ConsentWords(NamedTuple):
     """The one that a person overrules by consenting."""
     wait: str
     """Follows the name of that site."""
-    if_left_out: str
-
-    @property
-    def left_out_terms(self) -> tuple[str, ...]:
-        return "The job", f"  - {_LEFT_OUT}", f"  - {self.if_left_out}"
+    left_out_terms: tuple[str, ...]
 
 
 def consent_words(job: StudyJob) -> ConsentWords:
@@ -62,12 +69,12 @@ def consent_words(job: StudyJob) -> ConsentWords:
         return ConsentWords(
             _OWN_UPDATE,
             "must consent, as the job can show its own update",
-            "Subtracted from a job that has this site, its results show this site's updates and pooled numbers.",
+            _SCRIPT_LEFT_OUT_TERMS,
         )
     return ConsentWords(
-        _OWN_TOTALS,
+        OWN_TOTALS,
         "must consent, as the answer can show its own totals",
-        "Subtracted from an answer that has this site, its result shows this site's own totals.",
+        LEFT_OUT_TERMS,
     )
 
 

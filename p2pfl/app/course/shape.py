@@ -64,7 +64,6 @@ class CourseShape:
     seed = Setting(0)
     is_open = Setting(False, "topology.open")
     least = Setting(2, "topology.least")
-    topology_table = Setting[dict[str, Any]]({}, "topology")
     topology_family = Setting("", "topology.family")
     topology_file = Setting("", "topology.file")
     topology_text = Setting("", "topology.text")

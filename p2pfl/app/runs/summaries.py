@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import FetchedScript, fetched_script
 from p2pfl.app.runs.job_facts import job_lines
@@ -311,8 +312,7 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
 
 def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
     """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
-    shape = CourseShape(config)
-    return {**config, "topology": {**shape.topology_table, "parameters": without_seed(shape.topology_parameters)}}
+    return with_settings(config, {"topology.parameters": without_seed(CourseShape(config).topology_parameters)})
 
 
 def _is_whole(row: Mapping[str, Any]) -> bool:

@@ -16,8 +16,7 @@ from p2pfl.studies.consent.review import OpenRefusal
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script
 from p2pfl.studies.jobs.store import JobRecord
-from p2pfl.studies.runners.training_links import CHILD
-from p2pfl.studies.training.plan import KEY, OUTCOME, REMOVED
+from p2pfl.studies.training.plan import CHILD, KEY, OUTCOME, REMOVED
 
 __all__ = ["Continuation", "continuation_of", "review_continuation", "take_over"]
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -25,44 +25,39 @@ from p2pfl.text import joined, one_line
 __all__ = ["MOST_WARNINGS", "RunWarning", "WarningLog", "sentences_of", "stored_warnings"]
 
 MOST_WARNINGS = 200  # of one site in one job; it has one of each kind for each of its runs
-
-
-class _Words(NamedTuple):
-    sentence: str
-    """`{sites}` stands for the sites that have warned. Without it, the finding is one about the whole run."""
-    shows_data: bool = False
-    """Whether it tells something of one site's own update or weight, which masks and noise are to hide."""
-
-
 _SPOILT = "OtherIsOutlier"
-_KINDS = {  # by the names of the events
-    _SPOILT: _Words("one site's update or weight has dominated the mean; check the scale of the inputs at each site"),
-    "OwnIsOutlier": _Words("the update or the weight of {sites} has dominated the mean", shows_data=True),
-    "RoundSatOut": _Words("{sites} has sat out as an outlier"),
-    "ZeroUpdate": _Words("the training at {sites} has changed nothing", shows_data=True),
-    "WeightDominates": _Words("{sites} has nearly all the weight of a mean", shows_data=True),
-    "VarianceNegative": _Words("the mean has negative variances, so the model may give NaN"),
-    "CallsDiffer": _Words("the sites' scripts make different calls"),
-    "MeanLost": _Words("a mean was lost, so the sites have trained that round further"),
-    "MeanMissed": _Words("a mean lacks {sites}"),
-    "ResultIncomplete": _Words("a pooled number lacks a site"),
-    "OldResult": _Words("a call at {sites} has got an earlier result"),
-    "LoopLeftAlone": _Words("{sites} has left the loop before the others"),
-    "RoundsAbandoned": _Words("the loop has ended early, because too few sites were left in it"),
-    "FragmentsDropped": _Words("the loop was left before a mean of the whole model"),
-    "StartReplaced": _Words("the script seems to average changes of weights in place of the weights"),
-    "MeanUndone": _Words("the training at {sites} has not begun at the global model"),
-    "ChangeDropped": _Words("the global model has replaced a change that the script at {sites} made outside a round"),
-    "FrozenChanged": _Words("the script at {sites} has changed parameters that are not shared"),
-    "RanksDiffer": _Words("the ranks at {sites} have different weights"),
-    "LocalStateBehind": _Words("the local state at {sites} has seen other rounds than the global model"),
-    "LocalStateUnsaved": _Words("the local state at {sites} is not saved, so a restart would lose it"),
-    "LocalStateDamaged": _Words("a file with the local state at {sites} is damaged"),
-    "SettingReplaced": _Words("a saved setting of the optimizer at {sites} has replaced the script's"),
-    "NoiseWarning": _Words("the privacy budget at {sites} is spent, or does not cover all that leaves"),
-    "RunForked": _Words("the sites' results contradict each other"),
-    "HistoryIncomplete": _Words("the curves at {sites} lack some numbers"),
+# By the names of the events. `{sites}` stands for those that have warned; without it, the finding is about the run.
+_KINDS = {
+    _SPOILT: "one site's update or weight has dominated the mean; check the scale of the inputs at each site",
+    "OwnIsOutlier": "the update or the weight of {sites} has dominated the mean",
+    "RoundSatOut": "{sites} has sat out as an outlier",
+    "ZeroUpdate": "the training at {sites} has changed nothing",
+    "WeightDominates": "{sites} has nearly all the weight of a mean",
+    "VarianceNegative": "the mean has negative variances, so the model may give NaN",
+    "CallsDiffer": "the sites' scripts make different calls",
+    "MeanLost": "a mean was lost, so the sites have trained that round further",
+    "MeanMissed": "a mean lacks {sites}",
+    "ResultIncomplete": "a pooled number lacks a site",
+    "OldResult": "a call at {sites} has got an earlier result",
+    "LoopLeftAlone": "{sites} has left the loop before the others",
+    "RoundsAbandoned": "the loop has ended early, because too few sites were left in it",
+    "FragmentsDropped": "the loop was left before a mean of the whole model",
+    "StartReplaced": "the script seems to average changes of weights in place of the weights",
+    "MeanUndone": "the training at {sites} has not begun at the global model",
+    "ChangeDropped": "the global model has replaced a change that the script at {sites} made outside a round",
+    "FrozenChanged": "the script at {sites} has changed parameters that are not shared",
+    "RanksDiffer": "the ranks at {sites} have different weights",
+    "LocalStateBehind": "the local state at {sites} has seen other rounds than the global model",
+    "LocalStateUnsaved": "the local state at {sites} is not saved, so a restart would lose it",
+    "LocalStateDamaged": "a file with the local state at {sites} is damaged",
+    "SettingReplaced": "a saved setting of the optimizer at {sites} has replaced the script's",
+    "NoiseWarning": "the privacy budget at {sites} is spent, or does not cover all that leaves",
+    "RunForked": "the sites' results contradict each other",
+    "HistoryIncomplete": "the curves at {sites} lack some numbers",
 }
+_OF_LATER_RELEASE = "{sites} has a warning that this release does not know; see training.log there"
+# These tell something of one site's own update or weight, which masks and noise are to hide.
+_ABOUT_OWN_DATA = ("OwnIsOutlier", "ZeroUpdate", "WeightDominates")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +92,7 @@ class WarningLog(Bystander, Observer):
             return
         if kind == "OwnIsOutlier":  # if all other sites said this, the silence of this one would give it away
             self._keep(_SPOILT)
-        if not (self._is_protected and _KINDS[kind].shows_data):
+        if not (self._is_protected and kind in _ABOUT_OWN_DATA):
             self._keep(kind)
 
     def _keep(self, kind: str) -> None:
@@ -119,7 +114,6 @@ def sentences_of(by_site: Mapping[str, Iterable[RunWarning]]) -> tuple[str, ...]
 
 
 def _sentence(run: str, kind: str, rounds: Mapping[str, int]) -> str:
-    of_later_release = _Words("{sites} has a warning that this release does not know; see training.log there")
-    words = _KINDS.get(kind, of_later_release).sentence.replace("{sites}", joined(sorted(rounds), most=5))
+    words = _KINDS.get(kind, _OF_LATER_RELEASE).format(sites=joined(sorted(rounds), most=5))
     where = f"{run}, " if run else ""
     return one_line(f"{where}from round {min(rounds.values()) + 1} on: {words}")

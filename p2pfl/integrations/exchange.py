@@ -165,6 +165,7 @@ class Exchange:
             if self.pooled:
                 assert isinstance(self._run, TrainerGroup), "a course refuses the option"
                 loss = Measured(metrics["loss"], examples) if "loss" in metrics else None
+                self._run.save_local_state()
                 pool_metrics(self._run.group, self.pooled, loss, validate)
             self._number = self._run.next_round()
             self.planned = None

@@ -143,6 +143,23 @@ def test_a_pooled_metric_is_that_of_all_examples_together(train: Any, topology: 
 
 @pytest.mark.costly
 @both
+def test_the_local_state_is_saved_before_the_evaluation(train: Any, tmp_path: Path) -> None:
+    """A site that is killed during it would otherwise resume with the optimizer of the round before."""
+    net = nn.Linear(1, 1)
+    saves = []
+
+    def count_saves(*_: Any) -> None:
+        if not torch.is_grad_enabled():
+            saves.append(len([*(tmp_path / "state").glob("local-state-*")]))
+
+    net.register_forward_hook(count_saves)
+    group = test_rounds.alone(tmp_path)()
+    train(net, group, tmp_path, metrics=["eval_loss"], local=[{"step": 0}])
+    assert saves[0] == 1
+
+
+@pytest.mark.costly
+@both
 @pytest.mark.parametrize("every", [None, 4])
 def test_only_named_metrics_leave_and_the_training_stays_as_it_was(
     train: Any, every: int | None, tmp_path: Path

@@ -135,8 +135,7 @@ class GroupRounds(Generic[ModelT]):
     async def advance(self) -> GroupRound[ModelT] | None:
         """Begin the next round; None if the loop has ended."""
         # The round before ends only now, since the script may have changed its local state after the mean.
-        self._charge_local_state()
-        await self._script.end_round()
+        await self._end_round()
         round = await self._next_round()
         # The saved state belongs to one loop and one round, so it can be found only once the loop is open.
         if self._script.needs_restoring:
@@ -146,6 +145,11 @@ class GroupRounds(Generic[ModelT]):
             if self._noise is not None:
                 self._noise.begin_round(round.number, self._model)
         return round
+
+    async def _end_round(self) -> None:
+        """Save the local state, once in each round. A trainer's callback does that early, before a long evaluation."""
+        self._charge_local_state()
+        await self._script.end_round()
 
     def _charge_local_state(self) -> None:
         """Charge the steps of DP-SGD that outlast this round, in the local state or, with overlap, in the model.

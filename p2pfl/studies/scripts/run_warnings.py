@@ -47,7 +47,7 @@ _KINDS = {
     "ChangeDropped": "the global model has replaced a change that the script at {sites} made outside a round",
     "FrozenChanged": "the script at {sites} has changed parameters that are not shared",
     "RanksDiffer": "the ranks at {sites} have different weights",
-    "LocalStateBehind": "the local state at {sites} has seen other rounds than the global model",
+    "LocalStateBehind": "the local state at {sites}, such as the optimizer, has missed a round or has one too many",
     "LocalStateUnsaved": "the local state at {sites} is not saved, so a restart would lose it",
     "LocalStateDamaged": "a file with the local state at {sites} is damaged",
     "SettingReplaced": "a saved setting of the optimizer at {sites} has replaced the script's",
@@ -67,7 +67,7 @@ class RunWarning:
     kind: Annotated[str, Meta(max_length=100)]
     run: Annotated[str, Meta(max_length=200)]
     round: int
-    """The number of rounds that had ended before it."""
+    """The last one that the script's process had ended before it; 0 if none."""
 
 
 def stored_warnings(file: Path) -> list[RunWarning]:
@@ -115,5 +115,7 @@ def sentences_of(by_site: Mapping[str, Iterable[RunWarning]]) -> tuple[str, ...]
 
 def _sentence(run: str, kind: str, rounds: Mapping[str, int]) -> str:
     words = _KINDS.get(kind, _OF_LATER_RELEASE).format(sites=joined(sorted(rounds), most=5))
-    where = f"{run}, " if run else ""
-    return one_line(f"{where}from round {min(rounds.values()) + 1} on: {words}")
+    first = min(rounds.values())
+    when = f"from round {first + 1} on" if first else "since a start of the script"  # it may have resumed in any round
+    where = f"in the run {run!r}, " if run else ""
+    return one_line(f"{where}{when}: {words}")

@@ -21,6 +21,7 @@ from p2pfl.studies.jobs.standing_aside import (
 )
 from p2pfl.studies.jobs.store import JobRecord, JobStore
 from p2pfl.studies.runners.script_progress import ScriptProgressBook
+from p2pfl.studies.scripts.continuation import continuation_of
 from p2pfl.studies.scripts.run_warnings import sentences_of
 from p2pfl.studies.sites.federation import Federation
 from p2pfl.sums.thresholds import FEWEST_MASKED
@@ -49,6 +50,8 @@ class JobViews:
         if ending is not None and ending.answer not in ("done", "expired"):
             reason = f"{name_of(ending.site)}: {reason}"
         following = successor_of(record, self._store.records.values())
+        if record.is_stopped and (continuation := continuation_of(record, self._store.records.values())):
+            reason += f"; job {continuation.id[:8]} continues it"
         state = record.state
         waits = self.waits(record)
         if state == "running" and not waits:

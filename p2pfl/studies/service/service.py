@@ -280,7 +280,8 @@ class SiteService:
         name = f"job {record.id[:8]}"
         if record.ending is None:  # the same command again, as after Ctrl-C
             return record.id
-        require(record.state != "done", f"{name} is done; for more rounds, submit a new job")
+        subject = name if record is named else f"job {named.id[:8]} was continued as {name}, which"
+        require(record.state != "done", f"{subject} is done; for more rounds, submit a new job")
         require(
             self._stopped.gives_run(record),
             f"{name} has never begun, or a site has refused it or withdrawn; submit a new job",

@@ -76,7 +76,8 @@ def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(s
     assert (origin.job, earlier.job, origin.submitter, origin.unfinished) == (following, job.id, "anna", "")
     assert [name for name in SITES if origin.digests[name] != earlier.digests[name]] == [first_site]
     assert began <= earlier.submitted <= earlier.started <= earlier.ended <= origin.started <= origin.ended
-    with pytest.raises(ConfigError, match="is done"):
+    assert following[:8] in sites["anna"].job(job.id).standing
+    with pytest.raises(ConfigError, match=f"{job.id[:8]} was continued as job {following[:8]}, which is done"):
         sites["anna"].continue_job(job.id)
 
 
@@ -127,6 +128,9 @@ def test_a_warning_reaches_the_submitter_and_the_result(sites):
     (sites.home / "south" / "spoil-2").touch()
     printed = sites.command("anna", "submit", "--script", "fit")
     [warning] = [line for line in printed.splitlines() if line.startswith("WARNING") and "south" in line]
-    assert warning == "WARNING: fold0, from round 3 on: the update or the weight of south has dominated the mean"
+    assert (
+        warning
+        == "WARNING: in the run 'fold0', from round 3 on: the update or the weight of south has dominated the mean"
+    )
     folder = sites.home / "anna" / printed.rpartition("run folder ")[2]
     assert warning.removeprefix("WARNING: ") in fetched_script(folder).warnings

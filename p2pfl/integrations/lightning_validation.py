@@ -14,6 +14,7 @@ from p2pfl.modules.examples import ExampleCounter
 __all__ = ["over_ranks", "validate"]
 
 _OF_LOADER = "/dataloader_idx_"  # Lightning adds it to each name if there are several loaders
+_OF_EPOCH = "_epoch"  # and this, before it, to a name that is logged with on_step=True
 
 
 def validate(trainer: Any) -> dict[str, Measured]:
@@ -40,8 +41,10 @@ def validate(trainer: Any) -> dict[str, Measured]:
     values = {name: value for of_loader in logged for name, value in of_loader.items()}
     found = {}
     for name in sorted(values):
-        seen = examples.get(name.partition(_OF_LOADER)[2], sum(examples.values()))
+        stem, mark, loader = name.partition(_OF_LOADER)
+        seen = examples.get(loader, sum(examples.values()))
         found[name] = over_ranks(trainer, Measured(float(values[name]), seen))
+        found.setdefault(stem.removesuffix(_OF_EPOCH) + mark + loader, found[name])  # the name that was logged
     return found
 
 

@@ -18,7 +18,7 @@ from p2pfl.app.runs.verdict_lines import print_verdict
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse, values_of
-from p2pfl.errors import ConfigError, require, unknown
+from p2pfl.errors import ConfigError, require
 from p2pfl.studies.jobs.jobs import DataOffer, JobView, StudyView, local_time
 from p2pfl.studies.jobs.script_request import SCRIPT
 from p2pfl.studies.scripts.served_script import project_of
@@ -115,7 +115,8 @@ def _list_files(options: SitesOptions) -> None:
     scripts = read_site_file(options.folder).scripts
     name = options.files.removesuffix(".py")
     if name not in scripts:
-        raise unknown("--files: this site's script", name, scripts)
+        own = f"this site lists only {', '.join(sorted(scripts))}" if scripts else "this site lists no script"
+        raise ConfigError(f"--files is {name!r}, but {own}; run this at a site that lists it")
     display = Display(as_json=options.json, total=0, bar=False)
     for file, digest in ProjectReader(project_of(scripts[name], options.folder)).file_digests().items():
         display.row("file", path=file, sha256=digest)
@@ -146,13 +147,18 @@ def submit_command(arguments: list[str]) -> int:
 
 def _announce(display: Display, job: JobView) -> None:
     _print(display, [f"job {job.id[:8]} at {', '.join(job.sites)}; it goes on without this command"])
-    if job.method == SCRIPT and job.advice:  # of different code, which a quick job would not wait long enough to tell
-        _print(display, [job.advice])
+    if advice := _first_advice(job):
+        _print(display, [advice])
+
+
+def _first_advice(job: JobView) -> str:
+    """That on different code, which a quick job would not wait long enough to tell."""
+    return job.advice if job.method == SCRIPT else ""
 
 
 def _follow(service: SiteClient, display: Display, job: JobView, runs: Path) -> None:
-    """Wait for a job, and fetch its result. Raises CourseError unless it is done."""
-    job = service.follow(job.id, display.line)
+    """Wait for a job that is announced, and fetch its result. Raises CourseError unless it is done."""
+    job = service.follow(job.id, display.line, advised=_first_advice(job))
     display.row("job", **msgspec.to_builtins(job))
     if job.is_stopped:
         raise service.fetch_stopped(job, runs / job.id[:8])

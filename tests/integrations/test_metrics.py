@@ -79,6 +79,7 @@ def lightning(net: nn.Module, group: Any, folder: Path, *, evaluates: bool = Tru
 
         def validation_step(self, batch: Tensor, at: int) -> None:
             self.log("eval_loss", loss_of(self.net, batch))
+            self.log("valid_loss", loss_of(self.net, batch), on_step=True)
 
         def configure_optimizers(self) -> Any:
             return torch.optim.SGD(self.parameters(), lr=0.1)
@@ -192,6 +193,12 @@ def test_an_unknown_name_is_refused_with_the_known_ones(train: Any, evaluates: b
     with pytest.raises(ConfigError, match=r"metrics has 'eval_los'.*'loss'") as caught:
         train(nn.Linear(1, 1), RecordingGroup(), tmp_path, evaluates=evaluates, metrics=["eval_los"])
     assert ("'eval_loss'" in str(caught.value)) == evaluates
+
+
+def test_a_metric_that_lightning_logs_on_each_step_has_its_logged_name_too(tmp_path: Path) -> None:
+    lightning(net := nn.Linear(1, 1), group := RecordingGroup(), tmp_path, metrics=["valid_loss", "valid_loss_epoch"])
+    loss = pytest.approx(loss_of(net, VALIDATION).item())
+    assert group.pooled[-2:] == [({"valid_loss": loss}, 4), ({"valid_loss_epoch": loss}, 4)]
 
 
 def test_a_metric_that_cannot_be_pooled_costs_only_its_point(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -275,9 +275,10 @@ def _fitting(console: Console, title: str, columns: list[str], rows: list[list[s
 
 
 def _cells(results: Sequence[Result], summaries: Sequence[Summary], reached: str) -> tuple[list[str], list[list[str]]]:
-    """The titles and cells of all columns that are not empty. The column `reached` is always included."""
+    """The titles and cells of all columns that are not empty. An empty `reached` stays if the runs are ranked."""
     made = [_row(one, result.folder, reached) for result, one in zip(results, summaries, strict=True)]
-    told = [name for name in made[0] if name == reached or any(row[name] for row in made)]
+    is_ranked = any(one.best is not None for one in summaries)
+    told = [name for name in made[0] if (name == reached and is_ranked) or any(row[name] for row in made)]
     return told, [[row[name] for name in told] for row in made]
 
 

@@ -21,9 +21,9 @@ Rows = Sequence[Mapping[str, Any]]
 
 
 def moment(seconds: float) -> str:
-    """The local date and time."""
+    """The local date and time, with the zone."""
     try:
-        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+        return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(seconds))
     except (OverflowError, OSError, ValueError):  # a peer's number
         return "an impossible time"
 
@@ -37,19 +37,18 @@ def code_of(origin: ScriptOrigin) -> str:
 def code_warnings(jobs: Mapping[str, FetchedScript]) -> list[str]:
     """The sentences that a comparison of these jobs, given by their labels, needs about their code."""
     warnings = []
-    codes: defaultdict[str, list[str]] = defaultdict(list)
+    codes = set()
     for label, job in jobs.items():
         if job.origin is None:
             continue
         if _is_mixed(job.origin):
             warnings.append(f'The sites of "{label}" ran different code.')
         else:
-            codes[code_of(job.origin)].append(f'"{label}"')
+            codes.add(code_of(job.origin))
         if any(map(_is_mixed, job.origin.earlier)) or any(_changed_sites(*pair) for pair in _handovers(job.origin)):
             warnings.append(f'"{label}" continues a job with other code.')
     if len(codes) > 1:
-        each = "; ".join(f"{joined(labels, len(labels))} had {code}" for code, labels in codes.items())
-        warnings.append(f"These jobs ran different code: {each}.")
+        warnings.append("These jobs ran different code, as their labels show.")
     return warnings
 
 

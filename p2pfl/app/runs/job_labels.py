@@ -17,7 +17,10 @@ _OPTION = re.compile(r"--?[^\d.]")  # a negative number is a value
 
 
 def job_labels(jobs: Mapping[Path, FetchedScript]) -> dict[Path, str]:
-    """A label for each folder: the arguments that not all jobs have. Equal labels get what else differs."""
+    """A label for each folder: the arguments and the code that not all jobs have, and the job that it continues.
+
+    Equal labels get what else differs.
+    """
     settings = {path: _settings(job.arguments) for path, job in jobs.items()}
     has_one_script = len({job.script for job in jobs.values()}) == 1
     labels = {}
@@ -27,8 +30,14 @@ def job_labels(jobs: Mapping[Path, FetchedScript]) -> dict[Path, str]:
     if any(labels.values()):
         labels = {path: label or "defaults" for path, label in labels.items()}
     origins = {path: job.origin for path, job in jobs.items() if job.origin is not None}
+    has_one_code = len(set(map(code_of, origins.values()))) == 1
+    for path, origin in origins.items():
+        if not has_one_code:
+            labels[path] = _extended(labels[path], code_of(origin))
+        if origin.earlier and len(jobs) > 1:  # a job that is alone keeps the name of its folder
+            labels[path] = _extended(labels[path], f"continues {origin.earlier[-1].job[:8]}")
     runs_of_job = Counter(origin.job for origin in origins.values())
-    traits: list[Callable[[ScriptOrigin], str]] = [code_of, _sites_words(origins), lambda job: moment(job.submitted)]
+    traits: list[Callable[[ScriptOrigin], str]] = [_sites_words(origins), lambda job: moment(job.submitted)]
     for trait in traits:
         labels = _told_apart(labels, {path: trait(origin) for path, origin in origins.items()})
     labels = _told_apart(labels, {path: path.name for path, origin in origins.items() if runs_of_job[origin.job] > 1})
@@ -73,5 +82,9 @@ def _told_apart(labels: Mapping[Path, str], traits: Mapping[Path, str]) -> dict[
     longer = dict(labels)
     for path, trait in traits.items():
         if any(labels[other] == labels[path] and traits.get(other) != trait for other in labels):
-            longer[path] = f"{labels[path]}, {trait}" if labels[path] else trait
+            longer[path] = _extended(labels[path], trait)
     return longer
+
+
+def _extended(label: str, trait: str) -> str:
+    return f"{label}, {trait}" if label else trait

@@ -34,6 +34,9 @@ __all__ = [
 ]  # fmt: skip
 
 _SITES = "round.average"  # the curve that every script has: the number of sites in each mean
+_OF_TRAINING = re.compile(r"loss$|train", re.IGNORECASE)  # a trainer's callback calls the training loss `loss`
+_OF_VALIDATION = re.compile(r"(?<![a-z])(val|valid|validation|eval|dev|test)(?![a-z])", re.IGNORECASE)
+_LIGHTNING_SUFFIX = re.compile(r"(_epoch)?(/dataloader_idx_\d+)?$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,11 @@ class Result:
     def unfinished(self) -> str:
         """The reason why a fetched job has ended before its script did, or else empty."""
         return self.job.origin.unfinished if self.job and self.job.origin else ""
+
+    @property
+    def submitted(self) -> float:
+        """The time at which a fetched job was submitted; 0 if it is not known."""
+        return self.job.origin.submitted if self.job and self.job.origin else 0.0
 
     @property
     def has_ended(self) -> bool:
@@ -222,7 +230,8 @@ def check_metric(name: str, results: Iterable[Result]) -> None:
 def common_metric(results: Iterable[Result]) -> str:
     """The default metric for a comparison: accuracy or loss, whichever more runs have.
 
-    Those of clients come first if a run is judged by them.
+    Those of clients come first if a run is judged by them. Fetched jobs are compared by a validation metric in place of
+    a training metric, which would reward overfitting.
     """
     runs = list(results)
     of_clients = any(CourseShape(run.config).is_judged_by_clients for run in runs)
@@ -230,7 +239,13 @@ def common_metric(results: Iterable[Result]) -> str:
     metrics = [set(run.metrics) for run in runs]
     pooled = {name for run in runs for name in (run.metrics if run.group else run.pooled)}
     own = sorted(pooled - {_SITES} or pooled, key=lambda name: (not _pooled_direction(name), name))
-    return max((*names, *own), key=lambda name: sum(name in each for each in metrics))
+    counts = {name: sum(name in each for each in metrics) for name in (*names, *own)}
+    commonest = max(counts, key=counts.__getitem__)
+    if all(run.job for run in runs) and _OF_TRAINING.match(commonest):
+        enough = min(2, counts[commonest])  # a metric of one job compares nothing
+        validated = (name for name in own if _OF_VALIDATION.search(name) and counts[name] >= enough)
+        return max(validated, key=counts.__getitem__, default=commonest)
+    return commonest
 
 
 def goal_for(results: Sequence[Result], goal: Goal) -> Goal:
@@ -256,7 +271,7 @@ def unranked_note(results: Sequence[Result], goal: Goal) -> str:
 def _pooled_direction(name: str) -> str:
     from p2pfl.learn.metrics.definitions import direction_of  # noqa: PLC0415 - commands start without numpy
 
-    return direction_of(re.sub(r"\W+", "_", name))
+    return direction_of(re.sub(r"\W+", "_", _LIGHTNING_SUFFIX.sub("", name)))
 
 
 def summarise(result: Result, goal: Goal, tolerance: float) -> Summary:

@@ -123,7 +123,8 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
     ]
     sentence, detail = _sentence(runs, target, goal.by), _detail(runs, clients, goal.by, sign)
     if all(result.job for result in results):
-        sentence, detail = _of_jobs(runs, goal.by, sign)
+        unfinished = {result.folder or result.name for result in results if result.unfinished}
+        sentence, detail = _of_jobs(runs, goal.by, sign, unfinished)
     if note := next(filter(None, (result.rows_note([goal.by]) for result in results)), ""):
         if any(entry_of(result.course).kind == "personal" for result in results):  # such a model can memorise them
             sentence, detail = "Training rows cannot tell which run is better", ""
@@ -297,10 +298,11 @@ def _sentence(runs: Sequence[ComparedRun], target: float, metric: str) -> str:
     return f"{name} gets to {goal} in {counted(lead, 'fewer round')}{than}" + f", and {traffic}" * bool(more)
 
 
-def _of_jobs(runs: Sequence[ComparedRun], metric: str, sign: int) -> tuple[str, str]:
+def _of_jobs(runs: Sequence[ComparedRun], metric: str, sign: int, unfinished: set[str]) -> tuple[str, str]:
     """The sentence and its detail. Labels stay whole, since they often differ only at their ends."""
+    quoted = {run.name: f'"{run.name}" (unfinished)' if run.folder in unfinished else f'"{run.name}"' for run in runs}
     last = sorted((-sign * run.points[-1].value, run.name) for run in runs if run.points)
-    first, *others = (f'{number(-sign * loss, 3)} with "{name}"' for loss, name in last)
+    first, *others = (f"{number(-sign * loss, 3)} with {quoted[name]}" for loss, name in last)
     return f"The last {metric} is {first}", f"It is {', '.join(others[:3])}." if others else ""
 
 

@@ -60,6 +60,8 @@ def read_result(path: Path, name: str, *, may_be_empty: bool = False) -> Result:
 
 def to_compare(results: Sequence[Result]) -> list[Result]:
     """These results, with labels for jobs. A simulated script that is named alone is compared with its baselines."""
+    if all(result.job for result in results):  # a shell lists their folders by id, which is random
+        results = sorted(results, key=lambda result: result.submitted)
     if len(results) != 1 or results[0].rehearsal is None:
         return labelled(results)
     from p2pfl.app.status.stored_script import with_baselines  # noqa: PLC0415 - loads a whole node

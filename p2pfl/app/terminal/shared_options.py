@@ -23,7 +23,7 @@ class GoalOptions:
     """The options of all commands that compare runs."""
 
     metric: str = ""
-    """The metric to compare; by default accuracy, or else loss."""
+    """The metric to compare; by default accuracy, or else loss. For jobs, a validation metric comes before loss."""
     best: Literal["auto", "highest", "lowest"] = "auto"
     """Which value is best; auto: the lowest for a loss, else the highest. For a group, only if the name shows it."""
     target: float = 0.0

@@ -112,14 +112,18 @@ class SiteClient:
         """
         return self._call(JobView, "wait", job_id, seconds)
 
-    def follow(self, job_id: str, tell: Callable[[str], object]) -> JobView:
-        """Wait for the end of a job. Meanwhile, tell each change of its state, and a script's rounds and warnings."""
+    def follow(self, job_id: str, tell: Callable[[str], object], *, advised: str = "") -> JobView:
+        """Wait for the end of a job. Meanwhile, tell each change of its state, and a script's rounds and warnings.
+
+        `advised`: advice that the caller has told already.
+        """
         told = ""
         shown: set[str] = set()
         while not (job := self.wait(job_id, 3.0)).is_final:
             if job.standing != told:
                 told, way = job.standing, f"; see `p2pfl jobs show {job.id[:8]}`" * job.needs_approval
-                tell(one_line(f"job {job.id[:8]}: {told}{way}" + (job.advice and f". {job.advice}")))
+                advice = "" if job.advice == advised else job.advice
+                tell(one_line(f"job {job.id[:8]}: {told}{way}" + (advice and f". {advice}")))
             self._tell_rounds(job, shown, tell)
         self._tell_rounds(job, shown, tell)
         return job

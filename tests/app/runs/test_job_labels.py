@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,9 @@ def week(root: Path) -> list[str]:
         ([("-e 3 --lr -1", origin()), ("--lr 2 -e 3", origin("k"))], ["--lr -1", "--lr 2"]),
         ([("a=1 b=2", None), ("a=1 b=3", None), ("a=1", None)], ["b=2", "b=3", "defaults"]),
         ([("-e 3", origin()), ("-e 3", origin("k", NEW))], ["code 3fa91c07", "code b71e55c0"]),
+        ([("-a", origin()), ("-b", origin("k", NEW))], ["-a, code 3fa91c07", "-b, code b71e55c0"]),
+        ([("-a", origin()), ("-b", origin("k", earlier=(origin(),)))], ["-a", "-b, continues j"]),
+        ([("-a", origin("k", earlier=(origin(),)))], [""]),
         ([("", origin()), ("", origin("k", sites=SITES[:3]))], ["all sites", "without west"]),
         ([("-e 3", origin()), ("-e 3", origin())], ["0", "1"]),
         ([("'", None), ("'", None)], ["0", "1"]),
@@ -73,7 +77,8 @@ def test_jobs_are_named_by_what_differs(jobs: list[tuple[str, ScriptOrigin | Non
 
 def test_a_repeated_job_is_named_by_its_time() -> None:
     jobs = {Path(str(n)): FetchedScript("tagger", "", origin=origin(str(n), submitted=1.8e9 + n)) for n in (1, 2)}
-    assert [label[-3:] for label in job_labels(jobs).values()] == [":01", ":02"]
+    zone = time.localtime(1.8e9).tm_zone
+    assert [label.rpartition(":")[2] for label in job_labels(jobs).values()] == [f"01 {zone}", f"02 {zone}"]
 
 
 def test_a_report_says_what_made_each_job(tmp_path: Path, capsys: Output) -> None:
@@ -87,7 +92,7 @@ def test_a_report_says_what_made_each_job(tmp_path: Path, capsys: Output) -> Non
         assert "unfinished: ana has cancelled it" in text
         assert "it continues job 07be of ana" in text
         assert "the code changed at east, north, south and west" in text
-    assert "The last eval_loss is 0.300 with &quot;--learning_rate 0.003&quot;" in page
+    assert "The last eval_loss is 0.300 with &quot;--learning_rate 0.003, code b71e55c0, continues 07be&quot;" in page
     assert "&lt;b&gt;west" in page and "<b>" not in page
 
 
@@ -95,7 +100,8 @@ def test_programs_get_the_folder_the_label_and_the_warnings(tmp_path: Path, caps
     report_command([*week(tmp_path), "--json"])
     out, err = capsys.readouterr()
     *_, best, cancelled = map(json.loads, out.splitlines())
-    assert (best["run"], best["label"], best["best"]) == ("e2d0", "--learning_rate 0.003", 0.3)
+    assert (best["run"], best["best"]) == ("e2d0", 0.3)
+    assert best["label"] == "--learning_rate 0.003, code b71e55c0, continues 07be"
     assert not cancelled["ended"] and "cancelled" in cancelled["warnings"]
     assert "ran different code" in err
 
@@ -125,7 +131,7 @@ def test_each_job_has_a_document_and_a_page(tmp_path: Path, capsys: Output) -> N
         status = runs_answer(tmp_path, [Path(folder).name]).status
         assert status is not None and not status.simulated
     listed = {run.name: (run.label, run.state) for run in runs_answer(tmp_path, []).runs}
-    assert listed["aa17"] == ("--epochs 5 --learning_rate 0.1", "not finished")
+    assert listed["aa17"] == ("--epochs 5 --learning_rate 0.1, code b71e55c0", "not finished")
 
 
 @pytest.mark.parametrize("more", [[], ["--best", "highest"]])
@@ -144,3 +150,40 @@ def test_the_model_of_an_unfinished_job_comes_with_the_reason(tmp_path: Path, ca
     save_file({"w": np.ones(2, np.float32)}, f"{folder}/model.safetensors")
     export_command([folder])
     assert "warning: the job is unfinished: north ran out of memory" in capsys.readouterr().err
+
+
+def with_metrics(folder: Path, metrics: dict[str, float]) -> str:
+    fetched(folder, folder.name, origin(folder.name), [])
+    (folder / "metrics.jsonl").write_text(json.dumps({"round": 1, "participants": 4, "metrics": metrics}) + "\n")
+    return str(folder)
+
+
+@pytest.mark.parametrize("training", ["loss", "train_loss"])
+@pytest.mark.parametrize("name", ["eval_loss", "valid_loss_epoch", "val/loss_epoch/dataloader_idx_1"])
+def test_jobs_are_ranked_by_validation(training: str, name: str, tmp_path: Path, capsys: Output) -> None:
+    overfitted = with_metrics(tmp_path / "a", {training: 0.1, name: 0.9})
+    good = with_metrics(tmp_path / "b", {training: 0.2, name: 0.3})
+    unvalidated = with_metrics(tmp_path / "c", {training: 0.4})
+    report_command([overfitted, good, unvalidated, "--html", "-"])
+    assert f"The last {name} is 0.300 with &quot;b&quot;" in capsys.readouterr().out
+    report_command([good, unvalidated, "--html", "-"])
+    assert f"The last {training} is 0.200" in capsys.readouterr().out
+
+
+def test_unranked_jobs_have_no_column_for_reaching_the_best(tmp_path: Path, capsys: Output) -> None:
+    report_command([with_metrics(tmp_path / job, {"spin": 1.0}) for job in "ab"])
+    assert "of best" not in capsys.readouterr().out
+
+
+def test_jobs_are_listed_as_they_were_submitted(tmp_path: Path, capsys: Output) -> None:
+    times = {"a": 3.0, "b": 1.0, "c": 2.0}
+    report_command([*(fetched(tmp_path / job, job, origin(job, submitted=times[job]), [1]) for job in times), "--json"])
+    assert [json.loads(line)["run"] for line in capsys.readouterr().out.splitlines()] == ["b", "c", "a"]
+
+
+def test_the_subtitle_marks_an_unfinished_job(tmp_path: Path, capsys: Output) -> None:
+    stopped = fetched(tmp_path / "1", "-a", origin(unfinished="ana has cancelled it"), [0.5])
+    report_command([stopped, fetched(tmp_path / "2", "-b", origin("k"), [0.25]), "--html", "-"])
+    page = capsys.readouterr().out.replace("&quot;", '"')
+    assert 'with "-b"</h1>' in page
+    assert 'It is 0.500 with "-a" (unfinished).' in page

@@ -409,7 +409,7 @@ def test_jobs_are_told_apart_and_their_text_stays_text(browser: Browser, show: S
     show()
     browser.execute_script("location.hash = arguments[0]", "&".join(f"run={job}" for job in jobs))
     browser.sees("li.urgent", 'The sites of "--learning_rate 0.01, mixed code" ran different code')
-    assert browser.each("th a")[0] == "--learning_rate 0.003"
+    assert browser.each("th a")[0] == "--learning_rate 0.003, code b71e55c0, continues 07be"
     browser.click("th a[href='#run=9c41']")
     browser.sees("h1", "Finished after 5 rounds")
     browser.sees("li", "<b>west</b> is an outlier")

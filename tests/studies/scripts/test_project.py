@@ -11,10 +11,12 @@ import pytest
 
 from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
-from p2pfl.studies.jobs.script_request import ScriptRequest
+from p2pfl.studies.jobs.jobs import JobView
+from p2pfl.studies.jobs.script_request import SCRIPT, ScriptRequest
 from p2pfl.studies.runners.script_child import _run_script
 from p2pfl.studies.scripts import served_script
 from p2pfl.studies.scripts.served_script import ServedScript
+from p2pfl.studies.sites.control import SiteClient
 from p2pfl.studies.sites.site_file import read_site_file
 from p2pfl.studies.training import script_project
 from p2pfl.studies.training.script_project import ProjectReader, digest_of_file
@@ -44,6 +46,24 @@ def test_which_files_count(tmp_path, capsys):
     assert main(["sites", "--folder", str(tmp_path), "--files", "fit"]) == 0
     assert capsys.readouterr().out.splitlines() == [f"{hashlib.sha256().hexdigest()}  {name}" for name in covered]
     assert main(["sites", "--folder", str(tmp_path), "--files", "fat"]) == 2
+    assert "run this at a site that lists it" in " ".join(capsys.readouterr().err.split())
+
+
+def test_submit_tells_of_different_code_once(monkeypatch, capsys):
+    notice = "The sites have different code."
+    job = JobView(id="j", state="running", method=SCRIPT, data="fit", submitter="ana", sites=(), created=0, expires=1)
+    job = msgspec.structs.replace(job, advice=notice)
+    views = iter([job, msgspec.structs.replace(job, state="done")])
+    monkeypatch.setattr(SiteClient, "__init__", lambda *_: None)
+    monkeypatch.setattr(SiteClient, "submit_script", lambda *_, **__: job.id)
+    monkeypatch.setattr(SiteClient, "job", lambda *_: job)
+    monkeypatch.setattr(SiteClient, "wait", lambda *_: next(views))
+    monkeypatch.setattr(SiteClient, "curves", lambda *_: [])
+    monkeypatch.setattr("p2pfl.studies.commands._fetch", lambda *_: None)
+    assert main(["submit", "--script", "fit"]) == 0
+    out = capsys.readouterr().out
+    assert "job j: running" in out
+    assert out.count(notice) == 1
 
 
 def test_equal_projects_in_other_places_have_one_digest(tmp_path):

@@ -11,7 +11,17 @@ from p2pfl.data.classes import are_class_numbers, named, united_classes
 from p2pfl.data.ids import Vocabulary
 from p2pfl.data.input_columns import InputColumn
 from p2pfl.data.input_comparison import check_inputs, difference_notes
-from p2pfl.data.names import as_setting, coded_differently, columns_of, is_number, lacking, listed, matches, places_of
+from p2pfl.data.names import (
+    as_setting,
+    coded_differently,
+    columns_of,
+    is_number,
+    lacking,
+    listed,
+    matches,
+    misplaced,
+    places_of,
+)
 from p2pfl.data.schema import EDGE_VALUES, DataSchema, FieldKind, is_withheld, level_of
 from p2pfl.data.withheld import matched
 from p2pfl.errors import ConfigError, require
@@ -107,10 +117,20 @@ class ExpectedSchema:
             if dataset.input_shape[:axes] != kind.shape[:axes]:
                 shapes = f"{whose} has examples of shape {dataset.input_shape}, but {self.whose} has {kind.shape}"
                 yield f"{shapes}; give all hosts the same features"
+            else:
+                yield from self._other_order(dataset, whose)
         if self.outline and not kind.features:
             yield from self._other_coding(dataset, whose)
         elif kind.classes and not self.outline:
             yield from self._other_classes(dataset, whose)
+
+    def _other_order(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """A column at another place, in data that are matched by position. Sites may name a column differently."""
+        own, theirs = dataset.column_order or dataset.features, self.kind.column_order or self.kind.features
+        if name := misplaced(own, theirs):
+            differ = f"data.source: {whose} has the columns {listed(own)}, but {self.whose} has {listed(theirs)}"
+            first = f"the first at another place is {name!r}"
+            yield f"{differ}, and {first}; give all the same order, with select_columns of `datasets`"
 
     def _other_classes(self, dataset: Dataset, whose: str) -> Iterator[str]:
         """The classes for which the model has no output."""
@@ -290,6 +310,7 @@ def kind_of(dataset: Dataset) -> DataSchema:
         dataset.task,
         codebook=next((column.codebook for column in dataset.columns if column.codebook), ""),
         node_hash=getattr(dataset.store, "node_hash", ""),
+        column_order=dataset.column_order,
     ).with_items(dataset.items)
 
 

@@ -84,7 +84,8 @@ def of_datasets(path: Path, value: Any, spec: DataSpec, folder: Path | None = No
     """The data set in a `Dataset` or `DatasetDict` of Hugging Face. `folder`: where it was saved."""
     found = arrays_of(value, spec)
     dataset = of_arrays(path, found.members, spec, found.classes)
-    dataset = with_notes(replace(dataset, has_deep_images=found.has_deep_images), *found.notes)
+    dataset = replace(dataset, has_deep_images=found.has_deep_images, column_order=found.column_order)
+    dataset = with_notes(dataset, *found.notes)
     settings = setting_notes(spec, dataset, "these data of `datasets`", saved_settings(value, spec))
     return with_notes(dataset, *saved_notes(value, spec, folder), *settings)
 

@@ -15,8 +15,8 @@ from p2pfl.text import name_key, toml_value
 
 __all__ = [
     "FLAG_WORDS", "TRUTHS", "as_setting", "code_name", "coded_differently", "columns_of", "in_order", "is_number",
-    "is_odd_truth", "lacking", "listed", "matches", "names_codes", "one_spelling", "places_of", "told_apart",
-    "value_key",
+    "is_odd_truth", "lacking", "listed", "matches", "misplaced", "names_codes", "one_spelling", "places_of",
+    "told_apart", "value_key",
 ]  # fmt: skip
 
 _SHOWN = 8  # names in a sentence
@@ -53,6 +53,16 @@ def matches(wanted: Iterable[str], there: Collection[str]) -> dict[str, str]:
     similar = {name_key(name): name for name in free if counts[name_key(name)] == 1}
     found = ((name, name if name in present else similar.pop(name_key(name), None)) for name in names)
     return {name: own for name, own in found if own is not None}
+
+
+def misplaced(own: Sequence[str], theirs: Sequence[str]) -> str:
+    """The first column that both lists have, but at different places; empty if there is none.
+
+    >>> misplaced(["age", "kg", "cm"], ["years", "CM", "KG"]), misplaced(["age", "kg"], ["years", "KG"])
+    ('kg', '')
+    """
+    found, places = matches(own, theirs), {name: place for place, name in enumerate(theirs)}
+    return next((name for place, name in enumerate(own) if name in found and places[found[name]] != place), "")
 
 
 def told_apart(values: Iterable[str]) -> set[str]:

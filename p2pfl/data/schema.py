@@ -110,6 +110,8 @@ class DataSchema:
     """Only in an outline: the scale that the sum of all sites gives to images of more than 8 bits."""
     item_list: str = field(default="", repr=False, kw_only=True)
     """`items` as JSON. A message takes one long text, but no list with a large catalogue."""
+    column_order: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    """The columns of a data set of `datasets`. Unlike `features`, they are read as an array, and never moved."""
 
     @property
     def items(self) -> tuple[str, ...] | None:

@@ -19,7 +19,7 @@ from p2pfl.app.inference.new_examples import labelled_examples, new_examples
 from p2pfl.app.inference.run_setup import prepared_again
 from p2pfl.app.inference.trained_model import open_run
 from p2pfl.data.arrays.saved import load_from_hub
-from p2pfl.data.expected_schema import ExpectedSchema
+from p2pfl.data.expected_schema import ExpectedSchema, kind_of
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, names_function
 from p2pfl.errors import ConfigError, MissingPackage
@@ -246,3 +246,117 @@ def test_a_run_without_names_of_features_reads_its_table_as_before(datasets, mon
     assert prepared_again(trained.folder, trained.config).dataset.input_shape == (3,)
     like = ExpectedSchema(trained.kind, "the hub")
     assert prepare(trained.config, 1, like).dataset.input_shape == (3,)
+
+
+def numbered(folder, *files):
+    """Write files with 10, 8, 6 and 4 rows, whose x is the place of their file. Returns the source."""
+    for place, name in enumerate(files):
+        path = Path(folder, name)
+        rows = pl.DataFrame({"label": [0, 1] * (5 - place)}).with_columns(x=pl.lit(float(place)))
+        write(path.parent, path.suffix[1:], **{path.stem: rows.with_columns(y=pl.int_range(pl.len()) / 10)})
+    return f"hf:./{folder}"
+
+
+def files_of_parts(source):
+    found = load_dataset(DataSpec(source))
+    return [found.x[rows, 0].int().tolist() for rows in (found.train_indices, found.test_indices)]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        ("Train.csv", "Test.csv"),
+        ("TRAIN.parquet", "TEST.parquet", "Validation.parquet"),
+        ("train.jsonl", "Validation.jsonl"),
+        ("Training [1].csv", "test.csv"),
+        ("heartTrain.csv", "heart_testset.csv"),
+        ("Train/test_1.csv", "Test Data/a.csv", "Train/.old/a.csv"),
+        ("train/a.parquet", "test.parquet"),
+        ("train_test/train.csv", "train_test/test.csv"),
+        ("data/Train-00000-of-00001.parquet", "data/Test-00000-of-00001.parquet"),
+        ("train.csv", "test.csv", "Train (old).csv"),
+    ],
+    ids=" ".join,
+)
+def test_a_folder_is_split_by_its_names(datasets, files):
+    assert files_of_parts(numbered("set", *files)) == [[0] * 10, [1] * 8]
+
+
+@pytest.mark.parametrize("folder", ["csv", "json", "parquet", "text"])
+def test_a_folder_may_have_the_name_of_a_format(datasets, folder):
+    numbered("withdrawn", "train.csv", "test.csv")
+    assert files_of_parts(numbered(folder, "train.csv", "test.csv")) == [[0] * 10, [1] * 8]
+
+
+@pytest.mark.parametrize(
+    "files", [("Test.csv",), ("a.csv", "Blood Test.csv"), ("Train/a.csv", "Car/a.csv"), ("Valid/a.csv", "Not/a.csv")]
+)
+def test_a_single_name_makes_no_splits(datasets, files):
+    train, test = files_of_parts(numbered("set", *files))
+    assert {*train} == {*range(len(files))} and len(train + test) == (10, 18)[len(files) - 1]
+
+
+@pytest.mark.parametrize("files", [("all.csv", "Test.csv"), ("Train.parquet", "Test.parquet", "more.parquet")])
+def test_a_file_with_an_unclear_split_is_refused(datasets, files):
+    with pytest.raises(ConfigError, match=rf"^data\.source: .*'{files[-1]}'.*data_files"):
+        load_dataset(DataSpec(numbered("set", *files)))
+
+
+def test_a_readme_keeps_its_files_subsets_and_classes(datasets):
+    source = numbered("set", "one/Train.csv", "one/Test.csv", "two/Train.csv")
+    card = Path("set/README.md")
+    card.write_text("---\nconfigs:\n- config_name: a\n  data_files: one/*.csv\n---\n")
+    assert {*files_of_parts(source)[0]} == {0, 1}
+    kinds = "{name: label, dtype: {class_label: {names: [b, a]}}}, {name: x, dtype: float64}, {name: y, dtype: float64}"
+    subsets = "configs: [{config_name: a, data_dir: one}, {config_name: b, data_dir: two}]"
+    card.write_text(f"---\n{subsets}\ndataset_info: [{{config_name: a, features: [{kinds}]}}]\n---\n")
+    assert files_of_parts(f"{source}:a") == [[0] * 10, [1] * 8]
+    assert load_dataset(DataSpec(f"{source}:a")).classes == ("b", "a")
+
+
+def test_images_are_split_by_their_folders(datasets):
+    from PIL import Image
+
+    for at, name in enumerate(["Train/cat/a", "Train/cat/b", "Train/dog/a", "Test/cat/a", "Test/dog/a"]):
+        Path("set", name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("L", (8, 8), at).save(f"set/{name}.png")
+    found = load_dataset(DataSpec("hf:./set"))
+    assert (found.classes, found.y.tolist(), found.test_indices.tolist()) == (("cat", "dog"), [0, 0, 1, 0, 1], [3, 4])
+
+
+@pytest.mark.parametrize("source", ["site{seat}", "./load.py:rows"])
+def test_columns_of_a_dataset_in_another_order_are_refused(datasets, source):
+    def save(folder, *columns):
+        rows = patients().rename({"a": "age"}).with_columns(Age="age", years="age").select(*columns, "label")
+        datasets.Dataset.from_dict(rows.to_dict(as_series=False)).save_to_disk(folder)
+
+    code = "import datasets\ndef rows(seat):\n    return datasets.load_from_disk(f'site{seat}') if seat else None\n"
+    Path("load.py").write_text(code)
+    save("site1", "age", "b")
+    save("site2", "years", "b")  # another name at the same place means the same
+    trained = simulated("run", source)
+    assert trained.kind.features == ()  # names of features would change the scale that a user's module gets
+    assert len(new_examples("site2", trained).x) == 40
+    save("site2", "b", "Age")
+    with pytest.raises(ConfigError, match=r"data\.source: seat 2 .*'b'.*select_columns"):
+        prepare(trained.config)
+    with pytest.raises(ConfigError, match="select_columns"):
+        new_examples("site2", trained)
+
+
+def test_hosts_compare_the_order_of_columns_and_keep_the_signature(datasets):
+    rows = patients().drop("ward")
+    rows[:, ::-1].write_csv("reversed.csv")
+    for name, each in {"saved": rows, "reversed": rows[:, ::-1]}.items():
+        datasets.Dataset.from_dict(each.to_dict(as_series=False)).save_to_disk(name)
+    course = Config(FedAvgSettings(), data=DataSpec("saved"))
+    kind = kind_of(load_dataset(course.data))
+    draft = draft_of(course, "hub", "run")
+    like = ExpectedSchema(draft.describing(kind).kind, "the hub")
+    assert kind_of(like.blank()).column_order == ("a", "b")
+    for other in ("reversed", "reversed.csv"):
+        with pytest.raises(ConfigError, match="select_columns"):
+            like.check(load_dataset(DataSpec(other)), "this host")
+    former = replace(kind, column_order=())  # as an earlier release reads the course
+    assert draft.describing(kind)._content == draft.describing(former)._content
+    ExpectedSchema(former, "the hub").check(load_dataset(DataSpec("reversed")), "this host")

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from p2pfl.data.names import listed
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["FolderWalk", "ImageFile", "class_of", "find_parts", "is_image", "is_part", "sub_folders"]
+__all__ = ["FolderWalk", "ImageFile", "class_of", "find_parts", "is_image", "is_part", "part_name", "sub_folders"]
 
 _SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff"}
 _SUFFIXES |= {".pgm", ".ppm", ".pnm", ".pbm", ".jp2", ".avif", ".tga"}
@@ -36,7 +36,7 @@ def find_parts(folder: Path, labels: Collection[str] = (), levels: int = 0) -> t
     not so if `labels` has its name as a class, or if it has no more than the `levels` of folders that a class has.
     """
     folders = sub_folders(folder)
-    by_name = {_part_name(entry): entry for entry in folders} | {entry.name: entry for entry in folders}
+    by_name = {part_name(entry.name): entry for entry in folders} | {entry.name: entry for entry in folders}
     train = next((by_name[name] for name in _TRAIN if name in by_name), None)
     test = next((by_name[name] for name in _TEST if name in by_name), None)
     if train is not None and test is not None:
@@ -57,14 +57,14 @@ def _has_levels(folder: Path, levels: int) -> bool:
     return True
 
 
-def _part_name(folder: Path) -> str:
+def part_name(name: str) -> str:
     """The name of a part without endings: `train` for `Train`, `train_data` and `Train Set`."""
-    return re.sub(r"[\W_]*(set|data|images)$", "", folder.name.lower())
+    return re.sub(r"[\W_]*(set|data|images)$", "", name.lower())
 
 
 def is_part(folder: Path) -> bool:
     """Whether a folder is named like the training or the test part."""
-    return _part_name(folder) in (*_TRAIN, *_TEST)
+    return part_name(folder.name) in (*_TRAIN, *_TEST)
 
 
 def sub_folders(folder: Path) -> list[Path]:

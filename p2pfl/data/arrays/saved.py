@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Callable, Iterable, Mapping
 from itertools import takewhile
 from pathlib import Path
@@ -11,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.data.arrays.arrays import class_name
+from p2pfl.data.arrays.folder_splits import corrected_splits
 from p2pfl.data.arrays.former_images import former_pixels
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.names import listed
@@ -33,6 +35,7 @@ class Arrays(NamedTuple):
     classes: tuple[str, ...]  # names of the classes, if the data set has some
     notes: tuple[str, ...] = ()  # on images
     has_deep_images: bool = False
+    column_order: tuple[str, ...] = ()  # the columns that lie side by side in x, if there are several
 
 
 def is_saved(folder: Path) -> bool:
@@ -67,12 +70,27 @@ def from_hub(function: str, spec: DataSpec) -> Any:
     if folder is not None and not folder.is_dir():  # the library would ask the hub for it
         raise ConfigError(f"{need}: there is no folder {folder}; the path is relative to {Path.cwd()}")
     try:
-        return getattr(datasets, function)(str(folder or name), subset or None)
+        if folder is None:
+            return getattr(datasets, function)(name, subset or None)
+        path = folder.resolve()  # a bare csv or json would name a reader of the library, and not the folder
+        builder = datasets.load_dataset_builder(str(path), subset or None)
+        return getattr(datasets, function)(str(path), subset or None, **_split_options(path, builder))
+    except ConfigError:
+        raise
     except Exception as error:  # the hub's client, Arrow and each format have errors of their own
         cause = " ".join(str(error.__cause__ or error).split())[:300] or "a file may be empty"
         cure = "check the network and the name, which is hf:OWNER/NAME or hf:OWNER/NAME:SUBSET"
         cure = cure if folder is None else "check its files and the name, which is hf:./FOLDER or hf:./FOLDER:SUBSET"
         raise ConfigError(f"{need} cannot be loaded ({cause}); {cure}") from error
+
+
+def _split_options(folder: Path, builder: Any) -> dict[str, Any]:
+    """The keywords with which the library reads the right files for each split of a folder."""
+    splits = corrected_splits(folder, builder.config)
+    if not splits:
+        return {}
+    patterns = {split: [glob.escape(file.as_posix()) for file in files] for split, files in splits.items()}
+    return {"data_files": patterns, "features": builder.info.features}  # given files, it ignores the README's types
 
 
 def has_single_values(kind: Any) -> bool:
@@ -102,7 +120,13 @@ def arrays_of(found: Any, spec: DataSpec) -> Arrays:
     if test is not None and not spec.former_reading:
         members["y_test"] = _numbered_as(classes, _class_names(test, spec), members["y_test"])
     notes = tuple(note for part in images for note in part.notes)
-    return Arrays(members, classes, notes, any(part.is_deep for part in images))
+    inputs = _input_columns(train.column_names, spec)
+    column_order = tuple(inputs) if len(inputs) > 1 and not spec.text else ()
+    return Arrays(members, classes, notes, any(part.is_deep for part in images), column_order)
+
+
+def _input_columns(names: Iterable[str], spec: DataSpec) -> list[str]:
+    return [name for name in names if name not in (spec.label, spec.group, *spec.drop)]
 
 
 def _class_names(split: Any, spec: DataSpec) -> tuple[str, ...]:
@@ -193,7 +217,7 @@ def _examples(
     y = _column(split, spec.label, "data.label")
     if spec.text:
         return _texts(split, spec), y
-    left = [name for name in names if name not in (spec.label, spec.group, *spec.drop)]
+    left = _input_columns(names, spec)
     if not left:
         raise ConfigError("data.source has no column besides the label, the group and those in data.drop; keep one")
     if len(left) == 1 and type(split.features.get(left[0])).__name__ == "Image":

@@ -42,6 +42,7 @@ def blank_of(kind: DataSchema) -> Dataset:
         rows[:0],
         vocabulary=kind.vocabulary,
         features=kind.features,
+        column_order=kind.column_order,
         sizes=kind.sizes,
         items=kind.items,
         scaling=kind.scaling,

@@ -160,6 +160,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
         fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
         fields["data"].pop("inputs", None)  # earlier releases could not check the signature; they only cause refusals
         fields["data"].pop("class_values", None)  # nor with this, which only the hub uses
+        fields["data"].pop("column_order", None)  # nor with this, which only causes refusals too
         given = {name: value for name, value in fields.items() if value}
         return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 

@@ -139,7 +139,7 @@ class Dataset:
     noise: tuple[tuple[float, float], ...] = ()  # of a vertical party that resumes: as in `ModelInputs`
     items: tuple[str, ...] | None = None  # of ratings: see `DataSchema.items`
     drawn_rows: int = 0  # of ratings: the number of last rows that data.negatives has added
-    column_order: tuple[str, ...] = ()  # of data of `datasets`: see `DataSchema.column_order`
+    column_order: str = ""  # of data of `datasets`: see `DataSchema.column_order`
 
     def require_plain(self, needs: str, mend: str = "leave it out") -> None:
         """Raise ConfigError if the examples are in a store. `needs`: the setting or command that needs rows of x."""

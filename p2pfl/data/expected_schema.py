@@ -126,7 +126,8 @@ class ExpectedSchema:
 
     def _other_order(self, dataset: Dataset, whose: str) -> Iterator[str]:
         """A column at another place, in data that are matched by position. Sites may name a column differently."""
-        own, theirs = dataset.column_order or dataset.features, self.kind.column_order or self.kind.features
+        own = dataset.features or dataset.column_order.splitlines()
+        theirs = self.kind.features or self.kind.column_order.splitlines()
         if name := misplaced(own, theirs):
             differ = f"data.source: {whose} has the columns {listed(own)}, but {self.whose} has {listed(theirs)}"
             first = f"the first at another place is {name!r}"

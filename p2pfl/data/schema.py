@@ -110,8 +110,10 @@ class DataSchema:
     """Only in an outline: the scale that the sum of all sites gives to images of more than 8 bits."""
     item_list: str = field(default="", repr=False, kw_only=True)
     """`items` as JSON. A message takes one long text, but no list with a large catalogue."""
-    column_order: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
-    """The columns of a data set of `datasets`. Unlike `features`, they are read as an array, and never moved."""
+    column_order: str = field(default="", repr=False, kw_only=True)
+    """The columns of a data set of `datasets`. Unlike `features`, they are read as an array, and never moved.
+
+    It has a line for each name, because a message takes no list as long as the columns may be."""
 
     @property
     def items(self) -> tuple[str, ...] | None:

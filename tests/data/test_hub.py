@@ -10,7 +10,7 @@ import torch
 
 from p2pfl.app.commands.simulate import simulate_command
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.config import Config, course_hash
+from p2pfl.app.course.config import Config, course_hash, from_mapping
 from p2pfl.app.course.permission import host_part
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.host.course_text import draft_of
@@ -24,6 +24,7 @@ from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, names_function
 from p2pfl.errors import ConfigError, MissingPackage
 from p2pfl.rounds.server.settings import FedAvgSettings
+from tests.app.host import kit
 
 pytestmark = pytest.mark.slow
 SOURCE = "hf:lab/set"
@@ -344,19 +345,42 @@ def test_columns_of_a_dataset_in_another_order_are_refused(datasets, source):
         new_examples("site2", trained)
 
 
+def save_in_both_orders(datasets, rows):
+    for name, each in {"saved": rows, "reversed": rows[:, ::-1]}.items():
+        datasets.Dataset.from_dict(each.to_dict(as_series=False)).save_to_disk(name)
+
+
 def test_hosts_compare_the_order_of_columns_and_keep_the_signature(datasets):
     rows = patients().drop("ward")
     rows[:, ::-1].write_csv("reversed.csv")
-    for name, each in {"saved": rows, "reversed": rows[:, ::-1]}.items():
-        datasets.Dataset.from_dict(each.to_dict(as_series=False)).save_to_disk(name)
+    save_in_both_orders(datasets, rows)
     course = Config(FedAvgSettings(), data=DataSpec("saved"))
     kind = kind_of(load_dataset(course.data))
     draft = draft_of(course, "hub", "run")
     like = ExpectedSchema(draft.describing(kind).kind, "the hub")
-    assert kind_of(like.blank()).column_order == ("a", "b")
+    assert kind_of(like.blank()).column_order == "a\nb"
     for other in ("reversed", "reversed.csv"):
         with pytest.raises(ConfigError, match="select_columns"):
             like.check(load_dataset(DataSpec(other)), "this host")
-    former = replace(kind, column_order=())  # as an earlier release reads the course
+    former = replace(kind, column_order="")  # as an earlier release reads the course
     assert draft.describing(kind)._content == draft.describing(former)._content
     ExpectedSchema(former, "the hub").check(load_dataset(DataSpec("reversed")), "this host")
+
+
+async def test_a_joining_site_with_another_order_is_refused(datasets, tmp_path):
+    rows = patients().drop("ward").rename({"label": "diagnosis"})
+    save_in_both_orders(datasets, rows)
+    sites = kit.Sites(tmp_path, kit.course("saved", data={"prepare": "alone"}))
+    async with sites.node("hub") as hub, sites.node("a") as a, sites.node("b") as b:
+        await sites.enrol(hub)
+        assert (await sites.enrol(a, "saved")).setup.dataset.column_order == "a\nb"
+        with pytest.raises(ConfigError, match=r"data\.source: this host .*select_columns"):
+            await sites.enrol(b, "reversed")
+
+
+def test_a_node_with_a_source_of_its_own_needs_the_same_order(datasets):
+    rows = patients().drop("ward")
+    save_in_both_orders(datasets, rows)
+    tables = {"course": {"name": "fedavg"}, "topology": {"n": 3}, "data": {"source": "saved"}}
+    with pytest.raises(ConfigError, match="order"):
+        prepare(from_mapping(tables | {"nodes": {"2": {"data": {"source": "reversed"}}}}))

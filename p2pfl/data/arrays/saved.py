@@ -35,7 +35,7 @@ class Arrays(NamedTuple):
     classes: tuple[str, ...]  # names of the classes, if the data set has some
     notes: tuple[str, ...] = ()  # on images
     has_deep_images: bool = False
-    column_order: tuple[str, ...] = ()  # the columns that lie side by side in x, if there are several
+    column_order: str = ""  # see `DataSchema`
 
 
 def is_saved(folder: Path) -> bool:
@@ -121,7 +121,7 @@ def arrays_of(found: Any, spec: DataSpec) -> Arrays:
         members["y_test"] = _numbered_as(classes, _class_names(test, spec), members["y_test"])
     notes = tuple(note for part in images for note in part.notes)
     inputs = _input_columns(train.column_names, spec)
-    column_order = tuple(inputs) if len(inputs) > 1 and not spec.text else ()
+    column_order = "\n".join(inputs) if len(inputs) > 1 and not spec.text else ""
     return Arrays(members, classes, notes, any(part.is_deep for part in images), column_order)
 
 

@@ -256,7 +256,7 @@ def _compare_data(dataset: Dataset, general: Dataset, model: Model, shared: froz
     if len(shared) == len(model.layout.entries):
         classes = f"the classes are {listed(dataset.classes)} here, and {listed(general.classes)} in [data]"
         require(_same_classes(dataset, general), f"{classes}; set data.labels, or keep the head private, as in fedper")
-    own, theirs = (each.features or each.column_order for each in (dataset, general))
+    own, theirs = (each.features or tuple(each.column_order.splitlines()) for each in (dataset, general))
     if shared and own != theirs and sorted(own) == sorted(theirs):
         raise ConfigError("the columns are those of [data] in another order; give the file the same order")
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar, cast, runtime_ch
 from p2pfl.errors import ConfigError, LinkFault, UserError, require
 from p2pfl.forks import abandon
 from p2pfl.link.base import TRIAL, DeafReceiver, Link, LinkStatistics, OverSockets, Simulated, Transport
+from p2pfl.node.connection import Connection
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.events import (
     Event,
@@ -101,6 +102,8 @@ class Node:
     pauses = False  # see `announce_pauses`
     guard: Guard | None = None  # an AccessGuard enters itself here
     caller: Caller | None = None  # a simulated world enters one here
+    # Whether a peer's goodbye over a link is that of another run, so that it is still expected in this one.
+    is_passing: Callable[[Peer, Connection], bool] | None = None
     keeper: RoleKeeper | None = None  # a group enters one here
     is_port_pending = False  # set while the web application on which it is mounted starts, and so accepts no link
     _beside: tuple[Runs, ...] = ()  # see `add_beside`

@@ -296,8 +296,12 @@ class Peer:
     def leaves(self, connection: Connection, reason: str) -> None:
         """Handle a goodbye. The peer still answers open requests, but gets no new messages."""
         self._leaving += () if connection in self._leaving else (connection,)
-        self._left = True
-        self.lost_at = None
+        is_passing = self.node.is_passing
+        if is_passing is not None and not self._left and is_passing(self, connection):
+            self.lost_at = asyncio.get_running_loop().time()
+        else:
+            self._left = True
+            self.lost_at = None
         if connection is self.active:
             self._fall_back(f"it said goodbye: {reason}", "goodbye")
 

@@ -68,8 +68,8 @@ INTERNAL = {
     "Setup": "adopt adversary at check context course_tests divided former_tier graph_name has_external_model "
     "has_overlay host_nodes is_bare kind newer own_layout plain_layout record reread sleepers tally trains variants "
     "with_former_names with_host_train",
-    "Node": "accept adopt call_peers_by_address caller count_traffic forget_all_but guard hang_up is_port_pending "
-    "is_waiting leaving_peers linked_to lost pauses stir waits",
+    "Node": "accept adopt call_peers_by_address caller count_traffic forget_all_but guard hang_up is_passing "
+    "is_port_pending is_waiting leaving_peers linked_to lost pauses stir waits",
     "Peer": "active attach ban check_quarantine connection connections counts detached dispatch forgettable ignore "
     "leaves line_ending renew_at retires room_to_ask room_to_tell shut_out spawn strike tell_encoded waiting",
     "EventStream": "finish push",

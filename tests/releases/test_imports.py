@@ -119,7 +119,7 @@ def test_a_new_release_pins_what_the_api_page_shows() -> None:
     internal = {f"{kind}.{member}" for kind, names in INTERNAL.items() for member in names.split()}
     assert not internal & {key.partition(":")[2] for key in pins}
     assert [key for key in pins if ":" not in key] == []  # no module is pinned as a whole
-    assert "weight" in pins["p2pfl.group.loop.rounds:GroupRound.average"]["keyword"]
+    assert "weight" in pins["p2pfl:GroupRound.average"]["keyword"]
     assert "peer" in pins["p2pfl:PeerLost"]["keyword"]
     assert pins["p2pfl:Study"] is pins["p2pfl:UserError"] is None  # the page shows no constructor for them
     today = {key: value for name in set(map(owner, pins)) for key, value in described(name).items()}

@@ -20,6 +20,7 @@ from p2pfl.group.calls.absentees import AskIntent
 from p2pfl.group.calls.all_sites import DemandAllSites
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
+from p2pfl.group.calls.incomplete import MissingCallers, SeatsMissing
 from p2pfl.group.calls.outlier_news import OutlierInMean, SittingOut
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import (
@@ -56,7 +57,8 @@ from tests.group.members import Hosts, until
 
 pytestmark = pytest.mark.slow
 ROLES = (
-    Admitter, GroupAttendance, Departures, ForkWatch, GroupCaller, GroupRollCall, IndexKeeper, PieceSlicer, StepLeader,
+    Admitter, GroupAttendance, Departures, ForkWatch, GroupCaller, GroupRollCall, IndexKeeper, MissingCallers,
+    PieceSlicer, StepLeader,
 )  # fmt: skip
 MEMBERS = 4
 PLANTED = np.full(600, 1234.567, np.float32)
@@ -70,6 +72,7 @@ FROM_ANY_NODE = {
     Admit: (Share, lambda at: Admit(True, at.role(Admitter)._tag)),
     NoteExcuse: (Share, lambda at: NoteExcuse("disk", "host0")),
     NoteRoll: (Share, lambda at: NoteRoll((), at[BeginSum].version, (), ())),
+    SeatsMissing: (Share, lambda at: SeatsMissing(at[BeginSum].version, (0,))),
     SittingOut: (Share, lambda at: SittingOut(0)),
     SlicesAdded: (HoldAndReveal, lambda at: SlicesAdded(at[HoldAndReveal].slices)),
 }

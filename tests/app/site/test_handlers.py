@@ -40,6 +40,7 @@ from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.topologies.call_member import CallMember, StageRouter
+from p2pfl.app.topologies.finished_runs import FinishedRuns
 from p2pfl.app.topologies.means import MeanBook
 from p2pfl.app.topologies.meeting import ScriptMeeting
 from p2pfl.app.topologies.model_desk import ModelDesk
@@ -85,6 +86,8 @@ from p2pfl.rounds.server.numpy_client import ArrayTrainer
 from p2pfl.sim.register import Register
 from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.studies.runners.script_jobs import ScriptJobs
+from p2pfl.studies.runners.script_progress import ScriptProgressBook
+from p2pfl.studies.runners.stopped_jobs import StoppedJobs
 from p2pfl.studies.runners.training_jobs import TrainingJobs
 from p2pfl.studies.runners.training_links import LinkCarrier
 from p2pfl.studies.sites.exchange import JobExchange
@@ -128,8 +131,10 @@ OF_EVERY_HOST = (
 )
 OF_A_POOLED_CALL = (CourseProgram, StageRouter, CallMember)  # see app/topologies/test_cheating.py
 OF_A_SCRIPTS_SERVER = (Lobby, MeanBook, ModelDesk)  # a site refuses their requests; see the same file
+OF_A_FINISHED_RUN = (FinishedRuns,)  # only for the sites of that run; see app/topologies/test_ends.py
 OF_A_RELAY = (RelayNode,)
-OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, LinkCarrier)  # they read no rows; see studies
+# They read no rows; see studies.
+OF_A_SERVICE = (JobExchange, SlotLeases, TrainingJobs, ScriptJobs, ScriptProgressBook, StoppedJobs, LinkCarrier)
 OF_A_VOTER = (Readmission, RunArchive, GroupArchive)  # for the last, see group/test_missed_ends.py
 OF_THE_HUB = (SeatAllocator, LeaderSeats, SourceServer, DraftServer, DataOffers)
 OF_A_FLOWER_APP = (AppClient,)  # runs only at sites that demand no protection; see app/client/test_flower_whole.py
@@ -571,6 +576,7 @@ def test_the_courses_here_have_every_handler_of_the_package():
         *OF_A_FLOWER_APP,
         *OF_A_POOLED_CALL,
         *OF_A_SCRIPTS_SERVER,
+        *OF_A_FINISHED_RUN,
         *OF_A_RELAY,
         *OF_A_SERVICE,
     }

@@ -17,6 +17,7 @@ from p2pfl.app.topologies.record import RunHome
 from p2pfl.errors import AggregationAborted, ConfigError, JournalError, RemoteError
 from p2pfl.group.places.simulated import simulated_host
 from p2pfl.journal.disk import Folder
+from p2pfl.node.peer import Peer
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.app.simulation.test_scripts import outage
 
@@ -96,6 +97,26 @@ def test_a_site_that_has_missed_an_end_gets_it_in_the_next_run(topology, tmp_pat
     assert folds.check(1, SITES) == [{*range(SITES)}] * ROUNDS
     [stored] = p2pfl.load_run(tmp_path / "run" / f"site-{LATE}" / "state" / "courses" / "fold-0").values()
     assert np.array_equal(stored, folds.ends[0][0][0])
+
+
+def test_a_site_that_restarts_is_still_awaited_after_the_goodbye_of_a_finished_run(tmp_path, monkeypatch):
+    leaves = Peer.leaves
+    awaited = []  # the times of the goodbyes that count as a loss
+
+    def noting(peer, connection, reason):
+        leaves(peer, connection, reason)
+        if peer.lost_at is not None:
+            awaited.append(now())
+
+    monkeypatch.setattr(Peer, "leaves", noting)
+
+    class Saving(Folds):
+        async def before_leaving(self, group, fold):
+            await asyncio.sleep(2)  # long enough to link with the server, which is in the next run
+
+    folds = Saving().run(STAR | outage(tmp_path, f"{LATE},45,0", f"{LATE},47,1"), folder=tmp_path / "run")
+    assert len(awaited) == 1 and 47 < awaited[0] <= folds.trainings[LATE][-1]
+    assert folds.check(1, SITES) == [{*range(SITES)}] * ROUNDS
 
 
 @pytest.mark.parametrize("first", [0, 15])
@@ -195,6 +216,7 @@ def test_only_the_sites_of_a_run_get_its_end(topology, tmp_path, monkeypatch):
     class Asking(Folds):
         async def before_leaving(self, group, fold):
             if (group.index, fold) != (LATE, 1):
+                await asyncio.sleep(5)  # the hub must still be there
                 return
             run = RunHome(group._entry._seat.home.path.with_name("fold-0")).facts.run
             hub = group._entry._seat.meeting.hub

@@ -34,4 +34,7 @@ def check_layout(layout: Laid, trainable: int) -> None:
     require(usable and len(set(names)) == len(names), "the model's tensors need different, printable names")
     sound = all(len(shape) <= _MAX_AXES and min(stride, default=0) >= 0 for _, shape, stride in layout)
     require(sound, f"the model has a tensor with negative strides, or with more than {_MAX_AXES} axes")
-    require(0 < trainable <= len(layout) and ArrayLayout(layout).numel > 0, "the model has no trainable parameter")
+    require(
+        0 < trainable <= len(layout) and ArrayLayout(layout).numel > 0,
+        "the model has no trainable parameter; if it is frozen, call requires_grad_() on those to train",
+    )

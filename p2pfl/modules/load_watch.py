@@ -1,4 +1,4 @@
-"""Makes loaded weights survive the optimizer's next step, or says why they have not. It needs no torch."""
+"""Sees to it that a training begins at the loaded weights, or says why it has not. It needs no torch."""
 
 from __future__ import annotations
 
@@ -14,15 +14,24 @@ if TYPE_CHECKING:
 
 __all__ = ["LoadWatch"]
 
-_ROUNDS = 8  # a copy shows within a few rounds, and each sample makes the host wait for the device
+# An optimizer's copy shows within a few rounds, and each sample makes the host wait for the device. So later rounds
+# follow one tensor, and only up to its first gradient.
+_FULL_ROUNDS = 8
 
 
 class LoadWatch:
     """Watches the loads of one loop of rounds."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_in_place: bool = True) -> None:
+        """Without `is_in_place`, a load reaches the training only if the script takes it; see `note_taken`."""
         self._probes: dict[str, TensorProbe] = {}
-        self._rounds_left = _ROUNDS
+        self._rounds = 0
+        self._is_closed = False
+        self._is_in_place = is_in_place
+        self._is_taken = True  # since the last update
+
+    def note_taken(self) -> None:
+        self._is_taken = True
 
     @contextmanager
     def loading(self, leaves: Mapping[str, Any]) -> Iterator[None]:
@@ -41,12 +50,35 @@ class LoadWatch:
         for probe in self._probes.values():
             probe.begin()
 
-    def warning(self) -> str:
-        """Call it after a round's training. Returns a sentence if that has undone the load, at most once; else ""."""
+    def warning(self, *, is_sent: bool = True) -> str:
+        """Call it after a round's training. Returns a sentence if that has undone the load, at most once; else "".
+
+        A site that sends nothing may train what it likes.
+        """
+        for probe in self._probes.values():
+            probe.end()
+        sentence = self._finding() if is_sent and not self._is_closed else ""
+        self._is_taken = self._is_in_place
+        if sentence:
+            self.close()
+        return sentence
+
+    def _finding(self) -> str:
+        if not self._is_taken:
+            return (
+                "this round's training has not begun at the global model, so the mean is undone; JAX's arrays cannot "
+                "be loaded in place, so take them from round.state at the start of each round"
+            )
         for name, probe in self._probes.items():
-            optimizer, copy = probe.finding()
+            if probe.has_gone_back():
+                return (
+                    f"this round's training has begun at this site's earlier weights of {name!r}, and not at the "
+                    "global model, so the mean is undone. If it resumes from a checkpoint, leave that out, and keep "
+                    "the optimizer between rounds. If it works on a copy, such as master weights, load the model into "
+                    "that at the start of each round"
+                )
+            optimizer, copy = probe.undoing()
             if copy:
-                self.close()
                 return (
                     f"the optimizer{optimizer and ' '}{optimizer} keeps its own copy of {name!r}, which pulls the "
                     "model back to this site's old weights and undoes the mean; at the start of each round, copy each "
@@ -56,7 +88,7 @@ class LoadWatch:
 
     def close(self) -> None:
         """Remove the hooks. Later loads still reach DeepSpeed's master weights."""
-        self._rounds_left = 0
+        self._is_closed = True
         for probe in self._probes.values():
             probe.stop()
         self._probes = {}
@@ -64,11 +96,14 @@ class LoadWatch:
     def _renew(self, tensors: Mapping[str, Tensor]) -> None:
         from p2pfl.modules.probe import TensorProbe  # noqa: PLC0415 - needs torch
 
-        if not self._rounds_left:
-            self.close()
+        if self._is_closed:
             return
-        self._rounds_left -= 1
-        self._probes = {name: TensorProbe(tensors[name], self._probes.get(name)) for name in _chosen(tensors)}
+        self._rounds += 1
+        is_brief = self._rounds > _FULL_ROUNDS
+        names = _chosen(tensors)[-1:] if is_brief else _chosen(tensors)  # the last one is trained also in fine-tuning
+        for probe in self._probes.values():
+            probe.stop()
+        self._probes = {name: TensorProbe(tensors[name], self._probes.get(name), is_brief=is_brief) for name in names}
 
 
 def _chosen(tensors: Mapping[str, Tensor]) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import unserializable_hook
 
+from p2pfl.modules.beginning import Beginning
 from p2pfl.modules.shards import local_part
 from p2pfl.modules.trail import Sample, SampledStep, Trail
 
@@ -22,6 +23,7 @@ __all__ = ["TensorProbe"]
 
 _ENTRIES = 256
 _STEPS = 24  # more than a cycle of Lookahead, which has 5 to 20
+_KEPT = 8  # rounds whose own weights are remembered, since a checkpoint may be the best one, and not the last
 _BATCHES = 256  # three steps fit in, also with accumulated gradients
 
 _listening: dict[weakref.ref[TensorProbe], None] = {}
@@ -31,16 +33,18 @@ _registered: dict[str, object] = {}
 class TensorProbe:
     """Follows a tensor through one round. Make it before the load, and call `begin` after it."""
 
-    def __init__(self, tensor: Tensor, last: TensorProbe | None) -> None:
-        """`last`: that of the round before."""
+    def __init__(self, tensor: Tensor, last: TensorProbe | None, *, is_brief: bool) -> None:
+        """`last`: that of the round before. `is_brief`: it sees only where the training begins, and no later step."""
         self.tensor = tensor
         self.is_used = False
         """Whether its round has begun. Until then, a further load belongs to the same probe."""
         self._shape = local_part(tensor).shape
-        size = self._shape.numel()
-        places = np.random.default_rng(0).choice(size, min(size, _ENTRIES), replace=False)
-        self._index = tuple(torch.from_numpy(each.copy()) for each in np.unravel_index(places, self._shape))
+        self._is_brief = is_brief
+        self._index = _sampled_index(self._shape)
         old = self._read(tensor)
+        self._beginning: Beginning = Beginning([old], old)
+        self._is_in_place = False  # whether the tensor itself has got a gradient or a step
+        self._seeks_copies = False
         self._trail: Trail = Trail(old, [old])
         self._holder: Callable[[], Optimizer | None] = lambda: None
         self._parameter: Tensor = tensor  # another object if the tensor is from a state dict
@@ -54,12 +58,15 @@ class TensorProbe:
         if last is not None and last._shape == self._shape:
             self._trail.longest_move = last._trail.longest_move
             self._trail.earlier = list(last._recent)
-            self._stale = last._state()
+            self._stale = {} if is_brief else last._state()
+            self._beginning.own = [*last._beginning.own, old][-_KEPT:]
+            self._seeks_copies = not last._is_in_place
 
     def begin(self) -> None:
         """The tensor has been loaded."""
         self.stop()
-        self._trail.points = [self._read(self.tensor)]
+        self._beginning.loaded = self._read(self.tensor)
+        self._trail.points = [self._beginning.loaded]
         _register_once()
         reference = weakref.ref(self, _forget)
         _listening[reference] = None
@@ -76,12 +83,28 @@ class TensorProbe:
         holder = self._holder()
         return holder is None or holder is optimizer
 
-    def finding(self) -> tuple[str, str]:
-        """End the round. Returns the optimizer's class if it is known, and the words of `Trail.undoing`."""
+    def end(self) -> None:
+        """The round's training is over."""
         self.stop()
         self.is_used = True
-        now = self._read(self.tensor)
+
+    def has_gone_back(self) -> bool:
+        """After `end`: whether the training has begun at this site's earlier weights."""
+        beginning = self._beginning
+        if not beginning.starts and len(beginning.own) > 1:
+            # A trainer that resumes after its last epoch makes no step. A solver makes none either, but moves on.
+            now = self._read(self.tensor)
+            if np.array_equal(now, beginning.own[-1]):
+                beginning.starts.append(now)
         with np.errstate(all="ignore"):  # the training may have diverged
+            return beginning.has_gone_back()
+
+    def undoing(self) -> tuple[str, str]:
+        """After `end`: the optimizer's class if it is known, and the words of `Trail.undoing`."""
+        if self._is_brief:
+            return "", ""
+        now = self._read(self.tensor)
+        with np.errstate(all="ignore"):
             if len(self._trail.points) <= 3:  # otherwise the rest of the round would count as one long step
                 self._trail.note(now)
             return self._name, self._trail.undoing(now if self._end is None else self._end)
@@ -108,11 +131,19 @@ class TensorProbe:
             return False
         return value.is_floating_point() and value.shape == self.tensor.shape
 
-    def _on_gradient(self, gradient: Tensor | None) -> None:
+    def _note_in_place(self) -> None:
         self.is_used = True
+        if not self._is_in_place:
+            self._is_in_place = True
+            self._beginning.starts.append(self._read(self.tensor))
+        if self._is_brief:
+            _forget(weakref.ref(self))
+
+    def _on_gradient(self, gradient: Tensor | None) -> None:
+        self._note_in_place()
         self._batches += 1
         trail = self._trail
-        if gradient is None or trail.is_plain or len(trail.points) > 3 or self._batches > _BATCHES:
+        if gradient is None or self._is_brief or trail.is_plain or len(trail.points) > 3 or self._batches > _BATCHES:
             return
         trail.note(self._read(self.tensor))
         if len(trail.points) == 1:
@@ -122,7 +153,7 @@ class TensorProbe:
         trail = self._trail
         if self._holder() is None and len(trail.points) <= 3:
             self._meet(optimizer)
-        if optimizer is not self._holder():
+        if optimizer is not self._holder() or self._is_brief:
             return
         now = self._read(self.tensor)
         self._recent.append(now)
@@ -154,17 +185,27 @@ class TensorProbe:
         alike = [each for group in optimizer.param_groups for each in group["params"] if self._is_alike(each)]
         for each in alike:
             if each is self.tensor or _is_alias(self.tensor, each):
-                self.is_used = True
+                self._note_in_place()
                 self._holder = weakref.ref(optimizer)
                 self._parameter = each
                 self._name = type(optimizer).__name__
                 trail.is_plain = type(optimizer).__module__.startswith("torch.optim.")
                 return
+        if self._seeks_copies and not self._is_in_place:
+            self._beginning.starts += map(self._read, alike)
+            self._seeks_copies = not self._beginning.is_global()
         if len(trail.points) == 1 and (self.is_used or not self.tensor.requires_grad):
             rounded = (torch.from_numpy(self._read(each)).to(self.tensor.dtype).double().numpy() for each in alike)
             if any(np.array_equal(each, trail.old) for each in rounded):
                 trail.has_master = True
                 self._name = type(optimizer).__name__
+
+
+@lru_cache(maxsize=16)
+def _sampled_index(shape: torch.Size) -> tuple[Tensor, ...]:
+    size = shape.numel()
+    places = np.random.default_rng(0).choice(size, min(size, _ENTRIES), replace=False)
+    return tuple(torch.from_numpy(each.copy()) for each in np.unravel_index(places, shape))
 
 
 def _is_alias(tensor: Tensor, parameter: Tensor) -> bool:

@@ -13,12 +13,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Sample", "SampledStep", "Trail"]
+__all__ = ["FEWEST", "ROUNDING", "Sample", "SampledStep", "Trail"]
 
 Sample = NDArray[np.float64]
 
-_FEWEST = 8  # fewer entries point in the same direction by chance
-_ROUNDING = 1e-6  # about ten ULPs of float32; a smaller relative change has no direction
+FEWEST = 8  # fewer entries point in the same direction by chance
+ROUNDING = 1e-6  # about ten ULPs of float32; a smaller relative change has no direction
 _CLOSE = 0.1  # the part of a move that an explanation may leave over, as for the rounding of bfloat16
 
 
@@ -59,9 +59,9 @@ class Trail:
     def undoing(self, now: Sample) -> str:
         """The words for the copy that has undone the load, or "". `now`: the values after the last of `steps`."""
         gap = self.old - self.points[0]
-        if len(self.points) < 2 or _length(gap) <= _ROUNDING * _length(self.old):
+        if len(self.points) < 2 or _length(gap) <= ROUNDING * _length(self.old):
             return ""
-        has_directions = np.count_nonzero(gap) >= _FEWEST
+        has_directions = np.count_nonzero(gap) >= FEWEST
         if self._returns() and (self.has_master or (has_directions and self._continues_old_path())):
             return "master weights"
         if not has_directions:
@@ -81,7 +81,7 @@ class Trail:
         """Whether the first step is an ordinary one if it is measured from the old values."""
         loaded, first = self.points[:2]
         step = _length(first - self.old)
-        if step <= _ROUNDING * _length(first):  # a solver finds the same optimum again
+        if step <= ROUNDING * _length(first):  # a solver finds the same optimum again
             return False
         if self.gradient is not None and _share(self.old - first, self.gradient, tolerance=0.005) > 0:
             return True  # with more tolerance, one step in a round with a high momentum would pass
@@ -100,7 +100,7 @@ class Trail:
                     pulls = is_leap and 0.15 < _share(after - before, kept - before, tolerance=0.5) < 0.9
                 else:  # as in a schedule-free step, whose gradient also moves the copy
                     pulls = 0 < _share_beside(after - before, kept - before, renewed - kept) < 0.9
-                if pulls and _length(after - before) > 10 * _ROUNDING * _length(after):
+                if pulls and _length(after - before) > 10 * ROUNDING * _length(after):
                     return f"state[parameter][{key!r}]"
             last_move = after - before
         return ""
@@ -112,7 +112,7 @@ class Trail:
         if not moves or len(moves) == len(self.steps):  # a projection or a penalty follows every step
             return False
         start, end = moves[0]
-        if _share(end - start, self.points[0] - start) > 0 or np.count_nonzero(end - start) < _FEWEST:
+        if _share(end - start, self.points[0] - start) > 0 or np.count_nonzero(end - start) < FEWEST:
             return False
         shares = [_share(end - start, target - start) for target in (self.old, *self.earlier)]
         return 0.15 < max(shares) < 0.9

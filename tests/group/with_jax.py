@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from p2pfl import run_virtual
+from p2pfl.group.status.notices import MeanUndone
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
@@ -29,7 +30,23 @@ async def rounds_replace_a_tree_and_never_change_it():
         assert isinstance(rounds.state["layer"]["w"], jax.Array)
         return first["layer"]["w"].tolist(), rounds.state["layer"]["w"].tolist()
 
-    assert await Hosts(3).run(program) == [([0, 0], [2, 2])] * 3
+    hosts = Hosts(3)
+    assert await hosts.run(program) == [([0, 0], [2, 2])] * 3
+    assert not [each for each in hosts.troubles if isinstance(each, MeanUndone)]
+
+
+async def a_member_that_keeps_its_own_arrays_is_told():
+    async def program(group, number):
+        own = {"w": jnp.zeros(2)}
+        async for each in group.rounds(own, 2):
+            own = {"w": (own if number == 1 else each.state)["w"] + 1 + number}
+            each.state = own
+            await each.average()
+
+    hosts = Hosts(3)
+    await hosts.run(program)
+    [warning] = [each for each in hosts.troubles if isinstance(each, MeanUndone)]
+    assert "from round.state" in str(warning)
 
 
 class Moments(NamedTuple):
@@ -57,5 +74,6 @@ async def a_local_dict_keeps_arrays_and_keys(folder):
 if __name__ == "__main__":
     arrays_stay_so()
     run_virtual(rounds_replace_a_tree_and_never_change_it())
+    run_virtual(a_member_that_keeps_its_own_arrays_is_told())
     with tempfile.TemporaryDirectory() as name:
         run_virtual(a_local_dict_keeps_arrays_and_keys(Path(name)))

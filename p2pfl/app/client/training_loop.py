@@ -435,7 +435,8 @@ class Rounds:
 
     def _begin(self, training: ModelToTrain) -> Round:
         def done(num_examples: int, metrics: Metrics) -> None:
-            if self._model.module is not None and (warning := self._model.module.watch.warning()):
+            module = self._model.module
+            if module is not None and (warning := module.watch.warning(is_sent=num_examples > 0)):
                 self._warn(warning)
             if not self._noise.may_send(training.round, num_examples, metrics):
                 self._site.sit_out()

@@ -191,19 +191,28 @@ class _Tree:
 
     def __init__(self, tree: Any, personal: Sequence[Any]) -> None:
         _refuse_personal(tree, personal)
-        self.state = tree
+        self._state = tree
         self.module = None
-        self.watch = LoadWatch()
         self.is_former = False
         jax = sys.modules.get("jax")
         is_immutable = jax is not None and any(isinstance(leaf, jax.Array) for leaf in _leaves(tree))
         self._given = None if is_immutable and not any(map(is_nnx, _parts(tree))) else tree
+        self.watch = LoadWatch(is_in_place=self._given is not None)
+
+    @property
+    def state(self) -> Any:
+        self.watch.note_taken()
+        return self._state
+
+    @state.setter
+    def state(self, tree: Any) -> None:
+        self._state = tree
 
     def tree(self) -> Any:
-        return self.state
+        return self._state
 
     def tensors(self) -> Iterable[Any]:
-        return _leaves(self.state)
+        return _leaves(self._state)
 
     def statistics(self, layout: TreeLayout) -> tuple[int, ...]:
         return named_statistics(layout)
@@ -218,7 +227,9 @@ class _Tree:
         with self.watch.loading(dict(walk(self._given)[0])):
             if held is None or held is not self._given:
                 loaded = form.rebuilt_in(self._given, content)
-                self.state = _filled(self._given, _with_leaves(self.state, loaded) if "jax" in sys.modules else loaded)
+                if "jax" in sys.modules:
+                    loaded = _with_leaves(self._state, loaded)
+                self._state = _filled(self._given, loaded)
 
 
 def _refuse_personal(tree: Any, personal: Sequence[Any]) -> None:

@@ -302,7 +302,7 @@ class GroupRounds(Generic[ModelT]):
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
-        warning = self._model.watch.warning()
+        warning = self._model.watch.warning(is_sent=weight > 0)
         if warning:
             self._emit(MeanUndone(warning))
         # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.

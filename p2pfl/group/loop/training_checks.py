@@ -34,14 +34,14 @@ class TrainingChecks:
         self._layout = layout
         self._has_told_of_zero = False
         self._disclosures = DisclosureWatch()
-        self._statistics: set[int]  # from `begin` on, like the next three
+        self._trained: list[int]  # from `begin` on, like the next three
         self._variances: VarianceCheck
         self._scale: OutlierScale
         self._accidents: AccidentCheck
 
     def begin(self, statistics: Collection[int], variances: VarianceCheck, scale: OutlierScale) -> None:
         """Take what depends on the run. `statistics`: the numbers of the leaves that it treats as buffers."""
-        self._statistics = set(statistics)
+        self._trained = sorted(set(range(len(self._layout.leaves))) - set(statistics))
         self._variances = variances
         self._scale = scale
         self._accidents = AccidentCheck(self._layout, statistics, scale)
@@ -56,7 +56,7 @@ class TrainingChecks:
         self._variances.note_own(own)
         if not self._has_told_of_zero and self._is_unchanged(own, start):
             self._has_told_of_zero = True
-            self._node.emit(ZeroUpdate(round))
+            self._node.emit(ZeroUpdate(round, has_only_buffers=not self._trained))
         if relies_on_masks:
             await self._disclosures.check_rows(self._node, self._layout, own, start)
 
@@ -76,8 +76,11 @@ class TrainingChecks:
         return warning
 
     def _is_unchanged(self, own: TreeBytes, start: TreeBytes) -> bool:
-        """Whether all trained leaves are those of the global model. After a training, the first chunk tells."""
-        trained = [at for at in range(len(self._layout.leaves)) if at not in self._statistics]
+        """Whether all trained leaves are those of the global model. After a training, the first chunk tells.
+
+        Statistics move in any forward pass, so they count only in a model that shares nothing else.
+        """
+        trained = self._trained or range(len(self._layout.leaves))
         pairs = ((self._layout.entries(own, at), self._layout.entries(start, at)) for at in trained)
         chunks = ((new[chunk], old[chunk]) for new, old in pairs for chunk in chunks_of(len(new)))
-        return bool(trained) and all(np.array_equal(*pair) for pair in chunks)
+        return all(np.array_equal(*pair) for pair in chunks)

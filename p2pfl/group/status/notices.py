@@ -304,11 +304,15 @@ class ZeroUpdate(Trouble):
     """This member's training has left the common state as it was. Under masks, no other member can see that."""
 
     round: int
+    has_only_buffers: bool = False
 
     def __str__(self) -> str:
+        cure = "Check that the optimizer has this model's parameters and a learning rate above 0"
+        if self.has_only_buffers:
+            cure = "Only buffers are shared; if the model is frozen, call requires_grad_() on it before the loop"
         return (
-            f"WARNING: this site's update of round {self.round + 1} is exactly zero. Check that the optimizer has this "
-            "model's parameters and a learning rate above 0. To skip a round on purpose, pass weight=0"
+            f"WARNING: this site's update of round {self.round + 1} is exactly zero. {cure}. If a trainer works on a "
+            "copy, load its result into this model before the mean. To skip a round on purpose, pass weight=0"
         )
 
 
@@ -337,7 +341,7 @@ class RanksDiffer(Trouble):
 
 @dataclass(frozen=True, slots=True)
 class MeanUndone(Trouble):
-    """An optimizer has gone on from its own copy of the weights, and not from those that were loaded."""
+    """A training has gone on from the site's own earlier weights, and not from those that were loaded."""
 
     sentence: str
 

@@ -1,0 +1,51 @@
+"""Tells from samples of a tensor whether a training has begun at the global model, or at the site's earlier weights.
+
+The end of a training cannot tell that: near convergence, all healthy training ends where it ended the round before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from p2pfl.modules.trail import FEWEST, ROUNDING, Sample
+
+__all__ = ["Beginning"]
+
+
+@dataclass
+class Beginning:
+    """The same entries of a tensor at the start of one round."""
+
+    own: Sequence[Sample]
+    """What the site had before this load and some earlier ones, the newest last."""
+    loaded: Sample
+    starts: list[Sample] = field(default_factory=list)
+    """The values from which the tensor was trained, or others of its shape that may be copies of it."""
+
+    def is_global(self) -> bool:
+        """Whether a training has begun at the loaded values. Any other one is then that of a personal model."""
+        return any(
+            np.array_equal(start, self.loaded) or _is_at(start, self.loaded, self.own[-1]) for start in self.starts
+        )
+
+    def has_gone_back(self) -> bool:
+        is_own = any(_is_at(start, own, self.loaded) for start in self.starts for own in self.own)
+        return is_own and not self.is_global()
+
+
+def _is_at(values: Sample, target: Sample, other: Sample) -> bool:
+    """Whether the values are much nearer to the target than to the other ones.
+
+    They need not be equal to it, since a checkpoint may be rounded, or a few steps older than the update.
+    """
+    # Pruning, clipping and quantisation put many entries at one value, wherever the training has begun.
+    _, places, counts = np.unique(np.abs(values), return_inverse=True, return_counts=True)
+    is_free = counts[places] == 1
+    if np.count_nonzero(is_free) < min(FEWEST, len(values)):
+        return False
+    near, far = (np.linalg.norm((values - each)[is_free]) for each in (target, other))
+    share = 0.5 if len(values) >= FEWEST else 0.01  # few entries are near by chance
+    return bool(near < share * far and far > ROUNDING * np.linalg.norm(values))

@@ -1,0 +1,251 @@
+"""A training begins at the global model, and changes it: mistaken and healthy scripts, in each kind of topology."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.optim.swa_utils import AveragedModel
+
+import p2pfl
+from p2pfl.errors import ConfigError
+from tests.app.topologies.test_ends import RING, STAR
+
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
+EVERYWHERE = pytest.mark.parametrize("topology", [{}, STAR, RING], ids=["peers", "star", "ring"])
+SITES, ROUNDS = 3, 4
+WENT_BACK, ZERO = "this site's earlier weights", "exactly zero"
+
+
+class Plain:
+    """The sites' targets differ so much that each training ends near the last one, and far from the global model."""
+
+    weight = 1
+
+    def __init__(self, index):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 4))
+        self.draw = torch.Generator().manual_seed(index)
+        self.x = torch.randn(64, 8, generator=self.draw)
+        self.y = self.x @ torch.randn(8, 4, generator=self.draw) / 3
+        self.local = {}
+        self.prepare()
+
+    def prepare(self):
+        pass
+
+    def backward(self, model):
+        model.zero_grad()
+        (model(self.x) - self.y).square().mean().backward()
+
+    def fit(self, model, steps=12):
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        for _ in range(steps):
+            self.backward(model)
+            self.step(optimizer)
+
+    def step(self, optimizer):
+        optimizer.step()
+
+    def train(self, round):
+        self.fit(self.model)
+
+
+class LocalHead(Plain):
+    def prepare(self):
+        self.local = {"head": self.model[-1]}
+
+
+class AveragedWeights(Plain):
+    def train(self, round):
+        self.average = AveragedModel(self.model)
+        self.fit(self.model)
+        self.model.load_state_dict(self.average.module.state_dict())
+
+    def step(self, optimizer):
+        optimizer.step()
+        self.average.update_parameters(self.model)
+
+
+class SharpnessAware(Plain):
+    def step(self, optimizer):
+        climbs = [(each, 0.05 * each.grad) for each in self.model.parameters()]
+        for each, climb in climbs:
+            each.data += climb
+        self.backward(self.model)
+        for each, climb in climbs:
+            each.data -= climb
+        optimizer.step()
+
+
+class OwnMask(Plain):
+    """Each site keeps another tenth, so most entries begin where this site has left them."""
+
+    def prepare(self):
+        layers = self.model[0], self.model[-1]
+        self.masks = [(each.weight, torch.rand(each.weight.shape, generator=self.draw) < 0.1) for each in layers]
+
+    def project(self):
+        for weight, mask in self.masks:
+            weight.data *= mask
+
+    def train(self, round):
+        self.project()
+        self.fit(self.model)
+
+    def step(self, optimizer):
+        optimizer.step()
+        self.project()
+
+
+class OwnBound(OwnMask):
+    def prepare(self):
+        self.bound = 0.01 + 0.05 * torch.rand(1, generator=self.draw).item()
+
+    def project(self):
+        for layer in self.model[0], self.model[-1]:
+            layer.weight.data.clamp_(-self.bound, self.bound)
+
+
+class Pruned(Plain):
+    def prepare(self):
+        prune.l1_unstructured(self.model[0], "weight", 0.8)
+        self.model[0].register_buffer("weight_mask", self.model[0].weight_mask, persistent=False)  # it stays here
+
+
+class OnACopy(Plain):
+    def train(self, round):
+        trained = copy.deepcopy(self.model)
+        self.fit(trained)
+        self.model.load_state_dict(trained.state_dict())
+
+
+class WithPersonalCopy(OnACopy):
+    """It fine-tunes its last update for itself, beside the training that it shares."""
+
+    personal = None
+
+    def train(self, round):
+        if self.personal is not None:
+            self.fit(self.personal)
+        super().train(round)
+        self.personal = copy.deepcopy(self.model)
+
+
+class OnlyStatistics(Plain):
+    def prepare(self):
+        self.model.requires_grad_(False)
+
+    def train(self, round):
+        self.model(self.x)
+
+
+class Resuming(Plain):
+    checkpoint = None
+    first = 1
+
+    def train(self, round):
+        if round >= self.first:
+            self.model.load_state_dict(self.checkpoint)
+        self.go_on(round)
+
+    def go_on(self, round):
+        self.fit(self.model)
+        self.checkpoint = copy.deepcopy(self.model.state_dict())
+
+
+class Watching(Resuming):
+    def __init__(self, index):
+        super().__init__(index)
+        self.weight, self.first = (0, 1) if index == 1 else (1, ROUNDS)
+
+
+class ResumingAnEarlierStepInHalves(Resuming):
+    def go_on(self, round):
+        self.fit(self.model, 11)
+        self.checkpoint = copy.deepcopy(self.model).half().state_dict()
+        self.fit(self.model, 1)
+
+
+class ResumingAfterTheLastEpoch(Resuming):
+    def go_on(self, round):
+        if not round:
+            super().go_on(round)
+
+
+class ResumingAnOldBestLate(Resuming):
+    first = 11
+
+    def go_on(self, round):
+        self.fit(self.model)
+        if round == 7:
+            self.checkpoint = copy.deepcopy(self.model.state_dict())
+
+
+class KeepingItsCopy(Plain):
+    def train(self, round):
+        self.trained = self.trained if round else copy.deepcopy(self.model)
+        self.fit(self.trained)
+        self.model.load_state_dict(self.trained.state_dict())
+
+
+class NeverLoadingItsCopy(Plain):
+    def train(self, round):
+        self.fit(copy.deepcopy(self.model).requires_grad_())
+
+
+class Frozen(NeverLoadingItsCopy):
+    def prepare(self):
+        self.model.requires_grad_(False)
+
+
+HEALTHY = (
+    Plain, LocalHead, AveragedWeights, SharpnessAware, OwnMask, OwnBound, Pruned, OnACopy, WithPersonalCopy,
+    Watching,
+)  # fmt: skip
+MISTAKEN = {  # the words of its warning, and the round of the mistake
+    Resuming: (WENT_BACK, 1),
+    ResumingAnEarlierStepInHalves: (WENT_BACK, 1),
+    ResumingAfterTheLastEpoch: (WENT_BACK, 1),
+    ResumingAnOldBestLate: (WENT_BACK, 11),
+    KeepingItsCopy: (WENT_BACK, 1),
+    NeverLoadingItsCopy: ("works on a copy", 0),
+    Frozen: ("call requires_grad_()", 0),
+}
+
+
+def warnings_of(script, topology, rounds, caplog):
+    async def site():
+        async with p2pfl.Group() as group:
+            own = script(group.index)
+            async for round in group.rounds(own.model, rounds, local=own.local):
+                own.train(round.number)
+                await round.average(weight=own.weight)
+
+    caplog.clear()
+    try:
+        p2pfl.simulate(site, settings={"nodes": SITES, "train_seconds": 0.01, **topology})
+    except ConfigError as refusal:  # only peers can share a model that has nothing but buffers
+        return [str(refusal)]
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("script", HEALTHY)
+def test_a_healthy_script_is_not_warned(script, topology, caplog):
+    warnings = warnings_of(script, topology, ROUNDS, caplog)
+    if script is Watching:  # it is told that the means lack it
+        warnings = [each for each in warnings if "undone" in each or ZERO in each]
+    assert not warnings
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("script", MISTAKEN)
+def test_a_site_that_trains_alone_is_told_in_that_round(script, topology, caplog):
+    words, round = MISTAKEN[script]
+    assert words in warnings_of(script, topology, round + 1, caplog)[0]
+
+
+def test_peers_may_share_only_the_statistics_of_a_frozen_model(caplog):
+    assert not warnings_of(OnlyStatistics, {}, ROUNDS, caplog)

@@ -7,13 +7,25 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader, TensorDataset
 
 import p2pfl
 from p2pfl.errors import ConfigError
 from tests.app.topologies.test_ends import RING, STAR
 
-pytestmark = [pytest.mark.slow, pytest.mark.costly]
-EVERYWHERE = pytest.mark.parametrize("topology", [{}, STAR, RING], ids=["peers", "star", "ring"])
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::FutureWarning"),  # Lightning uses what torch will remove
+    pytest.mark.filterwarnings("ignore:.*does not have many workers:UserWarning"),
+]
+EVERYWHERE = pytest.mark.parametrize(
+    "topology",
+    [
+        pytest.param({}, id="peers"),
+        pytest.param(STAR, id="star", marks=pytest.mark.costly),
+        pytest.param(RING, id="ring", marks=pytest.mark.costly),
+    ],
+)
 SITES, ROUNDS = 3, 4
 WENT_BACK, ZERO = "this site's earlier weights", "exactly zero"
 
@@ -25,6 +37,7 @@ class Plain:
 
     def __init__(self, index):
         torch.manual_seed(0)
+        self.index = index
         self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 4))
         self.draw = torch.Generator().manual_seed(index)
         self.x = torch.randn(64, 8, generator=self.draw)
@@ -200,19 +213,90 @@ class Frozen(NeverLoadingItsCopy):
         self.model.requires_grad_(False)
 
 
+class NewLightning(Plain):
+    """It builds a new trainer in each round, as scripts for other frameworks do."""
+
+    resumes = False
+
+    def train(self, round):
+        lightning = pytest.importorskip("lightning")
+
+        class Task(lightning.LightningModule):
+            def training_step(self, batch):
+                return (self.model(batch[0]) - batch[1]).square().mean()
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.5)
+
+        task = Task()
+        task.model = self.model
+        quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False)
+        trainer = lightning.Trainer(max_epochs=1 + round * self.resumes, accelerator="cpu", **quiet)
+        checkpoint = f"site-{self.index}.ckpt"
+        batches = DataLoader(TensorDataset(self.x, self.y), 16)
+        trainer.fit(task, batches, ckpt_path=checkpoint if round and self.resumes else None)
+        trainer.save_checkpoint(checkpoint)
+
+
+class NewHuggingFace(Plain):
+    resumes = False
+
+    def train(self, round):
+        transformers = pytest.importorskip("transformers")
+
+        class Task(nn.Module):
+            def forward(self, x, labels):
+                return {"loss": (self.model(x) - labels).square().mean()}
+
+        task = Task()
+        task.model = self.model
+        options = transformers.TrainingArguments(
+            f"site-{self.index}",
+            num_train_epochs=1 + round * self.resumes,
+            learning_rate=0.02,
+            save_strategy="epoch",
+            use_cpu=True,
+            disable_tqdm=True,
+        )
+        rows = [{"x": x, "labels": y} for x, y in zip(self.x, self.y, strict=True)]
+        trainer = transformers.Trainer(task, options, train_dataset=rows)
+        trainer.train(resume_from_checkpoint=bool(round and self.resumes))
+
+
+class ResumingLightning(NewLightning):
+    resumes = True
+
+
+class ResumingHuggingFace(NewHuggingFace):
+    resumes = True
+
+
+class Lora(Plain):
+    def prepare(self):
+        peft = pytest.importorskip("peft")
+        self.model = peft.get_peft_model(self.model, peft.LoraConfig(r=2, lora_alpha=1, target_modules=["0", "3"]))
+
+
 HEALTHY = (
     Plain, LocalHead, AveragedWeights, SharpnessAware, OwnMask, OwnBound, Pruned, OnACopy, WithPersonalCopy,
-    Watching,
+    Watching, NewLightning, NewHuggingFace, Lora,
 )  # fmt: skip
 MISTAKEN = {  # the words of its warning, and the round of the mistake
     Resuming: (WENT_BACK, 1),
     ResumingAnEarlierStepInHalves: (WENT_BACK, 1),
     ResumingAfterTheLastEpoch: (WENT_BACK, 1),
     ResumingAnOldBestLate: (WENT_BACK, 11),
+    ResumingLightning: (WENT_BACK, 1),
+    ResumingHuggingFace: (WENT_BACK, 1),
     KeepingItsCopy: (WENT_BACK, 1),
     NeverLoadingItsCopy: ("works on a copy", 0),
     Frozen: ("call requires_grad_()", 0),
 }
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
 def warnings_of(script, topology, rounds, caplog):
@@ -228,7 +312,7 @@ def warnings_of(script, topology, rounds, caplog):
         p2pfl.simulate(site, settings={"nodes": SITES, "train_seconds": 0.01, **topology})
     except ConfigError as refusal:  # only peers can share a model that has nothing but buffers
         return [str(refusal)]
-    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING" and "p2pfl" in each.name]
 
 
 @EVERYWHERE

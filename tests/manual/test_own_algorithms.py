@@ -176,6 +176,16 @@ def test_an_algorithm_on_a_ring_equals_its_loop(named, name, loop):
     assert_close(torch.stack([outcome.own[seat] for seat in range(5)]), loop(UNEQUAL))
 
 
+@pytest.mark.parametrize("summed", [', summed=("control",)', ""], ids=["summed", "plain"])
+def test_a_sum_by_share_is_right_without_rescale(named, summed):
+    settings = with_server(named, "CONTROLLED", UNEQUAL, 2)
+    file = Path(settings["course.name"].rpartition(":")[0])
+    code = file.read_text().replace("def rescale(", "def _unused(")
+    file.write_text(code.replace(', summed=("control",)', summed))
+    assert_close(as_course(settings, UNEQUAL, 1).params, scaffold(UNEQUAL, 2))
+    assert_close(as_script(settings, UNEQUAL), scaffold(UNEQUAL, 2).expand(5, -1))
+
+
 def test_scaffold_stays_right_when_a_client_is_gone(named, tmp_path):
     """The control of the lost client would pull the model towards its rows for ever."""
     (trace := tmp_path / "trace.csv").write_text("2,0.5,0")

@@ -34,6 +34,7 @@ from p2pfl.rounds.server.strategy import Seatwise, Strategy, Training
 from p2pfl.rounds.server.wrappers.compressed import compressed
 from p2pfl.rounds.server.wrappers.finetuned import tuned
 from p2pfl.rounds.server.wrappers.optimized import optimized
+from p2pfl.rounds.server.wrappers.rescaled import with_rescale
 from p2pfl.rounds.server.wrappers.selected import selected
 from p2pfl.rounds.server.wrappers.statistics import averaging_statistics
 from p2pfl.topology.graph import Topology
@@ -66,7 +67,7 @@ def _strategy(context: SeatContext, algorithm: Algorithm, plain: Strategy) -> St
             remedy="leave out course.server_trains",
             settings=("course.server_trains",),
         )
-    return layered(plain, context, WRAPPERS)
+    return layered(replace(plain, central=partial(with_rescale, plain.central)), context, WRAPPERS)
 
 
 def _selects(context: SeatContext) -> bool:

@@ -17,6 +17,8 @@ from torch.distributed.checkpoint.state_dict import set_model_state_dict
 from p2pfl import ConfigError, load_run
 from p2pfl.app.commands.main import main
 from p2pfl.app.inference.group_model import stored_model
+from p2pfl.group.calls.results import GroupState
+from p2pfl.group.member.stored_runs import StoredGroupRun
 from p2pfl.journal.held import HeldFiles
 from tests.group.folders import LARGE, counting, finished, round_of
 from tests.group.members import Hosts, until
@@ -275,3 +277,46 @@ async def test_the_model_loads_into_a_compiled_and_wrapped_one(tmp_path):
     finally:
         torch.distributed.destroy_process_group()
     assert_same(model.state_dict(), trained._orig_mod.state_dict())
+
+
+@pytest.mark.parametrize("has_loop", [True, False])
+async def test_what_was_pooled_before_a_loop_is_no_model(has_loop, tmp_path, capsys):
+    """A copy of a folder is what a killed site leaves. Without a loop, a repeated mean is still the model."""
+
+    def copy(number, name):
+        if number == 0:
+            shutil.copytree(tmp_path / "0", tmp_path / name, ignore=shutil.ignore_patterns(".*"))
+
+    async def program(group, number):
+        await group.average({"w": np.full(3, number, np.float32)})
+        await group.sum(1)
+        copy(number, "early")
+        if has_loop:
+            return await training(lambda: network(0))(group, number)
+        await group.average({"w": np.full(3, 2 * number, np.float32)})
+        return copy(number, "later")
+
+    await Hosts(3, tmp_path).run(program)
+    with pytest.raises(ConfigError, match="no model yet"):
+        load_run(tmp_path / "early")
+    assert main(["export", str(tmp_path / "early")]) != 0
+    assert "no model yet" in capsys.readouterr().err and not (tmp_path / "early/export").exists()
+    if not has_loop:
+        assert load_run(tmp_path / "later")["w"].tolist() == [2, 2, 2]
+
+
+async def test_a_site_that_stops_while_its_loop_opens_has_no_model(tmp_path, monkeypatch):
+    """Its last state has the mean of the first buffers, and so shows that the earlier pytrees are no model."""
+    states = []
+    after = GroupState.after
+    monkeypatch.setattr(GroupState, "after", lambda *given: states.append(after(*given)) or states[-1])
+
+    async def program(group, number):
+        await group.start_from({"vocabulary": np.arange(4.0)})
+        await training(lambda: network(0))(group, number)
+
+    await Hosts(3, tmp_path).run(program)
+    opening = next(state for state in states if state.newest.call.operation == "buffers")
+    monkeypatch.setattr(StoredGroupRun, "state", lambda run: opening)
+    with pytest.raises(ConfigError, match="no model yet"):
+        load_run(tmp_path / "0")

@@ -268,11 +268,18 @@ def _only_run(path: Path) -> StoredGroupRun:
 def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     """Without a loop, the model is the tree of `start_from`. Without that, as in 0.5.0, it is the mean of arrays."""
     results = state.results.values()
+    early = f"{run.path} has no model yet, since its script is still before its first round, or has stopped there"
+    require(not any(each.call.position.stage for each in results), f"{early}; {_OTHER_HOST}")
     trees = [each for each in results if each.start is not None] or [*filter(_is_mean_of_arrays, results)]
     require(bool(state.results), f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
     cure = "train with group.rounds, or save the model in the script"
     require(bool(trees), f"{run.path} has no model, since its script has only pooled numbers; {cure}")
     require(len(trees) == 1, f"{run.path} has {len(trees)} pytrees, and any of them may be the model; {cure}")
+    # A folder does not show whether a loop was still to come. But weights are averaged again and again, whereas the
+    # statistics before a loop are pooled once.
+    has_repeated = state.step > state.forgotten + sum(each.call.is_step for each in results)
+    is_model = trees[0].start is not None or has_repeated or run.has_ended(state, trees[0])
+    require(is_model, f"{early}; {_OTHER_HOST}")
     return trees[0]
 
 

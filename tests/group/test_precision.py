@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import nn
 
+import p2pfl
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts
 
@@ -105,3 +106,41 @@ async def test_only_tensors_of_a_few_entries_keep_the_wide_blur(monkeypatch):
     few, trained = np.split(seen[-1], 2)
     assert few.max() > 100 * few.min()
     assert 1.2 * trained.min() < trained.max() < 2.1 * trained.min()
+
+
+def table_of(site, dtype):
+    """Unix times, in seconds and in milliseconds, beside a column with a variance of 0.04."""
+    random = np.random.default_rng(site)
+    times = 1.7e9 + random.uniform(0, 3e7, 100 + site)
+    return np.column_stack([times, 1000 * times, random.normal(0.5, 0.2, len(times))]).astype(dtype)
+
+
+@pytest.mark.parametrize(
+    ("family", "unmasked"),
+    [(None, False), (None, True), ("star", False), ("star", True), ("full", False), ("ring", True)],
+)  # a ring has too few neighbours for masks
+def test_statistics_keep_their_precision_beside_unix_times(family, unmasked):
+    def moments_of(rows):
+        """The last row has the mean of the products, whose last entry gives the variance."""
+        return np.vstack([rows.mean(0), (rows[:, :, None] * rows[:, None]).mean(0)])
+
+    def script():
+        found = []
+        with p2pfl.Group() as group:
+            for round in group.rounds({"w": np.zeros(2, np.float32)}, 2):  # the second mean has a last result
+                own = [moments_of(table_of(group.index, dtype)) * (1 + len(found)) for dtype in "fd"]
+                found.append([*group.average(own, weight=100 + group.index), *group.sum(own)])
+                round.average()
+        return found
+
+    settings = {"unmasked": unmasked} | ({"topology.family": family} if family else {})
+    if family == "full":
+        settings["course.privacy"] = "secagg-hood"
+    found = p2pfl.simulate(script, nodes=4, settings=settings).results[0]
+    for times, results in enumerate(found, 1):
+        for at, (dtype, tolerance) in enumerate([("f", 1e-5), ("d", 1e-13)]):
+            own = np.float64([moments_of(table_of(site, dtype)) for site in range(4)]) * times
+            np.testing.assert_allclose(results[at], np.average(own, axis=0, weights=WEIGHTS), rtol=tolerance)
+            np.testing.assert_allclose(results[2 + at], own.sum(0), rtol=tolerance)
+    variance = found[0][0][-1, -1] - found[0][0][0, -1] ** 2
+    assert variance == pytest.approx(np.vstack([table_of(site, "d") for site in range(4)])[:, -1].var(), rel=1e-4)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from p2pfl.errors import AggregationAborted, InvalidTree
 from p2pfl.sums.trees.rounding import half_type_of
-from tests.sums.trees.sums import added
+from tests.sums.trees.sums import added, masked_sum
 
 pytestmark = pytest.mark.slow
 ROWS = [1213, 3407, 2750, 571, 1894, 4521, 88, 960]
@@ -176,3 +176,14 @@ def test_copies_of_half_precision_are_told_from_round_numbers():
     assert half_type_of(np.array([37.25, 40.75, 107.5, 39.0]), "f64") is None
     for other in (weights, np.arange(1000) % 256, np.arange(1000) / 4, np.arange(1000) % 256 / 256, np.zeros(1000)):
         assert half_type_of(np.asarray(other, np.float32), "f32") is None
+
+
+@pytest.mark.parametrize("dtype", ["f", "d"])
+def test_the_last_digits_of_pooled_statistics_do_not_show_the_size_of_an_entry(dtype):
+    trees = [np.random.default_rng(member).uniform(1, 2, 2000).astype(dtype) for member in range(3)]
+    summed = masked_sum(trees, ROWS[:3])
+    digits = summed.encoding.leaves[0].form.digits
+    for words in summed.words:
+        lowest = words[-digits * 2000 :].reshape(digits, -1)[2:]
+        assert np.abs((lowest & 1).mean(axis=1) - 0.5).max() < 0.05
+        assert (np.abs(lowest.view(np.int32)).mean(axis=1) > 2**21).all()

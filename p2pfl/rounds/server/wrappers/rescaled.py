@@ -7,9 +7,11 @@ wrong model. Momentum and other state must stay as they are, so a trial on spare
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -52,7 +54,7 @@ class _Rescaling(WrappedAveraging):
         if self._factor != 1 and self._sums is None:
             self._sums = self._find_sums(params, mean)
         if self._factor != 1 and self._sums:
-            state = self._inner.state()
+            state: Mapping[str, Any] = self._inner.state()
             self._inner.resume({**state, **{name: state[name] * self._factor for name in self._sums & state.keys()}})
         self._factor = 1.0
         return self._inner.absorb(params, mean, share, round)
@@ -77,7 +79,7 @@ class _Rescaling(WrappedAveraging):
 
 
 def _is_double(found: object, single: object) -> bool:
-    if not isinstance(found, Tensor | float) or not isinstance(single, Tensor | float):
+    if not isinstance(found, Tensor | np.ndarray | float) or not isinstance(single, Tensor | np.ndarray | float):
         return False
     actual, expected = torch.as_tensor(found), 2.0 * torch.as_tensor(single)
     if actual.shape != expected.shape or not expected.any():

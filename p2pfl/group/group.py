@@ -335,7 +335,8 @@ class Group:
 
         Each is a new dict with `name`, `value`, `round`, `loop`, `step`, and the names of the members in `counted`.
         `round` is `round.number + 1`; it and `loop` are None outside of rounds. Each round's mean has the name
-        "round.average", and the number of its members as its value.
+        "round.average", and the number of its members as its value. A number also has `changed_model` if a site had
+        changed its shared weights after the loop, so that it does not describe the run's model.
 
         A member lacks the rounds that it has missed. So if the history decides when to stop, call `finish`.
         """

@@ -49,6 +49,19 @@ async def a_member_that_keeps_its_own_arrays_is_told():
     assert "from round.state" in str(warning)
 
 
+async def a_model_that_a_step_has_consumed_counts_as_changed():
+    async def program(group, number):
+        rounds = group.rounds({"w": jnp.zeros(2)}, 1)
+        async for each in rounds:
+            each.state = {"w": each.state["w"] + 1}
+            await each.average()
+        rounds.state["w"].delete()  # as a step with donate_argnums does
+        await group.average(1.0, name="test")
+        return group.history[-1]["changed_model"]
+
+    assert await Hosts(1, masked=False).run(program) == [True]
+
+
 class Moments(NamedTuple):
     """As optax keeps its state."""
 
@@ -75,5 +88,6 @@ if __name__ == "__main__":
     arrays_stay_so()
     run_virtual(rounds_replace_a_tree_and_never_change_it())
     run_virtual(a_member_that_keeps_its_own_arrays_is_told())
+    run_virtual(a_model_that_a_step_has_consumed_counts_as_changed())
     with tempfile.TemporaryDirectory() as name:
         run_virtual(a_local_dict_keeps_arrays_and_keys(Path(name)))

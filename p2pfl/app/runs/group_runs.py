@@ -52,8 +52,11 @@ def rows_of_history(numbers: Sequence[PooledNumber], *, names_sites: bool = Fals
     """The rounds of the latest loop, as metrics.jsonl has a course's. Without a loop, each step is a round.
 
     The last round also gets the numbers after the loop, such as a test's accuracy, unless the loop has their names.
+    Those of a model that the script has changed since have names that say so.
     `names_sites`: whether each row gets the names of the sites in its mean, as "counted".
     """
+    from p2pfl.group.status.pooled import shown_name  # noqa: PLC0415 - the commands start without the group's code
+
     loop = max((each["loop"] or 0 for each in numbers), default=0) or None
     inside = [each for each in numbers if each["loop"] == loop]
     rows: dict[int, dict[str, Any]] = {}
@@ -66,6 +69,6 @@ def rows_of_history(numbers: Sequence[PooledNumber], *, names_sites: bool = Fals
             row["counted"] = list(each["counted"])
     names = {each["name"] for each in inside}
     for each in numbers:
-        if each["step"] > inside[-1]["step"] and each["name"] not in names:
-            rows[max(rows)]["metrics"][each["name"]] = each["value"]
+        if each["step"] > inside[-1]["step"] and shown_name(each) not in names:
+            rows[max(rows)]["metrics"][shown_name(each)] = each["value"]
     return [row for _, row in sorted(rows.items())]

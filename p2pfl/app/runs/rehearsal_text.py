@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from p2pfl.app.runs.rehearsals import Rehearsal
 from p2pfl.app.runs.verdict_lines import OWN_MODELS_NOTE
-from p2pfl.group.status.pooled import MEAN, PooledNumber
+from p2pfl.group.status.pooled import MEAN, PooledNumber, shown_name
 from p2pfl.host.status.words import counted, number, size
 from p2pfl.text import joined, one_line
 
@@ -76,7 +76,7 @@ def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
 
 
 def _last(history: Sequence[PooledNumber]) -> dict[str, float]:
-    return {each["name"]: each["value"] for each in history if each["name"] != MEAN}
+    return {shown_name(each): each["value"] for each in history if each["name"] != MEAN}
 
 
 def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:

@@ -20,7 +20,7 @@ from p2pfl.app.runs.verdict_lines import OWN_MODELS
 from p2pfl.app.status.stored_group import group_result, group_status
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryReader
-from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult
+from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult, shown_name
 from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.status_file import read_status
@@ -74,7 +74,7 @@ def with_baselines(result: Result) -> list[Result]:
         rows, report = rows_of_history(each.history), {"ended": "the script has ended"}
         if _has_rounds(result.rehearsal.history) and not _has_rounds(each.history):
             # A baseline has no means that would show its rounds, so its numbers stand beside the group's last ones.
-            metrics = {number["name"]: number["value"] for number in each.history}
+            metrics = {shown_name(number): number["value"] for number in each.history}
             rows = [{**rows[-1], "round": result.rows[-1]["round"], "metrics": metrics}]
         own = dataclasses.replace(result, name=each.name, rows=rows, report=report, measured_on=each.rows)
         results.append(dataclasses.replace(own, rehearsal=None, is_baseline=True, of_own_models=frozenset()))
@@ -155,7 +155,7 @@ def _loops(history: Sequence[PooledNumber], names: Sequence[str]) -> list[Pooled
     curves = PooledCurves()
     for step, found in groupby(history, lambda each: each["step"]):
         first, *_ = numbers = [*found]
-        values = {each["name"]: int(each["value"]) if each["name"] == MEAN else each["value"] for each in numbers}
+        values = {shown_name(each): int(each["value"]) if each["name"] == MEAN else each["value"] for each in numbers}
         stage = 2 * first["loop"] - 1 if first["loop"] else 0
         absent = tuple(name for name in names if name not in first["counted"])
         curves.add(PooledResult(step, stage, first["round"], values, tuple(first["counted"]), absent))

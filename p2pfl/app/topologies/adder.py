@@ -317,7 +317,8 @@ def _usual_call(place: ScriptPlace, callers: Callers) -> tuple[CallOutcome, Call
     call = _with_common_types({calls[seat] for seat in seats})
     is_provisional = any(each.told.exit and each.told.exit.is_forced for each in callers.values())
     idle = tuple(seat for seat in seats if not callers[seat].told.adds)
-    blank = CallOutcome(place, call, idle=idle, is_provisional=is_provisional)
+    is_changed = any(callers[seat].told.is_of_changed_model for seat in seats)
+    blank = CallOutcome(place, call, idle=idle, is_provisional=is_provisional, is_of_changed_model=is_changed)
     adding = _with_usual_model({seat: callers[seat] for seat in seats if callers[seat].told.adds})
     # Calls without a name are matched by their order alone. If a site has made another number of them in the round
     # before, its value may be another quantity, so it stays out; see group/calls/comparison.py.

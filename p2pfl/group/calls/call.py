@@ -83,6 +83,8 @@ class GroupCall:
     """Whether its member has helped to reveal a sum with such a value before, so that it must not add it."""
     is_ambiguous: bool = False
     """Whether the script makes this unnamed call from several lines in turn."""
+    is_of_changed_model: bool = False
+    """See `TreeCall.scores_changed_model`."""
     has_ended: bool = False
     """For `join`: whether the program has left this loop in order before its restart."""
     has_abandoned: bool = False

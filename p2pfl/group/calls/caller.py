@@ -357,6 +357,7 @@ class GroupCaller(CallAdder):
             verdict=call.verdict,
             unnamed_before=self.round_calls.unnamed_before,
             gaps=self.round_calls.gaps,
+            is_of_changed_model=call.is_of_changed_model,
         )
 
     # -- reports -----------------------------------------------------------------------------------------------------

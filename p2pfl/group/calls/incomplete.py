@@ -2,6 +2,7 @@
 
 A result names only those whose values are in it. Only the leader knows which of the others have made the
 call with the weight 0, so it says who is missing. That is no part of the state, since no voter could check it.
+The same holds for whether a site has scored a model that it has changed after its loop.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ class SeatsMissing(Message, tag="group/missing", reveals=Reveals.CALL):
 
     version: int
     seats: tuple[int, ...]
+    is_of_changed_model: bool = False
+    """See `PooledResult`."""
 
 
 class MissingCallers:
@@ -44,8 +47,10 @@ class MissingCallers:
             and report.status.call.position == result.call.position
         }
         expected = {seat for peer_id, seat in self._consensus.seats.items() if peer_id not in watching}
-        self._news = SeatsMissing(result.version, tuple(sorted(expected.difference(result.seats))))
-        if self._news.seats:  # in a task, since a frozen member must not hold up the vote
+        changers = (peer_id for peer_id, report in reports.items() if report.status.is_of_changed_model)
+        is_changed = any(self._consensus.seats.get(peer_id) in result.seats for peer_id in changers)
+        self._news = SeatsMissing(result.version, tuple(sorted(expected.difference(result.seats))), is_changed)
+        if self._news.seats or is_changed:  # in a task, since a frozen member must not hold up the vote
             self._node.spawn(self._node.tell_all(self._consensus.members(), self._news))
 
     @SeatsMissing.handler
@@ -53,6 +58,10 @@ class MissingCallers:
         leadership = self._consensus.leadership
         if leadership is not None and leadership.seat == self._consensus.seats.get(peer.id):
             self._news = news
+
+    def is_of_changed_model(self, result: StepResult) -> bool:
+        """Whether the leader has said that of this result; see `PooledResult`."""
+        return self._news.version == result.version and self._news.is_of_changed_model
 
     def missing_in(self, result: StepResult) -> set[str]:
         """The ids of the members that a result lacks."""

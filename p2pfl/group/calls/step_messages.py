@@ -97,6 +97,8 @@ class CallStatus:
     unnamed_before: int | None = None
     gaps: tuple[tuple[Position, Position], ...] = ()
     """For these two, see RoundCalls."""
+    is_of_changed_model: bool = False
+    """See `TreeCall.scores_changed_model`."""
 
     @property
     def is_adding(self) -> bool:

@@ -1,4 +1,4 @@
-"""Notices the changes of a model that no mean will get, so that none is dropped in silence."""
+"""Notices the changes of a model that no mean will get, so that none is dropped or scored in silence."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from p2pfl.text import joined
 if TYPE_CHECKING:
     from p2pfl.modules.checksums import FrozenChecksums
 
-__all__ = ["ChangeDropped", "ChangeWatch", "FrozenChanged"]
+__all__ = ["ChangeDropped", "ChangeWatch", "FrozenChanged", "OtherModelScored"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
@@ -67,6 +67,20 @@ class FrozenChanged(Trouble):
         )
 
 
+@dataclass(frozen=True, slots=True)
+class OtherModelScored(Trouble):
+    """This site pools a number after a loop, while its model differs from the one with which that loop has ended."""
+
+    name: str
+
+    def __str__(self) -> str:
+        return (
+            f"WARNING: {self.name} was changed after the loop, so the numbers that are pooled now do not describe the "
+            "run's model, and are shown with '(changed model)'. That is right after personalization. To make the best "
+            "round the run's result, load its weights at the top of one more round, and call round.average()"
+        )
+
+
 class ChangeWatch:
     """Finds each kind of change once. Its comparisons block."""
 
@@ -105,15 +119,17 @@ class ChangeWatch:
         """The warning for a model that has changed since the last load."""
         loaded = self._loaded
         self._loaded = None
-        if loaded is None or not (name := self._compare(*loaded)):
+        if loaded is None or not (name := self.difference(*loaded)):
             return None
         self._watches_loads = False
         return ChangeDropped(name, round, is_after_mean, self._has_overlap)
 
-    def _compare(self, form: FlatTree[Any], content: TreeBytes) -> str:
-        """Returns the name of the first change, if there is one."""
+    def difference(self, form: FlatTree[Any], content: TreeBytes) -> str:
+        """The name of the first shared tensor that lacks these numbers; empty if there is none."""
         try:
-            tree = self._model.tree()
+            tree = self._model.shared()
+            if any(map(_is_donated, walk(tree)[0])):
+                return "the model"
             leaves, present = FlatTree.form_of(tree)
         except UserError:  # the next mean says what is wrong with it
             return ""
@@ -145,6 +161,12 @@ class ChangeWatch:
         self._checksums = None
         self._frozen_numel = 0
         return FrozenChanged(joined(names, most=3))
+
+
+def _is_donated(named: tuple[str, Any]) -> bool:
+    """Whether a step of JAX has consumed a leaf, which then cannot be read."""
+    _, leaf = named
+    return hasattr(leaf, "is_deleted") and bool(leaf.is_deleted())
 
 
 def _has_bytes(leaf: TreeLeaf, entries: Vector) -> bool:

@@ -1,17 +1,19 @@
-"""The loop of rounds that `Group.finish` and the end of a group's `with` refer to."""
+"""The loop of rounds that `Group.finish`, a later score and the end of a group's `with` refer to."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any
+from typing import Any, TypeVar
 
 from p2pfl.errors import UserError
+from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
 
 __all__ = ["LastLoop"]
 
 log = logging.getLogger("p2pfl.events")
+TreeT = TypeVar("TreeT")
 
 
 class LastLoop:
@@ -26,6 +28,10 @@ class LastLoop:
         if self._rounds is not None:
             self._rounds.tell_of_dropped()
         self._rounds = rounds
+
+    def watching(self, asked: TreeCall[TreeT]) -> TreeCall[TreeT]:
+        """The same call, which can ask whether the script has changed this loop's model."""
+        return asked if self._rounds is None else asked._replace(has_changed_model=self._rounds.has_changed_model)
 
     async def finish(self) -> None:
         if self._rounds is None:

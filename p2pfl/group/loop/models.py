@@ -42,6 +42,9 @@ class SharedModel(Protocol):
     def tree(self) -> Any:
         """The common part, as it is now. Raises UserError."""
 
+    def shared(self) -> Any:
+        """The same, also if it is no longer fit for a mean, as when a frozen layer was thawed after the loop."""
+
     def tensors(self) -> Iterable[Any]:
         """All its tensors, shared or not."""
 
@@ -155,6 +158,9 @@ class _Module:
             raise InvalidTree("the model has no trainable parameter; call requires_grad_() on those to train")
         return shared
 
+    def shared(self) -> dict[str, Any]:
+        return self._of_kinds(self._read(), "trained", "buffer")
+
     def tensors(self) -> Iterable[Any]:
         return [tensor for tensor, _ in self._read().values()]
 
@@ -210,6 +216,9 @@ class _Tree:
 
     def tree(self) -> Any:
         return self._state
+
+    def shared(self) -> Any:
+        return self.state
 
     def tensors(self) -> Iterable[Any]:
         return _leaves(self._state)

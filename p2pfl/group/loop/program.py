@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Coroutine, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator, Sequence, Sized
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -86,6 +86,14 @@ class TreeCall(NamedTuple, Generic[TreeT]):
     name: str
     line: SourceLine
     bits: int = WIDE_BITS
+    has_changed_model: Callable[[], Awaitable[bool]] | None = None
+    """See `GroupRounds.has_changed_model`. None before the first loop."""
+
+    async def scores_changed_model(self, curves: Sized, weight: float) -> bool:
+        """Whether it adds numbers to these curves while the script's model is no longer that of its last loop."""
+        if self.has_changed_model is None or not curves or not weight:
+            return False
+        return await self.has_changed_model()
 
 
 class LastResult(NamedTuple):
@@ -257,6 +265,7 @@ class Program:
         identity = CallId(asked.operation, form.layout.digest, asked.name, self.position, repeat, asked.bits)
         call = GroupCall(identity, form.layout, addend, is_watching=not weight)
         names = self._names.names_in(identity, form.layout)
+        call.is_of_changed_model = await asked.scores_changed_model(names, weight)
         variances = await self._watch_variances(call)
         if identity.is_pooling and self.member.commits.is_masked:
             self._disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, weight)
@@ -304,7 +313,9 @@ class Program:
         # call that is cancelled.
         last = self._hand_over(call, form, result)
         self.last = last._replace(content=content, fractions=fractions)
-        self.recorder.note_numbers(result, layout, names)
+        # The leader's news is not stored, so after a restart this member has only its own model to go by.
+        is_changed = call.is_of_changed_model or self._caller.steps.maker.missing.is_of_changed_model(result)
+        self.recorder.note_numbers(result, layout, names, is_of_changed_model=is_changed)
         return form.assembled(leaves)
 
     def _own_tree(self, call: GroupCall, form: FlatTree[TreeT], line: SourceLine) -> TreeT:

@@ -145,17 +145,19 @@ class HistoryRecorder:
             self._member.node.emit(HistoryIncomplete(fault))
         return not reader.fault and not reader.history.thinnings
 
-    def note_numbers(self, result: StepResult, layout: TreeLayout, names: dict[int, str]) -> None:
+    def note_numbers(
+        self, result: StepResult, layout: TreeLayout, names: dict[int, str], *, is_of_changed_model: bool
+    ) -> None:
         """Record a result under its own round, which is not the program's if that is late."""
         if names:
-            self._add(result, numbers_in(layout, result.content, names))
+            self._add(result, numbers_in(layout, result.content, names), is_of_changed_model=is_of_changed_model)
 
     def note_model(self, result: StepResult) -> None:
         """Record the mean that has made a global model."""
         if result.call.operation == "round.average":
             self._add(result, {MEAN: len(result.seats)})
 
-    def _add(self, result: StepResult, numbers: dict[str, int | float]) -> None:
+    def _add(self, result: StepResult, numbers: dict[str, int | float], *, is_of_changed_model: bool = False) -> None:
         seated = self._member.attendance.seated
         # A result from before the loss of a majority has no seats, so nobody knows who is in it.
         if not (numbers and result.call.is_step and result.seats) or result.step in self.history or seated is None:
@@ -169,7 +171,7 @@ class HistoryRecorder:
         position = result.call.position
         round = position.round + 1 if result.call.is_in_round else None
         stamp = stamp_of(self._member.state.lineage, result.version)
-        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent, stamp)
+        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent, stamp, is_of_changed_model)
         self.history.add(pooled)
         if self._file is not None:
             self._file.add(pooled)

@@ -426,6 +426,12 @@ class GroupRounds(Generic[ModelT]):
         """See `ScriptState.tell_of_dropped`."""
         self._script.tell_of_dropped()
 
+    async def has_changed_model(self) -> bool:
+        """Whether the loop has ended, and the script has changed the shared weights since."""
+        if self._phase != LoopClosed(was_entered=True):
+            return False
+        return await self._script.has_other_model(*self._global_model())
+
     def _emit(self, event: Event) -> None:
         self._backend.node.emit(event)
 

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalState, LoopPlace
-from p2pfl.group.loop.change_watch import ChangeDropped, ChangeWatch
+from p2pfl.group.loop.change_watch import ChangeDropped, ChangeWatch, OtherModelScored
 from p2pfl.group.loop.models import shared_model
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.node.events import Trouble
@@ -46,6 +46,7 @@ class ScriptState:
         self._emit = emit
         self._round: _OpenRound | None = None
         self._dropped: ChangeDropped | None = None  # when the loop was left
+        self._has_told_of_score = False
 
     def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         """Give the model these numbers."""
@@ -107,6 +108,14 @@ class ScriptState:
         if self._dropped is not None:
             self._emit(self._dropped)
             self._dropped = None
+
+    async def has_other_model(self, form: FlatTree[Any], content: TreeBytes) -> bool:
+        """Whether the model lacks these numbers, with which its loop has ended. It warns the first time."""
+        name = await offload(form.layout.numel, self._changes.difference, form, content)
+        if name and not self._has_told_of_score:
+            self._has_told_of_score = True
+            self._emit(OtherModelScored(name))
+        return bool(name)
 
     def _review(self, round: _OpenRound) -> ChangeDropped | None:
         if (frozen := self._changes.changed_frozen()) is not None:

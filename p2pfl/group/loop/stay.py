@@ -182,7 +182,7 @@ class ProcessEntry(GroupStay, Generic[ProgramT]):
 
     async def call(self, asked: TreeCall[TreeT]) -> TreeT:
         program = await self.admitted()
-        return await program.call(asked, partial(FlatTree.of, asked.tree))
+        return await program.call(self._loop.watching(asked), partial(FlatTree.of, asked.tree))
 
     def rounds(self, model: TreeT, settings: LoopSettings) -> GroupRounds[TreeT]:
         return GroupRounds(self._begin_rounds, model, settings)

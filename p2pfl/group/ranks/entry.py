@@ -145,7 +145,7 @@ class RankEntry:
         async def speak(speaker: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
             nonlocal result
             program = await speaker.admitted()
-            await program.call(asked, tree.whole)
+            await program.call(self._loop.watching(asked), tree.whole)
             assert program.last is not None, "the call has a result"
             last: LastResult = program.last
             result = last.content

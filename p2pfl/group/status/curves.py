@@ -53,7 +53,7 @@ class _LoopCurves:
         for name in (*result.counted, *result.absent) if is_mean else ():
             self._members[name].note(round, came=name not in result.absent)
         without = listed(result.absent, _NAMED)
-        for name, value in result.numbers.items():
+        for name, value in result.shown.items():
             self._curves[name] = self._curves.pop(name, _Curve())
             self._curves[name].add(PooledPoint(round, value, without))
             if len(self._curves) > _MOST_CURVES:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import msgspec
 
 from p2pfl.group.calls.lineage import Stamp
 
-__all__ = ["MEAN", "MOST_BYTES", "PooledHistory", "PooledNumber", "PooledResult"]
+__all__ = ["MEAN", "MOST_BYTES", "PooledHistory", "PooledNumber", "PooledResult", "shown_name"]
 
 MEAN = "round.average"
 """The name of a round's mean in the history. Its value is the number of members in it."""
 MOST_BYTES = 4 << 20
 """Of all results as lines of JSON. That is about 10,000 rounds of four members with a few numbers."""
+_OF_CHANGED_MODEL = " (changed model)"
 _THINNED_SHARE = 0.8  # of those bytes at most, so that thinning is rare
 _EXTREMES_SHARE = 0.4  # enough for 128 curves with names of 25 characters
 
@@ -29,6 +30,12 @@ class PooledNumber(TypedDict):
     loop: int | None
     step: int
     counted: list[str]
+    changed_model: NotRequired[bool]
+
+
+def shown_name(number: PooledNumber) -> str:
+    """The name under which curves and reports show a number, so that none is taken for the final model's in error."""
+    return number["name"] + _OF_CHANGED_MODEL if number.get("changed_model") else number["name"]
 
 
 class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -45,6 +52,14 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """The names of the members that are not in it."""
     stamp: Stamp | None = None
     """None in the lines of 0.7.0, and in those of a course."""
+    is_of_changed_model: bool = False
+    """Whether one of its sites had changed the shared weights since the end of the last loop."""
+
+    @property
+    def shown(self) -> dict[str, int | float]:
+        """The numbers by their `shown_name`."""
+        suffix = _OF_CHANGED_MODEL if self.is_of_changed_model else ""
+        return {name + suffix: value for name, value in self.numbers.items()}
 
     @property
     def loop(self) -> int | None:
@@ -86,11 +101,13 @@ class PooledHistory:
         latest: dict[object, PooledNumber] = {}
         for each in results:
             for name, value in each.numbers.items():
-                place = (each.stage, each.round if has_loops else each.step, name)
+                place = (each.stage, each.round if has_loops else each.step, name, each.is_of_changed_model)
                 latest.pop(place, None)
                 latest[place] = PooledNumber(
                     name=name, value=value, round=each.round, loop=each.loop, step=each.step, counted=[*each.counted]
                 )
+                if each.is_of_changed_model:
+                    latest[place]["changed_model"] = True
         return list(latest.values())
 
     def follow(self, follower: Callable[[PooledResult], None]) -> None:

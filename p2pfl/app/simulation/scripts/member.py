@@ -326,7 +326,7 @@ class SimulatedEntry(GroupEntry):
             start.claim(leaves, may_be_constant=True)
             start.show_model(lambda: asked.tree)
             await start.train(asked.weight, deadlines)
-        result = await program.call(asked, read)
+        result = await program.call(self._loop.watching(asked), read)
         start.tell(GroupRecord.note_weight, self.step, None if asked.operation == "sum" else asked.weight)
         self.note_step()
         if is_model:

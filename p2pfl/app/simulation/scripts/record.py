@@ -131,7 +131,7 @@ class GroupRecord:
 
     def note_own_result(self, site: SiteRecord, run: str, result: PooledResult) -> None:
         """In a course, each member counts its own steps, and may know only a part of the sites in a round."""
-        key = (run, result.stage, result.round, *result.numbers)
+        key = (run, result.stage, result.round, *result.shown)
         if key not in self._shared:
             self._note_cost(result)
         known = self._shared.setdefault(key, replace(result, step=len(self._shared) + 1))

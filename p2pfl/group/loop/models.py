@@ -218,7 +218,7 @@ class _Tree:
         return self._state
 
     def shared(self) -> Any:
-        return self.state
+        return self._state
 
     def tensors(self) -> Iterable[Any]:
         return _leaves(self._state)

@@ -112,6 +112,20 @@ $(STACKS)/installed: pyproject.toml constraints.txt tests/stacks/requirements.tx
 		--requirement tests/stacks/requirements.txt
 	touch $@
 
+# The same for Ultralytics. PyPI's torchvision does not load beside the CPU build of torch, so it gets an environment
+# of its own, with the ordinary build.
+ULTRALYTICS := build/ultralytics
+
+.PHONY: test-ultralytics
+test-ultralytics: $(ULTRALYTICS)/installed
+	$(ULTRALYTICS)/bin/python -m tests.stacks ultralytics
+
+$(ULTRALYTICS)/installed: pyproject.toml tests/stacks/requirements-ultralytics.txt
+	$(PYTHON) -m venv $(ULTRALYTICS)
+	$(ULTRALYTICS)/bin/python -m pip install --quiet --no-compile --editable . \
+		--requirement tests/stacks/requirements-ultralytics.txt
+	touch $@
+
 # Scripts and courses on an NVIDIA GPU, against the CPU. The CUDA build of torch gets an environment of its own.
 GPU := build/gpu
 

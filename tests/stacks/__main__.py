@@ -22,6 +22,9 @@ ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1",
     "KERAS_BACKEND": "torch",
     "OMP_NUM_THREADS": "1",
+    "YOLO_CONFIG_DIR": str(ROOT / "build"),
+    "YOLO_OFFLINE": "1",
+    "YOLO_VERBOSE": "false",
 }
 
 
@@ -76,7 +79,8 @@ def main(names):
         sys.exit(f"there is no stack {unknown[0]}; choose from {', '.join(STACKS)}")
     os.environ.update(ENVIRONMENT)
     torch.set_num_threads(1)
-    if failed := [name for name in names or STACKS if not passes(name)]:
+    names = names or [name for name, stack in STACKS.items() if not stack.has_own_environment]
+    if failed := [name for name in names if not passes(name)]:
         sys.exit(f"failed: {', '.join(failed)}")
 
 

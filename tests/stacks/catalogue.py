@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 FLOAT32 = 1e-3  # sums in another order differ in their last bits, which Adam enlarges
 BFLOAT16 = 0.1  # each site rounds its share of a mean at random, which adds up to about 0.04
+SMALL_STEPS = 0.01  # for weights that barely move; there, the oracle with float32 sums is 0.0013 from itself
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Stack:
     """A pattern for the warning that each site must get."""
     cure: dict = field(default_factory=dict)
     """The options with which the script then follows that message."""
+    has_own_environment: bool = False
+    """Whether it needs another torch than the others, and so runs only when it is named."""
 
 
 ZERO1 = {"zero_optimization": {"stage": 1}}
@@ -39,4 +42,5 @@ STACKS = {
     "llama-tp": Stack("with_tensor_parallelism", ranks=(2, 2, 1)),
     "keras": Stack("with_keras"),
     "schedule-free": Stack("with_schedule_free", message="AdamWScheduleFree.*'z'", cure={"copies_weights": True}),
+    "ultralytics": Stack("with_ultralytics", tolerance=SMALL_STEPS, has_own_environment=True),
 }

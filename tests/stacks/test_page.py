@@ -20,11 +20,12 @@ def requirements(path):
 
 def test_the_table_has_the_pinned_versions():
     listed = {each.replace(" ", "==") for cell in column("tested version") for each in cell.split(", ")}
-    assert listed == requirements("tests/stacks/requirements.txt")
+    ultralytics = requirements("tests/stacks/requirements-ultralytics.txt")
+    assert listed == requirements("tests/stacks/requirements.txt") | ultralytics
 
 
 def test_the_page_has_the_pinned_torch():
-    [version] = re.findall(r"torch (\d\S+)", PAGE)
+    [version] = re.findall(r"with torch (\d\S+)", PAGE)
     assert f"torch=={version}" in requirements("constraints.txt")
 
 

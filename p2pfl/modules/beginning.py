@@ -47,5 +47,6 @@ def _is_at(values: Sample, target: Sample, other: Sample) -> bool:
     if np.count_nonzero(is_free) < min(FEWEST, len(values)):
         return False
     near, far = (np.linalg.norm((values - each)[is_free]) for each in (target, other))
+    size = np.linalg.norm(target[is_free])  # any layer with small values is near a tensor that began as zeros
     share = 0.5 if len(values) >= FEWEST else 0.01  # few entries are near by chance
-    return bool(near < share * far and far > ROUNDING * np.linalg.norm(values))
+    return bool(near < share * min(far, size) and far > ROUNDING * size)

@@ -46,7 +46,7 @@ def write_data(folder, site):
 
 
 def write_checkpoint(folder):
-    """Random weights for COCO's 80 classes. They go through a file, since only loading freezes a model."""
+    """Random weights for COCO's 80 classes. They go through a file, as a pretrained model does."""
     torch.manual_seed(0)
     YOLO("yolo11n.yaml").save(folder / "first.pt")
     return folder / "first.pt"

@@ -154,6 +154,22 @@ class OnlyStatistics(Plain):
         self.model(self.x)
 
 
+class StatisticsOfACopy(OnlyStatistics):
+    """The copy has a bias of the shape of a running mean, and both have begun as zeros."""
+
+    def prepare(self):
+        super().prepare()
+        self.x += 5
+        self.model[1].bias.data.normal_(0, 0.01)
+        self.model = self.model[1:2]
+        self.x, self.y = self.x.repeat(1, 2), self.y.repeat(1, 4)
+
+    def train(self, round):
+        trained = copy.deepcopy(self.model).requires_grad_()
+        self.fit(trained)
+        self.model[0].running_mean.copy_(trained[0].running_mean)
+
+
 class Resuming(Plain):
     checkpoint = None
     first = 1
@@ -331,5 +347,6 @@ def test_a_site_that_trains_alone_is_told_in_that_round(script, topology, caplog
     assert words in warnings_of(script, topology, round + 1, caplog)[0]
 
 
-def test_peers_may_share_only_the_statistics_of_a_frozen_model(caplog):
-    assert not warnings_of(OnlyStatistics, {}, ROUNDS, caplog)
+@pytest.mark.parametrize("script", [OnlyStatistics, StatisticsOfACopy])
+def test_peers_may_share_only_the_statistics_of_a_frozen_model(script, caplog):
+    assert not warnings_of(script, {}, ROUNDS, caplog)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from typing import cast
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import joined
@@ -91,7 +92,7 @@ def _rule(name: str, given: object) -> ArgumentRule:
         case "switch":
             return Switch()
         case [_, *_] if all(type(each) in (str, int, float) for each in given):
-            return ListedValues(tuple(given))
+            return ListedValues(tuple(cast("Sequence[str | float]", given)))
         case {"least": int(least) | float(least), "most": int(most) | float(most), **others} if not others:
             is_range = -math.inf < least <= most < math.inf
             require(is_range, f"the argument {name} goes from {least} to {most}; give finite ends, the lower as least")

@@ -20,7 +20,7 @@ class Beginning:
     """The same entries of a tensor at the start of one round."""
 
     own: Sequence[Sample]
-    """What the site had before this load and some earlier ones, the newest last."""
+    """The site's own values before this load and some earlier ones, the newest last."""
     loaded: Sample
     starts: list[Sample] = field(default_factory=list)
     """The values from which the tensor was trained, or others of its shape that may be copies of it."""

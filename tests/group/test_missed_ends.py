@@ -32,7 +32,7 @@ LATE = 3
 
 @dataclass
 class Fold:
-    """What a site has after a fold. Entry n of `counts` is the number of means that site n was in."""
+    """A site's state after a fold. Entry n of `counts` is the number of means that site n was in."""
 
     counts: list[int]
     total: int

@@ -88,7 +88,7 @@ class RunComparison(Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     """The reasons why fetched jobs may not be comparable."""
     jobs: list[ComparedNote] = []
-    """What has made each fetched job."""
+    """The origin of each fetched job."""
 
 
 def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:

@@ -83,7 +83,7 @@ class LoopBackend(Protocol):
         """The script has left the loop. One that was not entered may be tried again."""
 
     def counts(self) -> MeansCounted | None:
-        """Who was in how many of this loop's means; None if that is not known."""
+        """The number of this loop's means that each site was in; None if that is not known."""
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         """Say why the loop has had no round; see RunFinished."""

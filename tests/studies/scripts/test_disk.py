@@ -1,4 +1,4 @@
-"""What a script's job leaves on the disks of its sites, and its removal by `p2pfl runs`."""
+"""The files that a script's job leaves at its sites, and their removal by `p2pfl runs`."""
 
 import json
 import shutil

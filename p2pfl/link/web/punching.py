@@ -15,6 +15,7 @@ from p2pfl.errors import LinkTruncated, PeerUnreachable
 from p2pfl.forks import keep_from_children
 from p2pfl.link.address import Address
 from p2pfl.link.base import CloseCode, error_of_close
+from p2pfl.link.tcp.congestion import ask_for_bbr
 from p2pfl.link.tcp.sockets import NodeSocket
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE, tune
 
@@ -57,6 +58,7 @@ class PunchedSocket:
         self._writer = writer
         if (connection := writer.get_extra_info("socket")) is not None:
             keep_from_children(connection)
+        ask_for_bbr(writer.transport)
 
     async def send(self, message: bytes | bytearray) -> None:
         """See MessageSocket."""

@@ -17,6 +17,9 @@ __all__ = ["MAX_CARRIED", "MAX_WINDOW", "MESSAGE_COST", "TunnelSocket", "Way", "
 MAX_CARRIED = 256 * 1024  # bytes of one message; a sealed link's messages have 100,000 bytes and up to one more record
 MESSAGE_COST = 1024  # bytes added to the size of each message, for the memory that it needs besides
 MAX_WINDOW = 1 << 24  # bytes; larger offers of a relay are rejected
+# Read bytes count against the window until they are reported. Reports at each half of a wide one would cost a quarter
+# of the rate.
+_REPORT_BYTES = 1 << 19
 
 
 def cost(message: bytes | bytearray | memoryview) -> int:
@@ -78,7 +81,7 @@ class TunnelSocket:
         message = self._arrived.pop(self._next)
         self._next += 1
         self._taken += cost(message)
-        if 2 * self._taken >= self._window and self._error is None:
+        if self._taken >= min(self._window / 2, _REPORT_BYTES) and self._error is None:
             taken, self._taken = self._taken, 0
             self._held -= taken
             await self._way.make_room(taken)

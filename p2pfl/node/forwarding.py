@@ -84,7 +84,7 @@ class Route:
         self.number = number
         self.ends = ends
         self.open = True
-        self._window = window
+        self.window = window
         self._outlets = {peer: _Outlet(node, peer, number, self._left) for peer in ends}
         self._forget = forget
 
@@ -97,9 +97,9 @@ class Route:
         if not self.open:
             return
         outlet = self._outlets[self.other(source)]
-        if outlet.under_way >= self._window:
+        if outlet.under_way >= self.window:
             self.end(source, CloseCode.PROTOCOL)
-            raise RemoteProtocolError(f"a tunnel's window of {self._window} bytes was exceeded")
+            raise RemoteProtocolError(f"a tunnel's window of {self.window} bytes was exceeded")
         outlet.put(replace(cargo, onward=True), self.pause and partial(self.pause, source.id))
 
     def make_room(self, source: Peer, size: int) -> None:

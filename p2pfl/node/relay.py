@@ -47,6 +47,9 @@ __all__ = ["OfferTunnel", "OpenTunnel", "Relay", "RelayDispatch", "Tunnel", "Tun
 MAX_RELAYS = 5  # tried one after the other
 _BURST_SECONDS = 0.1  # of a peer's rate, which it may use at once
 _CLOSE_SECONDS = 1.0  # time to tell the relay that a tunnel has ended
+_WIDE_WINDOW = 4 << 20  # bytes; it fills 100 Mbit/s at a round trip of 300 ms, and is Linux's limit for a direct link
+_NARROW_WINDOW = 1 << 20  # enough at a busy relay, where many tunnels share each line
+_TUNNELS_PER_WIDE = 8  # so wide windows add three eighths to the memory of a full relay
 
 
 class Tunnel(Message, tag="relay/tunnel", reveals=Reveals.NOTHING):
@@ -259,7 +262,7 @@ class Relay:
         refusal = self._why_not_carry(peer, target)
         if refusal or target is None:
             return Tunnel(refusal=refusal)
-        number, window = next(self._numbers), self._node.settings.tunnel_bytes
+        number, window = next(self._numbers), self._next_window()
         near = peer.here and target.here
         route = Route(self._node, number, (peer, target), window, lambda number: self.routes.pop(number, None))
         route.pause = self._pause if math.isfinite(self._node.settings.relayed_bytes_per_second) else None
@@ -273,6 +276,14 @@ class Relay:
             if refusal:
                 route.end(peer, CloseCode.GONE)
         return Tunnel(number, window, near=near) if route.open else Tunnel(refusal=refusal or "one end has left")
+
+    def _next_window(self) -> int:
+        """The window of a new tunnel. Its ends learn it only once, so its memory is set aside until it has ended."""
+        settings = self._node.settings
+        if settings.tunnel_bytes:
+            return settings.tunnel_bytes
+        wide = sum(route.window == _WIDE_WINDOW for route in self.routes.values())
+        return _WIDE_WINDOW if wide < settings.tunnels // _TUNNELS_PER_WIDE else _NARROW_WINDOW
 
     def _why_not_carry(self, peer: Peer, target: Peer | None) -> str:
         settings = self._node.settings

@@ -43,8 +43,9 @@ class NodeSettings:
     """The most tunnels that this node relays at once."""
     tunnels_per_peer: int = 32
     """The most of them with the same peer at one end; also the most of its own tunnels through one relay."""
-    tunnel_bytes: int = 1 << 20
-    """The most unread bytes in each direction of a relayed tunnel. This limits the memory for a slow reader."""
+    tunnel_bytes: int = 0
+    """The most unread bytes in each direction of a relayed tunnel. This limits the memory for a slow reader, and the
+    bytes in each round trip. 0: 4 MiB for up to an eighth of `tunnels`, and 1 MiB for the others."""
     tunnel_seconds: float = 5.0
     """The timeout for opening a tunnel."""
     hole_punching: bool = True

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import HandshakeFailed, LinkRefused, PeerUnreachable
-from p2pfl.link.base import LinkLimits
+from p2pfl.link.base import CloseCode, LinkLimits
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.trust import Open
 from p2pfl.link.tunnel import MAX_CARRIED, MESSAGE_COST, TunnelSocket
@@ -85,6 +85,17 @@ async def test_a_relay_limits_the_rate_of_each_sender() -> None:
         began = clock()
         assert (await peer.ask(marked(20_000_000))).bytes == 20_000_000
         assert 19.8 < clock() - began < 21
+
+
+@pytest.mark.slow
+async def test_a_distant_relayed_link_fills_its_line() -> None:
+    network, clock = MemoryNetwork(latency_ms=75, bandwidth_mbps=100), asyncio.get_running_loop().time
+    round_trip, megabits = 0.3, 240
+    async with apart(network, hub(network), y=(Scales(),)) as (x, _):
+        (peer,) = await x.meet([2])
+        began = clock()
+        await peer.ask(marked(megabits * 125_000))
+        assert 88 < megabits / (clock() - began - round_trip) < 100  # on virtual time; a window of 1 MiB gives 24
 
 
 @pytest.mark.slow
@@ -552,6 +563,20 @@ async def test_what_is_no_cargo_is_refused(size: int) -> None:
         stranger.link.send(pack("tell", 1, Body(Cargo.tag, json, data.buffers)))
         await steps()
         assert "one buffer of at most" in log.of(PeerMisbehaved)[0].reason
+
+
+@pytest.mark.parametrize(("tunnel_bytes", "mebibytes"), [(0, [4, 4, 1, 1, 4]), (2 << 20, [2] * 5)])
+async def test_only_some_tunnels_get_a_wide_window(tunnel_bytes: int, mebibytes: list[int]) -> None:
+    network = MemoryNetwork()
+    carrying = hub(network, settings=replace(QUIET, tunnels=16, tunnel_bytes=tunnel_bytes))
+    async with AsyncExitStack() as stack:
+        x, _, first, _ = await raw_pair(stack, network, carrying)
+        relay = x.peer(HUB.peer_id)
+        windows = [first._window] + [(await relay.ask(OpenTunnel(Y.peer_id))).window for _ in range(3)]
+        await first.close(CloseCode.GONE)  # which frees its window
+        await steps()
+        windows.append((await relay.ask(OpenTunnel(Y.peer_id))).window)
+        assert windows == [each << 20 for each in mebibytes]
 
 
 async def test_one_that_opens_tunnels_without_end_is_bounded() -> None:

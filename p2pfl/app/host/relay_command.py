@@ -44,7 +44,7 @@ class RelayOptions:
     tunnels_per_peer: int = bounded(128, least=1)
     """Most relayed links of one peer."""
     tunnels: int = bounded(512, least=1)
-    """Most relayed links of all peers. Each holds about 2 MiB at most."""
+    """Most relayed links of all peers. Each holds about 2 MiB at most, and up to an eighth of them 8 MiB."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "--")

@@ -1,4 +1,4 @@
-"""Flower's server and clients for topology_cost.py: FedAvg over gRPC with TLS, plain or with SecAgg+.
+"""Flower's server and clients for topology_cost.py and lines/: FedAvg over gRPC with TLS, plain or with SecAgg+.
 
 They use `start_server` and `start_client`, Flower's cheapest deployment, since a SuperNode starts a process for each
 message. These know only fit instructions, so each message of Flower's SecAgg+ travels inside one. Nothing is saved.
@@ -115,7 +115,9 @@ class _SecAggServer(Server):
         return context.history, time.monotonic() - began
 
 
-def serve(job: Job, address: str) -> None:
+def serve(job: Job, address: str, *, has_tls: bool = True) -> None:
+    """The certificate is for 127.0.0.1, so another address needs `has_tls=False`."""
+    keys = (certificates.CA.encode(), certificates.CERTIFICATE.encode(), certificates.KEY.encode())
     TaskIdentity.run_id = TaskIdentity.task_id = TaskIdentity.node_id = _RUN  # a new message takes its ids from there
     strategy = FedAvg(fraction_evaluate=0.0, min_fit_clients=job.sites, min_available_clients=job.sites)
     kind = _SecAggServer if job.program == "secagg" else Server
@@ -124,18 +126,18 @@ def serve(job: Job, address: str) -> None:
         server=kind(client_manager=SimpleClientManager(), strategy=strategy),
         config=ServerConfig(job.trainings),
         grpc_max_message_length=_LONGEST_MESSAGE,
-        certificates=(certificates.CA.encode(), certificates.CERTIFICATE.encode(), certificates.KEY.encode()),
+        certificates=keys if has_tls else None,
     )
 
 
-def take_part(job: Job, address: str, trainer: Trainer) -> None:
+def take_part(job: Job, address: str, trainer: Trainer, *, has_tls: bool = True) -> None:
     client = _TrainingClient(trainer, job.trainings).to_client()
     _await_server(address)
     start_client(
         server_address=address,
         client=_AppClient(client) if job.program == "secagg" else client,
         grpc_max_message_length=_LONGEST_MESSAGE,
-        root_certificates=certificates.CA.encode(),
+        root_certificates=certificates.CA.encode() if has_tls else None,
     )
 
 

@@ -52,7 +52,7 @@ class Trainer:
         self._steps.check(_CHECKED_BITS)
 
 
-def _course_file(job: Job) -> str:
+def course_file(job: Job) -> str:
     family, nodes = ("ring", job.sites) if job.program == "ring" else ("star", job.sites + 1)
     text = f'model.name = "script"\ntopology.family = "{family}"\ntopology.n = {nodes}\n'
     Path("job.toml").write_text(text, "utf-8")
@@ -62,7 +62,7 @@ def _course_file(job: Job) -> str:
 def _serve(job: Job, place: Place) -> None:
     from p2pfl.app.commands.main import main
 
-    command = ["node", "--course", _course_file(job), "--listen", place.addresses[0]]
+    command = ["node", "--course", course_file(job), "--listen", place.addresses[0]]
     if job.program == "plain-star":
         command.append("--unmasked")
     if code := main(command):
@@ -73,7 +73,7 @@ def _take_part(job: Job, place: Place) -> None:
     from p2pfl import Group
 
     if job.program != "peers":
-        os.environ["P2PFL_COURSE"] = _course_file(job)
+        os.environ["P2PFL_COURSE"] = course_file(job)
         os.environ["P2PFL_UNMASKED"] = "no" if job.program == "star" else "yes"
     peers, listen = (place.addresses[:1], ()) if place.server else (place.addresses, place.addresses[place.seat])
     trainer = Trainer(job, place)

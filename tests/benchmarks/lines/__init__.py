@@ -1,0 +1,1 @@
+"""Rounds on slow, distant lines; see __main__.py."""

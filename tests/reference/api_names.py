@@ -81,7 +81,8 @@ INTERNAL = {
     "Packet": "refused",
     "Identity": "noise_static",
     "MemoryNetwork": "connect draw first_byte_seconds join line start_time_ns",
-    "WebSocketTransport": "admits answer_over check_address check_size dial_back dial_heard dial_over for_guest heard "
+    "WebSocketTransport": "admits answer_over check_address check_size congestion_control dial_back dial_heard "
+    "dial_over for_guest heard "
     "only_here punch receive scheme set_cap",
     "MethodResult": "shown shown_with_origin with_origin",
     "DescribedColumns": "shown",

@@ -35,7 +35,7 @@ class TopologyChoice:
     """Those options, by their dotted names."""
     unmasked: bool = False
     """Turn secure aggregation off, as two sites or a ring need. The leader, the server or the neighbours then see
-    each site's update."""
+    each site's update. Unmasked peers are slower on real lines, since all updates go through the leader."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

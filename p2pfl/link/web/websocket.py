@@ -53,6 +53,7 @@ from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.revocation import Revocation
 from p2pfl.link.tcp.admission import Doorkeeper, Turned
+from p2pfl.link.tcp.congestion import CongestionControl
 from p2pfl.link.tcp.endpoints import Endpoints
 from p2pfl.link.tcp.listener import Door
 from p2pfl.link.tcp.peer_addresses import heard_address, why_not_own
@@ -168,9 +169,17 @@ class WebSocketTransport:
         near = near and (expect is not None or is_loopback(target.host))
         return await self._dial(target, expect, target.place, near=near)
 
+    def congestion_control(self, link: Link) -> CongestionControl:
+        """The congestion control of a direct link. It has no name if an ASGI server has the socket."""
+        wire = self._socket_of(link)
+        return wire.congestion_control if isinstance(wire, BinarySocket) else CongestionControl()
+
+    def _socket_of(self, link: Link) -> BinarySocket | AsgiSocket | None:
+        return next((wire for wire, known in self._established.items() if known is link), None)
+
     async def dial_back(self, link: Link, port: int) -> None:
         """Test whether the peer that dialled a link can be dialled; see DialsBack."""
-        wire = next((wire for wire, known in self._established.items() if known is link), None)
+        wire = self._socket_of(link)
         source = "" if wire is None or link.initiator else _source(wire)
         if wire is None or not source:
             raise PeerUnreachable("the host that the link came from is unknown")

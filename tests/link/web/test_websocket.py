@@ -6,6 +6,7 @@ import asyncio
 import logging
 import re
 import socket
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -34,6 +35,7 @@ from p2pfl.link.base import CloseCode, Link, LinkLimits
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, Versions, offered_subprotocols
 from p2pfl.link.encrypted.sealed import SealedLink
+from p2pfl.link.tcp import congestion
 from p2pfl.link.trust import AllowList, Open, Tofu, TrustPolicy
 from p2pfl.link.web.binary import UNACKNOWLEDGED_MS, BinarySocket
 from p2pfl.link.web.tls import TlsSettings
@@ -992,6 +994,14 @@ def pem(tmp_path: Path) -> TlsSettings:
     for name in ("CA", "CERTIFICATE", "KEY"):
         (tmp_path / name).write_text(getattr(certificates, name))
     return TlsSettings(tmp_path / "CERTIFICATE", tmp_path / "KEY", tmp_path / "CA")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has BBR")
+async def test_links_over_tls_ask_for_bbr(pem: TlsSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(congestion, "_BBR", b"reno")  # which every kernel has, and none by default
+    monkeypatch.setattr(congestion, "_leaves_host", lambda transport: True)
+    async with over_tls(pem) as (a, b):
+        assert a._socket.congestion_control.name == b._socket.congestion_control.name == "reno"
 
 
 async def test_tls_on_both_sides(pem: TlsSettings) -> None:

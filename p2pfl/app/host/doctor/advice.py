@@ -150,6 +150,13 @@ def _about_clock(finding: Finding) -> Iterator[Advice]:
 
 
 def _about_line(finding: Finding) -> Iterator[Advice]:
+    name, fix = finding.congestion_control
+    if fix:
+        yield Advice(
+            f"this host sends with the congestion control {name}, which is slower than BBR on distant or lossy lines; "
+            f"{fix}",
+            wrong=False,
+        )
     if finding.rtt_seconds is not None and finding.trouble is None and (finding.down is None or finding.up is None):
         yield Advice(
             f"{finding.label}: the measurement of the bandwidth is incomplete, because the peer limits such requests; "

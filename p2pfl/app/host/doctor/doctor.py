@@ -176,7 +176,8 @@ def report(findings: Iterable[Finding], here: Here, display: Display) -> int:
         sentences.extend(said)
         display.row("peer", **_object(finding, said))
     display.table(table(f"links of {short_id(here.peer_id)}", _COLUMNS, rows))
-    for advice in sorted(sentences, key=lambda advice: not advice.wrong):
+    distinct = dict.fromkeys(sentences)  # advice about this host comes with each peer
+    for advice in sorted(distinct, key=lambda advice: not advice.wrong):
         display.line(f"{'!' if advice.wrong else '-'} {advice.sentence}")
     wrong = sum(advice.wrong for advice in sentences)
     display.line(f"{wrong} to fix" if wrong else "all well")
@@ -184,14 +185,15 @@ def report(findings: Iterable[Finding], here: Here, display: Display) -> int:
 
 
 def _row(finding: Finding) -> list[str]:
-    """Make a table row. Each cell has two lines, so that the row fits a terminal of 80 characters."""
+    """Make a table row. Each cell has several lines, so that the row fits a terminal of 80 characters."""
     about = finding.description
     cipher = finding.suite.partition("25519_")[2].partition("_")[0]
     link = "twin" if finding.twin else str(finding.trouble or f"direct {cipher}")
     rtt, offset, down, up = finding.rtt_seconds, finding.clock_offset_seconds, finding.down, finding.up
+    control = finding.congestion_control.name
     cells = [
         (finding.address, f"{short_id(finding.peer_id)} {about.name if about else ''}"),
-        (link, finding.trust),
+        (link, finding.trust, control and f"TCP {control}"),
         ("" if rtt is None else f"{rtt * 1000:.1f} ms", "" if offset is None else f"{offset:+.3f} s"),
         ("" if down is None else f"{megabits(down)} down", "" if up is None else f"{megabits(up)} up"),
         (f"p2pfl {about.software.p2pfl}", f"torch {about.software.torch.partition('+')[0]}") if about else ("", ""),
@@ -210,6 +212,7 @@ def _object(finding: Finding, advice: Iterable[Advice]) -> dict[str, object]:
         "same_as": finding.twin,
         "suite": finding.suite,
         "trust": finding.trust,
+        "congestion_control": finding.congestion_control.name,
         "rtt_ms": finding.rtt_seconds and finding.rtt_seconds * 1e3,
         "clock_offset_seconds": finding.clock_offset_seconds,
         "down_mbit": finding.down and finding.down * 8e-6,

@@ -12,6 +12,7 @@ from p2pfl.app.host.doctor.reach import Knock, TcpResult
 from p2pfl.errors import ConfigError, LinkError, RemoteError
 from p2pfl.link.base import Link
 from p2pfl.link.tcp.endpoints import network_ip
+from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.diagnostics.probe import Bandwidth, Describe, Description, DialBack, Software, time_link
 from p2pfl.node.membership import Membership, Spread
 from p2pfl.node.node import Node
@@ -131,6 +132,8 @@ class Examination:
     async def _welcome(self, link: Link, place: Place, finding: Finding) -> Peer | None:
         finding.peer_id, finding.suite = link.remote, link.suite or "in this process"
         finding.trust = self.verdict(finding.address)
+        if isinstance(self.node.transport, WebSocketTransport):
+            finding.congestion_control = self.node.transport.congestion_control(link)
         if place.expect is None and self._met.setdefault(link.remote, finding.address) != finding.address:
             finding.twin = self._met[link.remote]
             await link.close()

@@ -23,6 +23,7 @@ from p2pfl.errors import (
     UntrustedPeer,
     VersionMismatch,
 )
+from p2pfl.link.tcp.congestion import CongestionControl
 from p2pfl.link.web.proxy import ProxyFailed
 from p2pfl.node.diagnostics.probe import Description
 
@@ -63,6 +64,7 @@ class Finding:
     twin: str = ""  # another address of the same node, whose finding has the other results
     suite: str = ""  # the cipher suite of the link
     trust: str = ""  # the policies that admitted the peer
+    congestion_control: CongestionControl = field(default_factory=CongestionControl)  # of this host's end
     description: Description | None = None
     rtt_seconds: float | None = None
     clock_offset_seconds: float | None = None

@@ -26,6 +26,7 @@ from p2pfl.host.link_options import IdentityOptions
 from p2pfl.host.version_info import own_software
 from p2pfl.link.base import LinkLimits
 from p2pfl.link.encrypted.handshake import Versions
+from p2pfl.link.tcp import congestion
 from p2pfl.link.trust import AllowList, Open
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.link.web.websocket import WebSocketTransport
@@ -104,6 +105,22 @@ async def test_all_well(doctor: Any) -> None:
     assert 0 < peer["rtt_ms"] < 10_000
     assert peer["described"]["name"] == "hub"
     assert peer["described"]["p2pfl"] == own_software().p2pfl
+
+
+async def test_a_host_without_bbr_gets_the_command_once(
+    doctor: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(congestion, "_BBR", b"missing")
+    monkeypatch.setattr(congestion, "_leaves_host", lambda transport: True)
+    default = Path("/proc/sys/net/ipv4/tcp_congestion_control")
+    name = (await asyncio.to_thread(default.read_text)).strip()
+    async with patient() as hub, patient(identity=Identity.from_seed(bytes([2]) * 32)) as other:
+        assert (await doctor(hub.addresses[0])).only["congestion_control"] == name
+        options = DoctorOptions((hub.addresses[0], other.addresses[0]), megabytes=0.2)
+        assert await check_links(options, "", Display(as_json=False, total=2)) == 0
+    printed = "".join(capsys.readouterr())
+    assert printed.count(f"TCP {name}") == 2
+    assert printed.count("modprobe") == 1
 
 
 async def test_what_a_peer_calls_itself_is_plain_text(doctor: Any) -> None:

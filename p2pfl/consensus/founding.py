@@ -39,7 +39,7 @@ class OwnStance(Message, tag="founding/stance", reveals=Reveals.COURSE):
 
 
 class SwapStances(Request[OwnStance], tag="founding/swap", reveals=Reveals.COURSE):
-    """This is my stance; tell me yours. `address`: the one in my list at which I have reached you."""
+    """This is my stance; tell me yours. `address`: the one in my list at which I have reached you, if any."""
 
     stance: VoterStance
     settings: dict[str, str]
@@ -96,7 +96,7 @@ class Founding:
         process = random_name(self._node.transport, 8)
         self._vote = FounderVote(self._node.id, process, self._stored, is_unanimous=is_unanimous)
         self._shown = self._vote.stance  # the last stance whose promise is on the disk
-        self._told: dict[str, VoterStance] = {}  # by the id of a linked host
+        self._told: dict[str, SwapStances] = {}  # by the id of a linked host
         self._settings_of: dict[str, dict[str, str]] = {}  # the same
         self._reported: set[SettingsDiffer] = set()
 
@@ -139,6 +139,7 @@ class Founding:
                 if not is_early:
                     await self._step()
                 self._tell_hosts()
+                self._link_needed_hosts()
                 if self.has_won:
                     return
                 reword(self._awaited(cure))
@@ -152,7 +153,7 @@ class Founding:
         node = self._node
         node.dialler.hurry()  # the node may have opened its port after it had dialled itself
         with node.waiting(unlisted) if unlisted else nullcontext():
-            while self.hosts.position is None:
+            while not self.hosts.is_listed:
                 looked = node.changes
                 self._tell_hosts()
                 await node.change(looked)
@@ -185,14 +186,25 @@ class Founding:
     def _tell_hosts(self) -> None:
         """Swap stances with each listed host that does not know the present one."""
         linked = {peer.id for peer in self._node.peers}
-        self._told = {peer: stance for peer, stance in self._told.items() if peer in linked}
+        self._told = {peer: told for peer, told in self._told.items() if peer in linked}
         self._settings_of = {peer: settings for peer, settings in self._settings_of.items() if peer in linked}
         if len(self.hosts.addresses) == 1:  # the one host is the founder, and needs no votes
             return
-        for peer, address in self.hosts.linked.items():
-            if self._told.get(peer.id) != self._shown:
-                self._told[peer.id] = self._shown
-                self._node.spawn(self._tell(peer, SwapStances(self._shown, self._settings, address, self._run)))
+        for peer, address in self.hosts.voters.items():
+            told = self._told.get(peer.id)
+            if told is None or (told.stance, told.address) != (self._shown, address):
+                self._told[peer.id] = request = SwapStances(self._shown, self._settings, address, self._run)
+                self._node.spawn(self._tell(peer, request))
+
+    def _link_needed_hosts(self) -> None:
+        """Link through a relay to the hosts that this one must hear itself. No listed address leads to a closed one."""
+        needed = self.hosts.ids
+        if not self._is_unanimous:
+            promise = self._vote.promise
+            needed &= {promise.bidder} if promise else set()
+        for host in sorted(needed - {self._node.id}):
+            if (member := self._node.members.get(host)) is not None:
+                self._node.dialler.want_peer(member)
 
     async def _tell(self, peer: Peer, request: SwapStances) -> None:
         try:
@@ -207,17 +219,21 @@ class Founding:
 
     def _patience(self) -> float:
         """The seconds from the start for which this node waits to hear more hosts, before it votes."""
-        linked = self.hosts.linked
-        if any(peer.id not in self._settings_of and peer.id not in self._elsewhere for peer in linked):
+        hosts = self.hosts
+        if any(peer.id not in self._settings_of and peer.id not in self._elsewhere for peer in hosts.voters):
             return _STARTING_SECONDS
-        return SETTLE_SECONDS if self._elsewhere or 1 + len(linked) < self.hosts.size else 0.0
+        has_found_all = hosts.position is not None and 1 + len(hosts.linked) >= hosts.size
+        return 0.0 if has_found_all and not self._elsewhere else SETTLE_SECONDS
 
     def _agreeing(self) -> list[str]:
-        return [peer.id for peer in self.hosts.linked if self._settings_of.get(peer.id) == self._settings]
+        return [peer.id for peer in self.hosts.voters if self._settings_of.get(peer.id) == self._settings]
 
     async def _step(self) -> None:
         vote = self._vote
-        vote.step((self._priority, self.hosts.position or 0), self._agreeing(), self._needed)
+        place = self.hosts.position
+        if place is None:  # it comes last, since the others may reach it only through a relay
+            place = len(self.hosts.addresses)
+        vote.step((self._priority, place), self._agreeing(), self._needed)
         if vote.promise != self._stored:
             await self._disk.write(self.file_name(self.hosts), msgspec.json.encode(vote.promise))
             self._stored = vote.promise
@@ -226,8 +242,8 @@ class Founding:
     def _check_settings(self) -> None:
         """Report each host with other settings. Raises ConfigError if the rest are no majority."""
         differing = [
-            SettingsDiffer(address, disagreement(self._settings, theirs))
-            for peer, address in self.hosts.linked.items()
+            SettingsDiffer(address or peer.name, disagreement(self._settings, theirs))
+            for peer, address in self.hosts.voters.items()
             if (theirs := self._settings_of.get(peer.id, self._settings)) != self._settings
         ]
         if self.hosts.size - len(differing) < self._needed:
@@ -254,6 +270,8 @@ class Founding:
             return f"the host at {where}, which may have begun the run; if it is gone for good, {self._remedy}"
         voting = {self._node.id, *(peer for peer, stance in heard.items() if stance.phase == "voting")}
         missing = [address for address in hosts.addresses if hosts.id_at(address) not in voting]
+        if hosts.ids and voting.difference(map(hosts.id_at, hosts.addresses)):  # a silent address may be a voter's
+            missing = [host[:10] for host in sorted(hosts.ids - voting)]
         needed = f"{self._needed} of the {hosts.size} listed hosts"
         if not missing:
             return f"{needed} to agree on a new run"

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable
 
+from p2pfl.link.base import HasAllowList
 from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -23,6 +24,7 @@ class HostList:
         self.node = node
         self.addresses = tuple(dict.fromkeys(addresses))
         self._found_at: set[str] = set()
+        self._allowing = node.transport if isinstance(node.transport, HasAllowList) else None
 
     async def rest(self) -> None:
         """Let changes pile up before the next look at all hosts.
@@ -55,8 +57,29 @@ class HostList:
         return next((place for place, each in enumerate(self.addresses) if self.id_at(each) == self.node.id), None)
 
     @property
+    def ids(self) -> frozenset[str]:
+        """The ids of all hosts, if the user's allow list has one for each address; otherwise empty.
+
+        Anyone with the network key can make any number of ids. So a host must answer at a listed address to get a vote,
+        and there are no more votes than addresses. An allow list of that length sets the same limit without a dial. A
+        longer one does not: its spare ids could complete a majority on each side of a partition.
+        """
+        allowed = None if self._allowing is None else self._allowing.allowed_ids()
+        if allowed is None or len(self.addresses) < 2:  # a single address only names a place to meet
+            return frozenset()
+        ids = allowed | {self.node.id}
+        return ids if len(ids) == len(self.addresses) else frozenset()
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether this node is one of the hosts, by its address or by its id."""
+        return self.position is not None or bool(self.ids)
+
+    @property
     def size(self) -> int:
         """The number of hosts. It is never too low: two addresses count as one only after one id answered at both."""
+        if ids := self.ids:  # each of them votes, even if two addresses lead to one host
+            return len(ids)
         return len({self.id_at(address) or address for address in self.addresses})
 
     @property
@@ -69,6 +92,12 @@ class HostList:
         """The other listed hosts that are linked now, each with an address."""
         addresses = {self.id_at(address): address for address in self.addresses}
         return {peer: addresses[peer.id] for peer in self.node.peers if peer.id in addresses}
+
+    @property
+    def voters(self) -> dict[Peer, str]:
+        """`linked`, and the linked hosts that are known only by their `ids`. These have an empty address."""
+        ids = self.ids
+        return {peer: "" for peer in self.node.peers if peer.id in ids} | self.linked
 
     @property
     def dialling(self) -> list[str]:
@@ -90,6 +119,6 @@ class HostList:
     @property
     def run_of_majority(self) -> str:
         """The run in which linked peers take part that are a majority of the list; empty if there is none."""
-        members = (self.node.members.get(peer.id) for peer in self.linked)
+        members = (self.node.members.get(peer.id) for peer in self.voters)
         runs = Counter(member.run for member in members if member is not None)
         return next((run for run, hosts in runs.items() if hosts >= self.majority), "")

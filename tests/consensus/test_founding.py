@@ -13,7 +13,7 @@ import pytest
 from p2pfl.consensus.founding import Founding, SettingsDiffer
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.link.memory.network import MemoryNetwork
+from p2pfl.link.memory.network import MemoryNetwork, MemoryTransport
 from p2pfl.node.node import Node
 from p2pfl.sim.disk import SimulatedDisk
 from tests.node.kit import SETTLED, Log, make
@@ -181,5 +181,67 @@ async def test_the_host_with_other_settings_stops_and_the_majority_goes_on(hosts
     await hosts.start("c")
     with pytest.raises(ConfigError, match="rounds is 4 here and 3 there"):
         await hosts.votes["a"]
+    await asyncio.sleep(SETTLED)
+    assert hosts.founders == ["b"]
+
+
+def allow(monkeypatch: pytest.MonkeyPatch, lists: dict[str, str]) -> None:
+    """Give nodes allow lists, by name. Links are not checked, so a stranger gets further than on real hosts."""
+
+    def allowed_ids(transport: MemoryTransport) -> frozenset[str] | None:
+        return frozenset(lists[transport.peer_id]) if transport.peer_id in lists else None
+
+    monkeypatch.setattr(MemoryTransport, "allowed_ids", allowed_ids, raising=False)
+
+
+@pytest.mark.parametrize("allowed", ["", "abcd", "abcdwxyz"], ids=["no ids", "the hosts' ids", "spare ids"])
+async def test_further_nodes_complete_no_majority_on_either_side_of_a_partition(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, allowed: str
+) -> None:
+    """Each of w, x, y and z claims to be a closed host, and votes as if it were listed."""
+    claims = {"w": "abwx", "x": "abwx", "y": "cdyz", "z": "cdyz"}
+    allow(monkeypatch, claims | (dict.fromkeys("abcd", allowed) if allowed else {}))
+    hosts.network.split(lambda name: name in "abwx")
+    for name in "abcdwxyz":
+        await hosts.start(name, "abcd")
+    await asyncio.sleep(3 * SETTLED)
+    assert hosts.nodes["a"].peer("w").connected and not hosts.founders
+    hosts.network.split(None)
+    await asyncio.sleep(3 * SETTLED)
+    assert len(hosts.founders) == 1 and hosts.founders[0] in "abcd"
+
+
+async def test_spare_ids_make_no_majority_with_one_listed_host(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    allow(monkeypatch, {"a": "abcxy", "x": "axy", "y": "axy"})
+    for name in "axy":
+        await hosts.start(name)
+    await asyncio.sleep(3 * SETTLED)
+    assert not hosts.founders
+
+
+async def test_two_addresses_of_one_host_lower_no_majority_of_ids(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allow(monkeypatch, dict.fromkeys("abxy", "abxy"))
+    for name in "ax":
+        await hosts.start(name, ("a", "alias-a", "b", "alias-b"))
+    await asyncio.sleep(3 * SETTLED)
+    assert not hosts.founders
+
+
+async def test_the_only_allowed_id_founds_no_run_in_place_of_the_one_address(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allow(monkeypatch, {"x": "x"})
+    await hosts.start("x", "a")
+    await asyncio.sleep(SETTLED)
+    assert not hosts.founders
+
+
+@pytest.mark.parametrize("order", ["abc", "cba"])
+async def test_ids_leave_the_order_of_open_hosts(hosts: Hosts, monkeypatch: pytest.MonkeyPatch, order: str) -> None:
+    allow(monkeypatch, dict.fromkeys("abc", "abc"))
+    for name in order:
+        await hosts.start(name, "bca")
     await asyncio.sleep(SETTLED)
     assert hosts.founders == ["b"]

@@ -6,6 +6,7 @@ If the peers include the host itself, all hosts may have the same command. They 
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -20,6 +21,7 @@ from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.joining.steps import Offered
 from p2pfl.app.host.voters.stored_runs import has_rounds
 from p2pfl.app.runs.run_folder import reported_runs
+from p2pfl.consensus.closed_ports import ClosedPorts
 from p2pfl.consensus.founding import SETTLE_SECONDS, Founding
 from p2pfl.errors import ConfigError, RunReplaced, UserError, require
 from p2pfl.host.own_port import listen_as_listed
@@ -68,9 +70,21 @@ class ListedHosts:
 
         Raises UserError, CourseError and JournalError.
         """
-        node, addresses = self._node, self._hosts.addresses
         await self.listen()
-        if not (addresses and node.addresses):  # nobody can reach this node, so it is not in the list
+        watching = asyncio.create_task(ClosedPorts(self._hosts, self._id_command()).watch())
+        try:
+            return await self._offer(left)
+        finally:
+            watching.cancel()
+            await asyncio.wait([watching])
+
+    def _id_command(self) -> str:
+        identity = self._options.identity
+        return f"run `p2pfl id {shlex.quote(str(identity))}`" if identity else "run `p2pfl id`"
+
+    async def _offer(self, left: StoredRun | None) -> Offered | None:
+        hosts = self._hosts
+        if not (hosts.addresses and (self._node.addresses or hosts.ids)):  # without a port, only an id can list it
             return await self._joiner.offer(left, chosen=True)
         if left is not None:
             return await self._resume(left)
@@ -91,7 +105,7 @@ class ListedHosts:
         """
         while True:
             own, theirs = self._node.members.own.run, self._hosts.run_of_majority
-            if own and theirs and own != theirs and self._hosts.position is not None:
+            if own and theirs and own != theirs and self._hosts.is_listed:
                 return None if self._has_voted() else RunReplaced("most of the listed hosts have begun another run")
             await self._node.change()
 
@@ -104,7 +118,7 @@ class ListedHosts:
         hosts = self._hosts
 
         def is_wanted(run: str) -> bool:
-            return hosts.position is None or run in (left.mark.run, hosts.run_of_majority)
+            return not hosts.is_listed or run in (left.mark.run, hosts.run_of_majority)
 
         if self._has_founded(left):
             with suppress(TimeoutError):
@@ -176,7 +190,7 @@ class ListedHosts:
         with suppress(TimeoutError):
             async with asyncio.timeout(SETTLE_SECONDS):
                 await self._peer_in_run(finished)
-        if hosts.position is not None:
+        if hosts.is_listed:
             await self._peer_in_run(finished)
         offered = await self._joiner.offer(None, chosen=True, is_wanted=lambda run: run not in finished)
         needs_its_hub = offered.before is None and not offered.course.terms.is_hubless

@@ -16,8 +16,10 @@ from p2pfl.app.host.dry_run import review_course
 from p2pfl.app.host.enrolment import Enrolment
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.consensus.closed_ports import ClosedPorts
 from p2pfl.errors import ConfigError, ListenFailed, RunReplaced, UserError
 from p2pfl.journal.journal import Commit
+from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.node.node import Node
 from tests.app.host.kit import Sites, course
 from tests.node.kit import SETTLED
@@ -304,3 +306,30 @@ async def test_a_dry_run_needs_no_other_host(tmp_path: Path) -> None:
     async with equal_sites(tmp_path) as sites, sites.node("a", peers=LISTED) as node:
         review = await review_course(sites.enrolment(node, peers=LISTED, dry_run=True))
     assert review.terms.algorithm == "fedavg" and not (tmp_path / "a").exists()
+
+
+@pytest.mark.parametrize("kind", COURSES)
+async def test_hosts_without_ports_ask_for_ids_and_then_found_a_run_and_resume_it(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with equal_sites(tmp_path, small(**COURSES[kind])) as sites:
+        warned = []
+        monkeypatch.setattr(ClosedPorts, "_warn", lambda role, cause: warned.append(role._node.name))
+
+        async def start_all() -> None:
+            for name in LISTED:
+                sites.listens = name == "a"
+                sites.start(name, dial_only=name != "a")
+                await asyncio.sleep(0.1)
+
+        await start_all()
+        await asyncio.sleep(55)
+        assert set(warned) == set(LISTED) and not sites.marks
+        await sites.stop(*LISTED)
+        ids = frozenset(signer.peer_id for signer in sites._signers.values())
+        monkeypatch.setattr(MemoryTransport, "allowed_ids", lambda _: ids, raising=False)
+        await start_all()
+        run = await sites.one_run(*LISTED)
+        await sites.stop(*LISTED)
+        await start_all()
+        assert await sites.one_run(*LISTED) == run

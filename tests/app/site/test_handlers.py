@@ -50,6 +50,7 @@ from p2pfl.app.topologies.server_runs import Lobby
 from p2pfl.app.topologies.whereabouts import Whereabouts
 from p2pfl.app.verdict.pooling import MetricsPool
 from p2pfl.compute.inline import Inline
+from p2pfl.consensus.closed_ports import ClosedPorts
 from p2pfl.consensus.founding import Founding
 from p2pfl.consensus.readmission import Readmission
 from p2pfl.consensus.spread_sums import SpreadShare, SpreadSumMember
@@ -119,6 +120,7 @@ OF_EVERY_HOST = (
     OwnAddresses,
     Probed,
     TwinGuard,
+    ClosedPorts,
     Founding,
     AccessGuard,
     DiskReports,

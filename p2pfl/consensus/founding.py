@@ -222,7 +222,7 @@ class Founding:
         hosts = self.hosts
         if any(peer.id not in self._settings_of and peer.id not in self._elsewhere for peer in hosts.voters):
             return _STARTING_SECONDS
-        has_found_all = hosts.position is not None and 1 + len(hosts.linked) >= hosts.size
+        has_found_all = hosts.rank is not None and 1 + len(hosts.linked) >= hosts.size
         return 0.0 if has_found_all and not self._elsewhere else SETTLE_SECONDS
 
     def _agreeing(self) -> list[str]:
@@ -230,7 +230,7 @@ class Founding:
 
     async def _step(self) -> None:
         vote = self._vote
-        place = self.hosts.position
+        place = self.hosts.rank
         if place is None:  # it comes last, since the others may reach it only through a relay
             place = len(self.hosts.addresses)
         vote.step((self._priority, place), self._agreeing(), self._needed)

@@ -76,6 +76,11 @@ class HostList:
         return self.position is not None or bool(self.ids)
 
     @property
+    def rank(self) -> int | None:
+        """`position`, unless this node may vote by its id alone, and no peer has reached it at an address yet."""
+        return None if self.ids and not self._found_at else self.position
+
+    @property
     def size(self) -> int:
         """The number of hosts. It is never too low: two addresses count as one only after one id answered at both."""
         if ids := self.ids:  # each of them votes, even if two addresses lead to one host
@@ -105,6 +110,8 @@ class HostList:
         node = self.node
         ids = {address: self.id_at(address) for address in self.addresses if address not in node.dialler.elsewhere}
         silent = [address for address, owner in ids.items() if owner is None]
+        if self.ids and 1 + len(self.voters) == self.size:
+            return silent
         places = set(map(short_address, silent))
         records = (node.members.own, *(node.members.get(peer.id) for peer in node.peers))
         announced = (each.addresses for each in records if each is not None and each.id not in ids.values())

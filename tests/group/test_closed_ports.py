@@ -91,8 +91,9 @@ async def test_all_hosts_ask_for_ids_and_then_begin_and_resume_in_the_same_folde
 
     for number in range(4):
         hosts.start(number, stay)
-    await asyncio.sleep(60)
-    assert added == [4] * 4
+    await asyncio.sleep(20)
+    assert added == [4] * 4, "the first call does not wait for the addresses of closed members"
+    assert hosts.leader not in closed
     assert all(isinstance(each, Note) for each in hosts.troubles), hosts.troubles
     for number in range(4):
         await hosts.kill(number)
@@ -129,7 +130,7 @@ async def test_a_wait_names_the_missing_ids_and_not_the_address_of_a_linked_host
 
 
 async def test_closed_survivors_link_through_a_relay_to_agree_that_a_host_is_gone(tmp_path):
-    """Host 3 comes first in the list and finds itself there, so it must hear all others to become the founder."""
+    """Each must hear all others, since only the best of all may bid in such a vote."""
     hosts = WalledHosts(tmp_path, (2, 3), "firewall")
     hosts.allow((0, 2, 3))
     for number in (0, 2, 3):

@@ -308,6 +308,7 @@ async def test_a_dry_run_needs_no_other_host(tmp_path: Path) -> None:
     assert review.terms.algorithm == "fedavg" and not (tmp_path / "a").exists()
 
 
+@pytest.mark.costly(but=["elected"])
 @pytest.mark.parametrize("kind", COURSES)
 async def test_hosts_without_ports_ask_for_ids_and_then_found_a_run_and_resume_it(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -333,3 +334,17 @@ async def test_hosts_without_ports_ask_for_ids_and_then_found_a_run_and_resume_i
         await sites.stop(*LISTED)
         await start_all()
         assert await sites.one_run(*LISTED) == run
+
+
+async def test_an_open_host_takes_the_course_from_a_founder_that_is_listed_by_its_id(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with equal_sites(tmp_path) as sites:
+        ids = lambda _: frozenset(signer.peer_id for signer in sites._signers.values())  # noqa: E731
+        monkeypatch.setattr(MemoryTransport, "allowed_ids", ids, raising=False)
+        sites.start("a", peers=("a", "b"))
+        await asyncio.sleep(0.1)
+        sites.listens = False
+        sites.start("b", peers=("a", "b"), dial_only=True, seat=0)
+        await sites.one_run("a", "b")
+        assert sites.marks["b"].is_first

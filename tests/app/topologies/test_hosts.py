@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import numpy as np
@@ -166,3 +166,24 @@ def test_what_has_left_a_site_includes_the_calls_before_its_loop_and_before_a_re
     assert {Reveals.PLAIN_SUMS.value, Reveals.OWN_MODEL.value} <= {
         item.what for item in read_sent(Path("state-1/courses/_/course"))
     }
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+@pytest.mark.sockets(patient=True)
+async def test_a_site_of_a_ring_without_a_port_leaves_the_others_their_places(hosts, monkeypatch):
+    listed = [*hosts[:2], f"127.0.0.1:{free_port()}"]
+    found = {}
+    all_seated = asyncio.Barrier(3)
+
+    async def site(number, delay, **place):
+        await asyncio.sleep(delay)
+        with suppress(ZeroDivisionError):
+            async with p2pfl.Group(peers=listed, **place, folder=f"state-{number}", masked=False) as group:
+                found[number] = group.index
+                await all_seated.wait()
+                raise ZeroDivisionError
+
+    monkeypatch.setenv("P2PFL_COURSE_SETTINGS", '{"topology.family": "ring", "topology.n": 3}')
+    await all_of(site(0, 0, listen=listed[0]), site(2, 0.2, dial_only=True), site(1, 1, listen=listed[1]))
+    assert found == {0: 0, 1: 1, 2: 2}

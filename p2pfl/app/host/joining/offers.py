@@ -20,6 +20,7 @@ from p2pfl.app.host.service.site_access import access_of, appoint_managers, refu
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.app.site.search import AnnouncedTrial
 from p2pfl.app.site.terms import Terms
+from p2pfl.consensus.founding import Founding
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.schema import DataSchema, is_withheld
 from p2pfl.errors import (
@@ -278,6 +279,7 @@ async def fetch_course(
             require(not is_alone, "--peers names only this node itself; name another one, or give --course to begin")
             chosen = {peer for address, peer in node.dialler.answered.items() if named is None or address in named}
             chosen |= {peer.id for peer in node.peers if named is _ANY}
+            chosen |= _candidates(node)
             early = begun is not None and clock() < others_at
             for peer in sorted(node.peers, key=lambda peer: peer.id not in chosen):
                 if peer.id not in chosen and (begun is None or early):
@@ -298,6 +300,11 @@ async def fetch_course(
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(others_at if early else None):
                     await node.change(looked)
+
+
+def _candidates(node: Node) -> frozenset[str]:
+    """The hosts that can win this node's vote for a founder without answering at an address."""
+    return next((role.hosts.ids for role in node.roles if isinstance(role, Founding)), frozenset())
 
 
 def _refusal(peer: Peer, error: Exception) -> str:

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from p2pfl import Identity, Node
-from p2pfl.consensus.closed_ports import PortsClosed
+from p2pfl.consensus.closed_ports import NoteUncounted, PortsClosed
+from p2pfl.consensus.founding import Founding
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import PeerUnreachable
 from p2pfl.node.events import Note
@@ -129,10 +130,26 @@ async def test_a_wait_names_the_missing_ids_and_not_the_address_of_a_linked_host
     assert await hosts.outcomes() == [3] * 3
 
 
-async def test_closed_survivors_link_through_a_relay_to_agree_that_a_host_is_gone(tmp_path):
-    """Each must hear all others, since only the best of all may bid in such a vote."""
+async def test_closed_survivors_link_through_a_relay_to_agree_that_a_host_is_gone(tmp_path, monkeypatch):
+    """Host 3 is preferred, as if it had the latest state. So it must hear all others, and nobody else may bid."""
+    create = Founding.__init__
+
+    def prefer_host3(founding, listed, *args, priority, **options):
+        create(founding, listed, *args, priority=-(listed.node.name == "host3"), **options)
+
+    monkeypatch.setattr(Founding, "__init__", prefer_host3)
     hosts = WalledHosts(tmp_path, (2, 3), "firewall")
     hosts.allow((0, 2, 3))
     for number in (0, 2, 3):
-        hosts.start(number, count, peers=["host3", "host2", "host1", "host0"], gone=["host1"])
+        hosts.start(number, count, gone=["host1"])
     assert await hosts.outcomes() == [3] * 3
+
+
+async def test_a_stranger_causes_no_advice(tmp_path):
+    hosts = WalledHosts(tmp_path, (), "firewall")
+    hosts.start(0, count)
+    async with Node(transport=hosts.network.transport("stranger"), peers=["host0"]) as stranger:
+        await asyncio.sleep(30)
+        await stranger.peer(hosts.nodes[0].id).ask(NoteUncounted())
+    await hosts.kill(0)
+    assert not hosts.told(PortsClosed)

@@ -13,6 +13,7 @@ from p2pfl.text import joined, one_line
 __all__ = ["duration", "summary_lines"]
 
 _MOST_NUMBERS = 20  # `p2pfl report` has all
+_LEFT_OUT = "this leaves out masking, saving, packet loss, and the time that TCP needs to fill a line"
 
 
 def summary_lines(rehearsal: Rehearsal) -> list[str]:
@@ -36,7 +37,10 @@ def duration(seconds: float) -> str:
 def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     seconds = rehearsal.virtual_seconds
     made = f"{counted(rehearsal.means, 'mean')} of models among {counted(len(rehearsal.sites), 'member')}"
-    yield f"{'the run would take' if rehearsal.has_ended else 'the run was stopped after'} {duration(seconds)}: {made}"
+    if rehearsal.has_ended:
+        yield f"the run would take {duration(seconds)}: {made}; {_LEFT_OUT}"
+    else:
+        yield f"the run was stopped after {duration(seconds)}: {made}"
     rows = [
         (
             site.name,

@@ -24,6 +24,7 @@ from p2pfl.errors import CourseError, JournalError, RequestDeclined
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.journal import Journal
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors, TensorSpec
@@ -162,4 +163,4 @@ async def _from_archive(holder: Peer, run: str, last: LastRound, request: Reques
     if isinstance(request, ShowVoters):
         return await show_last_voters(holder, run, request)
     assert isinstance(request, Fetch), "a round is learnt by these three"
-    return await holder.ask(FetchLastTensor(run, request.entry))
+    return await ask_across_links(holder, FetchLastTensor(run, request.entry))

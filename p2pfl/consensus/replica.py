@@ -41,7 +41,6 @@ from p2pfl.node.spread.pieces import SpreadNotice
 from p2pfl.node.waiting import waiting_for_others
 from p2pfl.offload import offload
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.named import named_tensors
 from p2pfl.sums.vectors import hash_of
 from p2pfl.wire.memory import owned
 from p2pfl.wire.message import Message, Request
@@ -550,4 +549,4 @@ class Replica:
         having = (digest for digest, each in self._held.items() if entry in each.manifest.tensors.values())
         self._fetching.setdefault(peer.id, set()).update(having)
         params = Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,))
-        return Fetched(named_tensors(params, entry.hash))
+        return Fetched(params)

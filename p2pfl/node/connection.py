@@ -177,6 +177,12 @@ class Connection:
             raise
         return packet
 
+    def withdraw(self, packet: Packet) -> None:
+        """Cancel a statement, unless all of it was sent."""
+        if self.link.withdraw(packet):
+            self.session.tells_left += 1  # the peer never gets it, and returns no credit for it
+            self._make_room()
+
     async def drain(self, packet: Packet) -> None:
         """Wait until the send queue is short enough. Raises MessageError if the peer rejected `packet`."""
         await self.link.drain(bulk=bool(packet.buffers))
@@ -582,17 +588,17 @@ class Connection:
         self._linger = self.loop.call_later(_LINGER_SECONDS, self._close_if_quiet, self._moved())
 
     def _moved(self) -> int:
-        return self.link.statistics.bytes_received + self.link.statistics.bytes_sent
+        return self.bytes_heard + self.link.statistics.bytes_sent
 
     def _close_if_quiet(self, moved: int) -> None:
         """Close a retired link once nothing is open on it.
 
-        A goodbye overtakes transfers, so moving bytes count as well. If the peer has not said goodbye as well, it
-        knows of no other link.
+        Moving bytes count as well: a goodbye overtakes the transfers in the queue, and on a slow line it waits long
+        behind those in the socket. If the peer has not said goodbye on a quiet link, it knows of no other one.
         """
         flowing = self._moved() - moved > _QUIET_BYTES
         agreed = self._peer_retires or bool(self.link.relay)  # a goodbye may wait long at a relay
-        if agreed and (flowing or self._running or not self.session.idle):
+        if flowing or (agreed and (self._running or not self.session.idle)):
             self._look_again()
         elif agreed and isinstance(self.link, Finishing):
             self.link.finish()  # the last bytes may still be on their way

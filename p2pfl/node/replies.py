@@ -7,10 +7,12 @@ import math
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Generic, Protocol, Self, TypeGuard, TypeVar, cast
 
 from p2pfl.errors import LinkClosed, LinkError, P2pflError, RemoteUnready, UserError
+from p2pfl.link.base import LinkStatistics
 from p2pfl.node.connection import Connection
 from p2pfl.node.flow.handling import patiently
 from p2pfl.node.peer import Peer
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Asking", "Caller", "Calls", "Replies"]
 
-_PROGRESS_BYTES = 1 << 18  # a large transfer that moves this much between two losses makes progress
+_PROGRESS_BYTES = 1 << 18  # a large transfer that gets this much further between two losses makes progress
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 
@@ -64,6 +66,28 @@ Caller = Callable[[Iterable[int]], Calls | None]
 """Links to the available ones of these seats on call, at less cost than `Node.call`. None: that is not possible."""
 
 
+@dataclass(slots=True)
+class _Patience:
+    """The deadline of a lost peer, and how far its transfers had got."""
+
+    until: float = -math.inf
+    moved: int = 0  # bytes on all links, at the last loss
+    resumed: int = 0  # transfers, likewise
+    furthest: int = 0  # the most bytes of one link, among those since a transfer was last resumed
+
+    def new_bytes(self, counts: LinkStatistics) -> int:
+        """The bytes since the last loss. A link that has resumed nothing has first repeated those of earlier ones."""
+        moved = counts.bytes_sent + counts.bytes_received - self.moved
+        self.moved += moved
+        if counts.transfers_resumed > self.resumed:
+            self.resumed = counts.transfers_resumed
+            self.furthest = 0
+            return moved
+        new = max(0, moved - self.furthest)
+        self.furthest += new
+        return new
+
+
 class Replies(Asking[ReplyT]):
     """`async with node.ask_all(peers, request) as replies: async for peer, reply in replies: ...`
 
@@ -96,8 +120,7 @@ class Replies(Asking[ReplyT]):
         self._arrived: deque[tuple[Peer, ReplyT]] = deque()
         self._more: asyncio.Future[None] | None = None  # made by a loop that waits
         self._behind: set[asyncio.Task[None]] = set()  # requests that wait for a busy peer, or for a lost one to return
-        # for each lost peer: its deadline to return, and the bytes moved before
-        self._patience: dict[Peer, tuple[float, int]] = {}
+        self._patience: dict[Peer, _Patience] = {}  # for each lost peer
         self._begun = self._over = False
 
     async def __aenter__(self) -> Self:
@@ -208,13 +231,15 @@ class Replies(Asking[ReplyT]):
 
     def _until(self, peer: Peer) -> float:
         """The deadline for a peer to return. A peer that is lost repeatedly without progress gets no new deadline."""
-        now, counts = asyncio.get_running_loop().time(), peer.counts()
-        moved = counts.bytes_sent + counts.bytes_received
-        until, before = self._patience.get(peer, (-math.inf, 0))
-        if now > until + self._rejoin_seconds or moved >= before + _PROGRESS_BYTES:
-            until = now + self._rejoin_seconds
-        self._patience[peer] = until, moved
-        return until
+        now = asyncio.get_running_loop().time()
+        is_first_loss = peer not in self._patience
+        patience = self._patience.setdefault(peer, _Patience())
+        has_progress = patience.new_bytes(peer.counts()) >= _PROGRESS_BYTES
+        if is_first_loss:
+            patience.furthest = 0  # those bytes include all earlier requests
+        if has_progress or now > patience.until + self._rejoin_seconds:
+            patience.until = now + self._rejoin_seconds
+        return patience.until
 
     async def _ask_again(self, peer: Peer, error: LinkError | RemoteUnready, until: float, looked: int) -> None:
         """Ask again when the peer has returned.

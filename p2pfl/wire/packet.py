@@ -103,5 +103,10 @@ class Packet:
         self.size = len(head) + (sum([buffer.nbytes for buffer in buffers]) if said is None else said[2].bulk)
         """Total bytes of the head and the buffers, before framing and encryption."""
 
+    @property
+    def is_reply(self) -> bool:
+        """Whether it answers a request. Only other packets are repeated after they have arrived."""
+        return self.head.startswith(b'["reply",')
+
     def __repr__(self) -> str:
         return f"<Packet {len(self.head)} B head, {len(self.buffers)} buffers, {self.size} B>"

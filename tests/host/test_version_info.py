@@ -16,7 +16,7 @@ def test_it_is_what_runs() -> None:
     own = own_software()
     assert own.torch == torch.__version__
     assert own.python == platform.python_version()
-    assert own.protocol == "2"
+    assert own.protocol == "2 to 3"
 
 
 def test_a_folder_of_sources_has_no_version(monkeypatch: pytest.MonkeyPatch) -> None:

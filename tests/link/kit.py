@@ -314,7 +314,8 @@ async def check_statistics(connect: Connect) -> None:
         sizes = [size + records * RECORD_OVERHEAD for records, size in map(framed_size, packets)]
         near_counts, far_counts = pair.near.statistics, pair.far.statistics
         assert near_counts.packets_sent == far_counts.packets_received == len(packets)
-        assert near_counts.bytes_sent == far_counts.bytes_received == sum(sizes)
+        assert near_counts.bytes_sent == far_counts.bytes_received
+        assert near_counts.bytes_sent - sum(sizes) in (0, 1 + RECORD_OVERHEAD), "an encrypted link begins with offers"
 
 
 async def check_packets_over_the_limits_are_not_sent(connect: Connect) -> None:

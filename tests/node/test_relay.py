@@ -93,6 +93,7 @@ async def test_a_distant_relayed_link_fills_its_line() -> None:
     round_trip, megabits = 0.3, 240
     async with apart(network, hub(network), y=(Scales(),)) as (x, _):
         (peer,) = await x.meet([2])
+        await asyncio.sleep(round_trip)  # the link's first records have then arrived
         began = clock()
         await peer.ask(marked(megabits * 125_000))
         assert 88 < megabits / (clock() - began - round_trip) < 100  # on virtual time; a window of 1 MiB gives 24

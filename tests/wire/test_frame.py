@@ -20,6 +20,7 @@ from p2pfl.wire.frame import (
     FIN,
     FIRST,
     HAVE,
+    KEPT,
     LAST,
     MAX_RECORD,
     NEXT,
@@ -27,13 +28,14 @@ from p2pfl.wire.frame import (
     FrameReader,
     Have,
     OversizeError,
+    PartsOffered,
     Refused,
     Resumed,
     check_packet,
     framed_size,
 )
 from p2pfl.wire.packet import Packet
-from p2pfl.wire.transfer import LARGE_PACKET, ReceivedPart, SentPart, TransferId
+from p2pfl.wire.transfer import LARGE_PACKET, PartOffer, ReceivedPart, prefixes_of
 from p2pfl.wire.writer import FrameWriter
 
 
@@ -182,8 +184,8 @@ def test_known_records() -> None:
 
 # -- large packets that had begun on a link which broke ----------------------------------------------------------------
 
-NAME = TransferId(bytes(range(32)), 9)
 LARGE = Packet(b"ab", (pattern(LARGE_PACKET), pattern(5)))
+(NAME,) = prefixes_of(LARGE.buffers, [LARGE_PACKET - ROOM])
 
 
 def again(
@@ -197,15 +199,15 @@ def have(msg_id: int, received: int) -> bytes:
     return struct.pack("!BQQ", HAVE, msg_id, received)
 
 
-def resuming(max_streams: int = 64, left: int = 0) -> FrameWriter:
-    """A writer to which all large packets have left before, but for so many bytes."""
+def kept(*offers: tuple[int, bytes, int]) -> bytes:
+    return bytes([KEPT]) + b"".join(struct.pack("!Q32sQ", *offer) for offer in offers)
 
-    def begun_before(buffers: tuple[memoryview, ...]) -> SentPart:
-        begun = SentPart(NAME, buffers)
-        begun.note(left)
-        return begun
 
-    return FrameWriter(max_streams, begun_before=begun_before)
+def resuming(max_streams: int = 64) -> FrameWriter:
+    """A writer to which the other end has offered the beginning of all large packets here."""
+    writer = FrameWriter(max_streams)
+    writer.take_offers([PartOffer(LARGE_PACKET, NAME), PartOffer(LARGE_PACKET + 5, NAME)])
+    return writer
 
 
 def test_known_records_of_a_packet_that_is_sent_again() -> None:
@@ -224,18 +226,20 @@ def test_known_records_of_a_packet_that_is_sent_again() -> None:
 
 
 def test_a_reader_asks_for_what_is_missing() -> None:
-    kept = ReceivedPart((memoryview(bytearray(LARGE.buffers[0])), memoryview(bytearray(5))), LARGE_PACKET)
+    kept = ReceivedPart((memoryview(bytearray(LARGE.buffers[0])), memoryview(bytearray(5))), LARGE_PACKET, NAME)
     asked: list[object] = []
 
     def take(*what: object) -> ReceivedPart:
         asked.append(what)
         return kept
 
-    frames = FrameReader(Limits(), admit, link=bytes(32), take=take)
+    frames = FrameReader(Limits(), admit, take=take)
     assert frames.feed(again(0, 0, 2, (LARGE_PACKET, 5), b"ab")) == Resumed(0, LARGE_PACKET)
     assert asked == [(NAME, (LARGE_PACKET, 5))]
     assert frames.holds(NAME)
-    assert list(frames.partials()) == [(NAME, kept)], "by the name under which it first began"
+    assert [(part.buffers, part.received, part.offered) for part in frames.partials()] == [
+        (kept.buffers, LARGE_PACKET, NAME)
+    ]
     got = frames.feed(chunk(LAST, 0, LARGE.buffers[1]))
     assert isinstance(got, Packet)
     assert value(got) == value(LARGE)
@@ -249,6 +253,7 @@ def test_what_is_not_there_is_sent_from_the_start() -> None:
     writer.append(Packet(head, LARGE.buffers))
     told = [frames.feed(record) for record in records_of(writer)]
     assert told == [None, Resumed(0, 0)]
+    assert not frames.holds(NAME), "the bytes that come now were never compared with that prefix"
     writer.go_on(Have(0, 0))
     got = [frames.feed(record) for record in records_of(writer)]
     assert isinstance(got[-1], Packet)
@@ -256,21 +261,20 @@ def test_what_is_not_there_is_sent_from_the_start() -> None:
 
 
 def test_partials_are_those_of_large_packets_whose_buffers_have_begun() -> None:
-    frames = FrameReader(Limits(), admit, link=NAME.link)
+    frames = FrameReader(Limits(), admit)
     frames.feed(first(0, 0, 0, (LARGE_PACKET,), pattern(MAX_RECORD - 27)))
     frames.feed(first(1, 1, 0, (LARGE_PACKET - 1,), pattern(MAX_RECORD - 27)))
     frames.feed(first(2, 2, MAX_RECORD - 27, (LARGE_PACKET,), pattern(MAX_RECORD - 27)))
     frames.feed(first(3, 3, MAX_RECORD, (LARGE_PACKET,), pattern(MAX_RECORD - 27)))
     frames.feed(again(4, 4))
-    ((name, partial),) = frames.partials()
-    assert name == TransferId(NAME.link, 0)
+    (partial,) = frames.partials()
     assert partial.received == MAX_RECORD - 27
 
 
 def test_memory_is_asked_for_after_what_is_kept_has_been_taken() -> None:
     held = [LARGE_PACKET]
 
-    def take(name: TransferId, sizes: tuple[int, ...]) -> ReceivedPart:
+    def take(name: object, sizes: tuple[int, ...]) -> ReceivedPart:
         held.clear()
         return ReceivedPart((memoryview(bytearray(LARGE_PACKET)),), 5)
 
@@ -279,18 +283,32 @@ def test_memory_is_asked_for_after_what_is_kept_has_been_taken() -> None:
     assert frames.reserved == LARGE_PACKET
 
 
-def test_a_writer_knows_what_may_not_have_arrived() -> None:
-    writer = FrameWriter(link=NAME.link)
-    for packet in (LARGE, Packet(b"", (pattern(5),)), unwanted := Packet(b"", (pattern(LARGE_PACKET),))):
+def test_offers_are_sent_first_and_buffers_wait_for_those_of_the_other_end() -> None:
+    writer = FrameWriter()
+    writer.append(LARGE)
+    writer.append(Packet(b"control"))
+    writer.finish()
+    writer.offer([PartOffer(LARGE_PACKET + 5, NAME)])
+    offers, control = records_of(writer)
+    assert (offers, control[0]) == (kept((LARGE_PACKET + 5, *NAME)), FIRST)
+    offered = reader().feed(offers)
+    assert offered == PartsOffered((PartOffer(LARGE_PACKET + 5, NAME),))
+    writer.take_offers(offered.offers)
+    assert [record[0] for record in records_of(writer)] == [AGAIN]
+
+
+def test_only_a_packet_with_the_offered_size_and_bytes_goes_on_and_by_the_longest_offer() -> None:
+    short, long = prefixes_of(LARGE.buffers, [3, LARGE_PACKET + 2])
+    writer = FrameWriter()
+    writer.take_offers([PartOffer(LARGE_PACKET + 5, long), PartOffer(LARGE_PACKET + 5, short)])
+    changed_late = Packet(b"", (LARGE.buffers[0], pattern(5, 1)))
+    changed_early = Packet(b"", (pattern(LARGE_PACKET, 1), pattern(5)))
+    longer = Packet(b"", (*LARGE.buffers, pattern(1)))
+    for packet in (Packet(b"", LARGE.buffers), changed_late, changed_early, longer):
         writer.append(packet)
-    writer.next_record()
-    assert [begun.transfer for begun in writer.begun] == [TransferId(NAME.link, 0)]
-    records_of(writer)
-    assert [begun.transfer.number for begun in writer.begun] == [0, 2]
-    writer.append(unwanted)
-    writer.next_record()
-    writer.withdraw(unwanted)
-    assert [begun.transfer.number for begun in writer.begun] == [0, 2], "the other end forgets it"
+    starts = [record for record in records_of(writer) if record[0] in (FIRST, AGAIN)]
+    assert [record[0] for record in starts] == [AGAIN, AGAIN, FIRST, FIRST]
+    assert [struct.unpack("!32sQ", record[-40:]) for record in starts[:2]] == [long, short]
 
 
 def test_those_that_wait_for_their_answer_do_not_stand_in_the_way() -> None:
@@ -306,28 +324,22 @@ def test_those_that_wait_for_their_answer_do_not_stand_in_the_way() -> None:
     assert writer.next_record() is None, "for bulk there is none"
     assert writer.withdraw(held[0])
     assert [record[0] for record in records_of(writer)] == [ABORT, AGAIN]
-    writer.go_on(Have(1, 10))  # it was under way when the packet was withdrawn
+    writer.go_on(Have(1, NAME.length))  # it was under way when the packet was withdrawn
     for msg_id in (2, 3):
-        writer.go_on(Have(msg_id, LARGE_PACKET - 1))
+        writer.go_on(Have(msg_id, NAME.length))
     assert [record[0] for record in records_of(writer)] == [LAST, LAST, FIRST, FIN]
     assert writer.queued == 0
     writer.answer(Resumed(0, 0))
     assert writer.next_record() is None, "nothing follows FIN"
 
 
-@pytest.mark.parametrize(
-    ("left", "received", "fits"),
-    [
-        *((100, LARGE_PACKET + 5 - 100, True), (100, LARGE_PACKET + 5 - 99, False), (0, LARGE_PACKET + 4, True)),
-        *((0, LARGE_PACKET + 5, False), (0, 2**64 - 1, False)),
-        *((LARGE_PACKET + 7, 1, False), (LARGE_PACKET + 7, 0, True)),
-    ],
-)
-def test_more_than_was_sent_cannot_be_there(left: int, received: int, fits: bool) -> None:
-    writer = resuming(left=left)
+@pytest.mark.parametrize("received", [0, 1, NAME.length, NAME.length + 1, LARGE_PACKET + 5, 2**64 - 1])
+def test_the_other_end_has_what_it_has_offered_or_nothing(received: int) -> None:
+    writer = resuming()
     writer.append(LARGE)
     writer.next_record()
-    with nullcontext() if fits else pytest.raises(RemoteProtocolError, match="more than were sent"):
+    fits = received in (0, NAME.length)
+    with nullcontext() if fits else pytest.raises(RemoteProtocolError, match="has not offered"):
         writer.go_on(Have(0, received))
 
 
@@ -344,9 +356,9 @@ def test_an_answer_comes_once() -> None:
     writer = resuming()
     writer.append(LARGE)
     writer.next_record()
-    writer.go_on(Have(0, 5))
+    writer.go_on(Have(0, 0))
     with pytest.raises(RemoteProtocolError, match="does not wait"):
-        writer.go_on(Have(0, 5))
+        writer.go_on(Have(0, 0))
 
 
 def test_an_answer_before_the_head_has_left_is_refused() -> None:
@@ -561,6 +573,9 @@ FORBIDDEN: dict[str, list[bytes]] = {
     "FIN with a body": [bytes([FIN, 0])],
     "AGAIN for what is small": [again(sizes=(LARGE_PACKET - 1,))],
     "AGAIN for no buffers": [again(sizes=())],
+    "KEPT cut short": [kept((LARGE_PACKET, *NAME))[:-1]],
+    "KEPT without bytes": [kept((LARGE_PACKET, NAME.digest, 0))],
+    "KEPT with all bytes": [kept((LARGE_PACKET, NAME.digest, LARGE_PACKET))],
     "AGAIN cut short": [again()[:-1]],
     "AGAIN with the beginning of its buffers": [again(payload=b"x")],
     "AGAIN without its head": [again(head=1)],

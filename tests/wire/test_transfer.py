@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-import gc
-
+from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.wire.packet import Packet
-from p2pfl.wire.transfer import LARGE_PACKET, IncomingPacket, OutgoingPacket, ReceivedPart, SentPart, TransferId
+from p2pfl.wire.transfer import (
+    LARGE_PACKET,
+    IncomingPacket,
+    OutgoingPacket,
+    PartOffer,
+    Prefix,
+    ReceivedPart,
+    prefixes_of,
+)
 
-NAME = TransferId(bytes(32), 0)
+NAME = Prefix(bytes(32), 1)
 sizes = st.lists(st.integers(0, 5), min_size=1, max_size=6).filter(any)
 
 
@@ -84,27 +91,27 @@ def test_what_a_packet_leaves_behind() -> None:
     assert small.partial is None
 
 
-def test_a_packet_is_known_by_its_very_buffers() -> None:
-    buffers = (memoryview(b"same"), memoryview(b"bytes"))
-    begun = SentPart(NAME, buffers)
-    assert begun.has((buffers[0], buffers[1]))
-    assert not begun.has(buffers[:1])
-    assert not begun.has(buffers[::-1])
-    assert not begun.has((memoryview(b"same"), memoryview(b"bytes")))
+@given(sizes, st.lists(st.integers(1, 40)))
+def test_prefixes_are_hashes_of_the_joined_buffers(sizes: list[int], lengths: list[int]) -> None:
+    def hashed(length: int) -> Prefix:
+        return Prefix(blake3(bytes(range(length)), derive_key_context="p2pfl transfer").digest(), length)
+
+    expected = [hashed(length) for length in sorted(set(lengths)) if length <= sum(sizes)]
+    assert list(prefixes_of(buffers_of(sizes), lengths)) == expected
 
 
-def test_it_is_known_how_much_of_it_has_left() -> None:
-    begun = SentPart(NAME, buffers_of([4, 6]))
-    for left, sent in ((14, 0), (10, 0), (7, 3), (12, 3), (0, 10)):  # the third time on another link, with a head again
-        begun.note(left)
-        assert begun.sent == sent
+def test_a_part_offers_all_that_has_arrived() -> None:
+    part = ReceivedPart(buffers_of([4, 6]), 3)
+    for received in (3, 7):
+        part.received = received
+        assert part.offer() == PartOffer(10, *prefixes_of(buffers_of([10]), [received]))
+        assert not part.offer().is_whole
 
 
-def test_and_does_not_keep_them() -> None:
-    first, second = memoryview(b"a"), memoryview(b"b")
-    begun = SentPart(NAME, (first, second))
-    assert begun.alive
-    del second
-    gc.collect()
-    assert not begun.alive
-    assert not begun.has((first, memoryview(b"b")))
+def test_a_whole_packet_is_kept_as_it_arrived() -> None:
+    memory = bytearray(range(10))
+    part = ReceivedPart.of_whole(Packet(b"head", (memoryview(memory),)), None)
+    memory[0] = 99
+    assert part.offer() == PartOffer(10, *prefixes_of(buffers_of([10]), [9]))
+    assert part.is_whole
+    assert part.offer().is_whole

@@ -49,7 +49,6 @@ from p2pfl.sums.masked.member import SessionPledge, signer_of
 from p2pfl.sums.masked.messages import Mask, Masked, MeasuredShares, Reveal, Seeds, Share, Shares
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
-from p2pfl.sums.named import named_bytes
 from p2pfl.sums.outliers import Excess
 from p2pfl.sums.protocols.ranges import EXACT_BYTES
 from p2pfl.sums.protocols.secagg_client import Client
@@ -240,10 +239,9 @@ class CallAdder(HoldingMember):
             call.check_unchanged()
         flat = call.layout.joined(call.addend.content)
         if call.id.is_start:
-            return FirstTree(named_bytes(flat.data, call.ticket))
+            return FirstTree(flat)
         fragment = TreeFragment(call.layout, self._commits.state.fragment_in(call.id))
-        content = named_bytes(flat[fragment.places].data, f"{call.ticket}/{fragment.number}")
-        return PlainTree(content, call.addend.weight)
+        return PlainTree(flat[fragment.places], call.addend.weight)
 
     async def _claim_start(self, call: CallId) -> None:
         """Raise AggregationAborted if the leader has another member's first weights, which are all that it needs."""

@@ -25,6 +25,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.node.waits.pace import LOOK_SECONDS, Pace
 from p2pfl.node.waits.polling import is_resting
+from p2pfl.node.waits.relinking import relink_due
 
 __all__ = ["CallWait"]
 
@@ -242,7 +243,11 @@ class CallWait:
         return self._first_calls.setdefault(member, heard.since)
 
     def _missing(self) -> dict[Peer, MemberActivity]:
-        """The activities of the members without a link. Only one that was in the last sum has a grace period."""
+        """The activities of the members without a link. Only one that was in the last sum has a grace period.
+
+        Another one that was being waited for has the time to link again. On a line that breaks often, a site that has
+        missed one sum would otherwise miss all.
+        """
         found = {}
         for peer_id, since in self._departures.missing(self._commits.is_in_step).items():
             peer = self._node.peer(peer_id)
@@ -250,6 +255,11 @@ class CallWait:
             if self._commits.is_in_step(peer_id):
                 grace_end = self._pace.awaited_until(peer)  # this charges the outage to the member's credit
             found[peer] = MemberActivity("is missing", since, grace_end=grace_end)
+        for peer, last in self._last.items():
+            if peer.connected or peer.lost_at is None or self._commits.is_in_step(peer.id):
+                continue
+            if last.activity in ("works", "downloads") or last.grace_end == relink_due(peer):
+                found[peer] = MemberActivity("is missing", peer.lost_at, grace_end=relink_due(peer))
         return found
 
     # -- those that hold up the others -------------------------------------------------------------------------------

@@ -1,24 +1,27 @@
-"""Keeps interrupted transfers of large packets, so that they continue on the next link to the same peer.
+"""Keeps what has arrived of large packets, so that they continue on the next link to the same peer.
 
-The received part of a packet is kept for two minutes, until the peer continues it, and only in memory that nothing else
-needs. For a packet that was being sent, its transfer id is kept as long as its buffers exist, or have names.
+After a break, a node keeps the parts of interrupted packets. From then on it also keeps the peer's latest whole
+requests and statements: their sender cannot know that they have arrived, and repeats them on each link. On a line that
+breaks again and again, they would leave no time for anything else.
+
+All of it is dropped once the line has been calm for two minutes, or if other packets need the memory.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Iterable
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Protocol
 
 from p2pfl.errors import LinkError, LinkTruncated
-from p2pfl.wire.transfer import ReceivedPart, SentPart, TransferId
+from p2pfl.wire.transfer import PartOffer, Prefix, ReceivedPart
 
-__all__ = ["KEPT_PER_PEER", "KEPT_SECONDS", "Carrier", "Transfers"]
+__all__ = ["KEPT_PER_PEER", "KEPT_SECONDS", "KEPT_WHOLE", "Carrier", "Transfers"]
 
-KEPT_SECONDS = 120.0  # time that a partly received packet waits for the rest
-KEPT_PER_PEER = 8  # packets
-_REMEMBERED = 1024  # partly sent packets, over all peers
+KEPT_SECONDS = 120.0  # a line that is back later has cost its site the round anyway
+KEPT_PER_PEER = 64  # interrupted packets; so many can be under way on one link
+KEPT_WHOLE = 3  # packets of one peer; a neighbour in gossip repeats its models of so many rounds
 
 
 class Carrier(Protocol):
@@ -26,11 +29,18 @@ class Carrier(Protocol):
 
     remote: str
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether buffers are under way, in either direction."""
+
     def let_go_on(self) -> bool:
         """Accept packets that have waited for their turn. True: some still wait."""
 
-    def carries(self, transfer: TransferId) -> bool:
-        """Whether a packet with this id is arriving."""
+    def offers(self) -> Iterable[PartOffer]:
+        """The offers of the parts that have arrived so far."""
+
+    def carries(self, prefix: Prefix) -> bool:
+        """Whether a packet with this prefix is arriving."""
 
     def abort(self, error: LinkError) -> None:
         """End the link at once, and call `Transfers.ended`."""
@@ -42,8 +52,11 @@ class Timer(Protocol):
     def cancel(self) -> None: ...
 
 
-class _Kept(NamedTuple):
-    partial: ReceivedPart
+@dataclass(slots=True)
+class _RoughLine:
+    """The line to a peer, after a break."""
+
+    parts: list[ReceivedPart]  # the oldest first
     expiry: Timer
 
 
@@ -52,31 +65,30 @@ def _later(seconds: float, call: Callable[[], object]) -> Timer:
 
 
 class Transfers:
-    """The unfinished transfers and the open links of one node. `reserved` is the memory that they use, in bytes."""
+    """The kept parts and the open links of one node. `reserved` is the memory that the parts use, in bytes."""
 
     def __init__(self, call_later: Callable[[float, Callable[[], object]], Timer] = _later) -> None:
         self.reserved = 0
         self._call_later = call_later
-        self._links: set[Carrier] = set()
+        self._links: dict[str, list[Carrier]] = {}  # by peer
         self._waiting: dict[Carrier, None] = {}  # links with a packet that waits for its turn
-        self._kept: dict[tuple[str, TransferId], _Kept] = {}  # by peer and transfer id, the oldest first
-        self._begun: deque[tuple[str, SentPart]] = deque(maxlen=_REMEMBERED)
+        self._rough: dict[str, _RoughLine] = {}  # by peer; the one that broke longest ago is first
 
     def opened(self, link: Carrier) -> None:
         """Add a link that has started to deliver."""
-        self._links.add(link)
+        self._links.setdefault(link.remote, []).append(link)
 
-    def ended(
-        self, link: Carrier, partials: Iterable[tuple[TransferId, ReceivedPart]], begun: Iterable[SentPart]
-    ) -> None:
-        """Remove a link that has ended, and keep its unfinished packets in both directions."""
-        self._links.discard(link)
+    def ended(self, link: Carrier, partials: Iterable[ReceivedPart], *, is_broken: bool) -> None:
+        """Remove a link that has ended, and keep its unfinished packets. `is_broken`: there was no goodbye."""
+        peer = link.remote
+        if others := [other for other in self._links.pop(peer, ()) if other is not link]:
+            self._links[peer] = others
         self._waiting.pop(link, None)
-        for transfer, partial in partials:
-            self._keep(link.remote, transfer, partial)
-        for entry in [entry for entry in self._begun if not entry[1].alive]:
-            self._begun.remove(entry)
-        self._begun.extend((link.remote, packet) for packet in begun)
+        parts = list(partials)
+        if parts or is_broken:
+            self._prolong(peer)
+        for part in parts:
+            self.keep(peer, part)
         self.let_others_go_on()
 
     def wait(self, link: Carrier) -> None:
@@ -92,49 +104,65 @@ class Transfers:
             if link in self._waiting and not link.let_go_on():
                 self._waiting.pop(link, None)
 
-    def begun_before(self, peer: str, buffers: tuple[memoryview, ...]) -> SentPart | None:
-        """The packet with these buffers that was partly sent to `peer` on an earlier link. Given only once."""
-        for entry in self._begun:
-            if entry[0] == peer and entry[1].has(buffers):
-                self._begun.remove(entry)
-                return entry[1]
-        return None
+    def is_rough(self, peer: str) -> bool:
+        """Whether a link to this peer has broken recently."""
+        return peer in self._rough
 
-    def take(self, link: Carrier, transfer: TransferId, sizes: tuple[int, ...]) -> ReceivedPart | None:
-        """Take the received part of a packet that the peer continues on `link`. It is not kept any longer.
+    def keep(self, peer: str, part: ReceivedPart) -> None:
+        """Keep a part from a peer whose line `is_rough`. The oldest of its kind makes way."""
+        line = self._rough[peer]
+        line.parts.append(part)
+        self.reserved += sum(part.sizes)
+        alike = [other for other in line.parts if other.is_whole == part.is_whole]
+        if len(alike) > (KEPT_WHOLE if part.is_whole else KEPT_PER_PEER):
+            self._drop(line, alike[0])
 
-        A peer continues only packets from links that have ended. If this node has not noticed that end yet, it ends the
-        old link now.
+    def offers(self, peer: str) -> Iterator[PartOffer]:
+        """The offers for a new link to this peer, also of what is arriving on links whose end is not yet noticed."""
+        if (line := self._rough.get(peer)) is not None:
+            yield from (part.offer() for part in line.parts)
+        for link in self._links.get(peer, ()):
+            yield from link.offers()
+
+    def take(self, link: Carrier, prefix: Prefix, sizes: tuple[int, ...]) -> ReceivedPart | None:
+        """Take the part of a packet that the peer continues on `link`. It is not kept any longer.
+
+        If another link carries the packet, that one ends now. It is dead, or would bring a second copy.
         """
-        for other in [other for other in self._links if other.remote == link.remote and other is not link]:
-            if other.carries(transfer):
+        for other in tuple(self._links.get(link.remote, ())):
+            if other is not link and other.carries(prefix):
                 other.abort(LinkTruncated("the other end continues the transfers of this link on another one"))
-        partial = self._forget((link.remote, transfer))
-        return partial if partial is not None and partial.sizes == sizes else None
+        if (line := self._rough.get(link.remote)) is None:
+            return None
+        for part in line.parts:
+            if part.offered == prefix and part.sizes == sizes:
+                self._drop(line, part)
+                return replace(part, received=prefix.length)  # the sender has compared only these bytes with its own
+        return None
 
     def make_way(self, most: float) -> None:
         """Keep at most `most` bytes. The oldest parts are dropped first."""
-        while self._kept and self.reserved > most:
-            self._forget(next(iter(self._kept)))
+        for line in self._rough.values():
+            while line.parts and self.reserved > most:
+                self._drop(line, line.parts[0])
 
-    def _keep(self, peer: str, transfer: TransferId, partial: ReceivedPart) -> None:
-        key = peer, transfer
-        known = self._forget(key)
-        if known is not None and known.received > partial.received:
-            partial = known
-        of_peer = [other for other in self._kept if other[0] == peer]
-        for oldest in of_peer[: max(0, len(of_peer) + 1 - KEPT_PER_PEER)]:
-            self._forget(oldest)
-        self._kept[key] = _Kept(partial, self._call_later(KEPT_SECONDS, lambda: self._forget(key)))
-        self.reserved += sum(partial.sizes)
+    def _prolong(self, peer: str) -> None:
+        before = self._rough.pop(peer, None)
+        if before is not None:
+            before.expiry.cancel()
+        expiry = self._call_later(KEPT_SECONDS, lambda: self._expire(peer))
+        self._rough[peer] = _RoughLine([] if before is None else before.parts, expiry)
 
-    def _forget(self, key: tuple[str, TransferId]) -> ReceivedPart | None:
-        kept = self._kept.pop(key, None)
-        if kept is None:
-            return None
-        kept.expiry.cancel()
-        self.reserved -= sum(kept.partial.sizes)
-        return kept.partial
+    def _expire(self, peer: str) -> None:
+        """A transfer may take longer than the parts are kept, and the next break would then lose all of them."""
+        if any(link.is_transferring for link in self._links.get(peer, ())):
+            self._prolong(peer)
+        else:
+            self.reserved -= sum(sum(part.sizes) for part in self._rough.pop(peer).parts)
+
+    def _drop(self, line: _RoughLine, part: ReceivedPart) -> None:
+        line.parts.remove(part)
+        self.reserved -= sum(part.sizes)
 
     def __repr__(self) -> str:
-        return f"<Transfers {len(self._kept)} kept, {self.reserved} B; {len(self._begun)} may go on>"
+        return f"<Transfers {sum(len(line.parts) for line in self._rough.values())} kept, {self.reserved} B>"

@@ -54,4 +54,5 @@ def summed(links: Iterable[LinkStatistics]) -> LinkStatistics:
         total.packets_received += link.packets_received
         total.bytes_sent += link.bytes_sent
         total.bytes_received += link.bytes_received
+        total.transfers_resumed += link.transfers_resumed
     return total

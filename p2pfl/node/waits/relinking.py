@@ -14,13 +14,13 @@ from p2pfl.node.replies import Replies
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["LastingAnswer", "RelinkedReplies", "ask_across_links", "await_relinks"]
+__all__ = ["LastingAnswer", "RelinkedReplies", "ask_across_links", "await_relinks", "relink_due"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _RELINK_SECONDS = 2.0  # from the loss of a link; so a peer that has died is waited for only once
 
 
-def _due(peer: Peer) -> float:
+def relink_due(peer: Peer) -> float:
     """The time on the loop's clock until which a lost peer is expected back."""
     return 0.0 if peer.lost_at is None else peer.lost_at + _RELINK_SECONDS
 
@@ -32,7 +32,9 @@ class RelinkedReplies(Replies[ReplyT]):
         super().__init__(node, requests, _RELINK_SECONDS)
 
     def _until(self, peer: Peer) -> float:
-        return min(super()._until(peer), _due(peer))
+        until = super()._until(peer)
+        # A request may be lost with a duplicate link, a moment before the link in use. `lost_at` is then an old one.
+        return until if peer.connected else min(until, relink_due(peer))
 
     def _is_worth_waiting(self, peer: Peer, error: P2pflError) -> bool:
         return peer.connected or not isinstance(error, LinkSilent)
@@ -53,7 +55,7 @@ async def await_relinks(node: Node, peers: Iterable[Peer]) -> None:
 
 
 async def _await_relink(node: Node, peer: Peer) -> None:
-    if (seconds := _due(peer) - asyncio.get_running_loop().time()) > 0:
+    if (seconds := relink_due(peer) - asyncio.get_running_loop().time()) > 0:
         await wait_while(node, lambda: not peer.connected, seconds)
 
 

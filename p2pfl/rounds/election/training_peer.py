@@ -51,6 +51,7 @@ from p2pfl.node.spread.spreader import Spreader
 from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.pace import Pace
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor
 from p2pfl.rounds.durable import RoundStore
@@ -487,7 +488,7 @@ class TrainingPeer:
         derived = await self._derived(state, round, peer)
         if peer is None or await digest_of(derived) == model:
             return derived
-        fetched = (await peer.ask(FetchModel())).params
+        fetched = (await ask_across_links(peer, FetchModel())).params
         if await self._are_close(derived, fetched):
             return fetched
         is_repaired = await self.replica.repair(state, peer)

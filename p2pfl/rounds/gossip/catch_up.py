@@ -25,6 +25,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.events import SeatEvent, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.offload import offload
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.gossip.settings import GossipSettings
@@ -230,7 +231,7 @@ class CatchUp:
         """A neighbour's answer. None if it is gone, has not started, or names a round beyond the course."""
         with suppress(LinkError, RemoteError, RemoteProtocolError, TimeoutError):
             async with asyncio.timeout(_PULL_SECONDS):
-                found = await peer.ask(Pull(round))
+                found = await ask_across_links(peer, Pull(round))
             return found if found.round <= self.settings.rounds else None
         return None
 

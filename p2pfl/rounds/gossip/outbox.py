@@ -8,12 +8,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from p2pfl.errors import LinkClosed, MessageError
+from p2pfl.errors import LinkClosed, LinkError, MessageError
 from p2pfl.node.connection import Connection
 from p2pfl.node.credentials.records import Member
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message
+from p2pfl.wire.packet import Packet
 
 __all__ = ["RoundOutbox"]
 
@@ -27,6 +29,8 @@ class _Delivery:
     """A restarted node drops messages until it has its roles. It then announces a new record."""
     unsent: deque[Message]
     task: asyncio.Task[None] | None = None
+    latest: Packet | None = None
+    """The packet that is being sent, until most of it has left."""
 
 
 class RoundOutbox:
@@ -81,17 +85,31 @@ class RoundOutbox:
 
     def _abandon(self, seat: int) -> None:
         delivery = self._deliveries.pop(seat, None)
-        if delivery is not None and delivery.task is not None:
+        if delivery is None:
+            return
+        if delivery.task is not None:
             delivery.task.cancel()
+        if delivery.link is not None and delivery.latest is not None:
+            # After a break, both ends dial. The link that is not chosen stays open, and would carry a second copy.
+            delivery.link.withdraw(delivery.latest)
 
     async def _send(self, peer: Peer, delivery: _Delivery) -> None:
         try:
             # Over a newer link, the rest would overtake the messages that were lost with this one.
             while delivery.unsent and delivery.link is peer.active:
-                await self._node.tell_all([peer], delivery.unsent[0])
+                with suppress(LinkError):  # the next link gets all messages again
+                    await self._tell(peer, delivery)
                 delivery.unsent.popleft()
         except MessageError as error:
             self._failure = error  # `task` stays, so that the message is not tried again
         else:
             delivery.task = None
         self._node.notify_change()  # for those who wait while `is_sending`
+
+    async def _tell(self, peer: Peer, delivery: _Delivery) -> None:
+        """Send the first unsent message."""
+        connection = await peer.room_to_tell()
+        if connection is delivery.link:
+            delivery.latest = connection.tell(encode(delivery.unsent[0]))
+            await connection.drain(delivery.latest)
+            delivery.latest = None

@@ -26,6 +26,7 @@ from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError
 from p2pfl.node.forwarding import wrapped
 from p2pfl.node.peer import Peer
+from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.studies.training.plan import AGREED, PUBLISHED, TrainingOutcome
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -120,7 +121,10 @@ async def download(leader: Peer, job: str, result: TrainingOutcome, folder: Path
             raise CourseError(f"{name} has {size:,} bytes, over half of the free space in {folder}; make room")
         with whole_file(folder / name, shared=True) as part:
             with part.open("wb") as file:
-                while file.tell() < size and (got := await leader.ask(FetchPart(job, name, file.tell()))).data.nbytes:
+                while file.tell() < size:
+                    got = await ask_across_links(leader, FetchPart(job, name, file.tell()))
+                    if not got.data.nbytes:
+                        break  # the file is shorter than was signed, which the check below reports
                     file.writelines(got.data.buffers)
             if await asyncio.to_thread(fingerprint, part) != (size, digest):
                 raise CourseError(f"{name} of {leader.label} is not the file that it has signed; ask a site for a copy")

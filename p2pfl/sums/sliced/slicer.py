@@ -33,7 +33,6 @@ from p2pfl.node.waiting import Change, waiting_for_others
 from p2pfl.node.waits.deadlines import meet_within
 from p2pfl.node.waits.relinking import LastingAnswer, ask_across_links
 from p2pfl.offload import offload
-from p2pfl.sums.named import named_tensors
 from p2pfl.sums.sliced.checksums import MOST_SLICES, KeptUpdate, SignedChecksums, addends_hash
 from p2pfl.sums.sliced.events import SliceWrong, UpdateDamaged
 from p2pfl.sums.sliced.head_start import HeadStart
@@ -90,10 +89,6 @@ def _wrapping_sum(parts: list[Vector], addends: list[Addend]) -> Vector:
 
 def _checksums_of(part: SlicePart) -> list[SignedChecksums]:
     return [] if part.checksums is None else [part.checksums]
-
-
-def _named(entries: Tensors, part: SlicePart, place: SlicePlace) -> Tensors:
-    return named_tensors(entries, f"{part.hash}/{place.start}/{place.stop}")
 
 
 class Slicer:
@@ -525,7 +520,7 @@ class Slicer:
         entries = await offload(len(part.entries) if self._dtype == "f32" else 0, packed, part.entries, self._dtype)
         await self._await_followers(peer)
         await self._await_turn(peer)
-        return kind(_named(entries, part, request.slice.place), _checksums_of(part), [])
+        return kind(entries, _checksums_of(part), [])
 
     @AwaitSlice.handler
     async def await_slice(self, request: AwaitSlice, peer: Peer) -> MaskedSlice:
@@ -536,7 +531,7 @@ class Slicer:
         part = await patiently(self._once_made(peer.node, request.session, request.place))
         waited = clock() - began
         await self._await_turn(peer)
-        entries = _named(packed(part.entries, self._dtype), part, request.place)
+        entries = packed(part.entries, self._dtype)
         return MaskedSlice(entries, _checksums_of(part), [], part.hash, waited, part.addends)
 
     @AddSlice.handler

@@ -25,12 +25,12 @@ from p2pfl.errors import (
 from p2pfl.link.base import CloseCode, LinkLimits, error_of_close
 from p2pfl.link.encrypted import sealed
 from p2pfl.link.encrypted.channel import SecureChannel
-from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
+from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, Versions, offered_subprotocols
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import Open
 from p2pfl.wire.codec import encode, pack
-from p2pfl.wire.frame import MAX_RECORD, FrameReader, OversizeError
+from p2pfl.wire.frame import MAX_RECORD, FrameReader, Have, OversizeError
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
 from p2pfl.wire.transfer import LARGE_PACKET
@@ -42,8 +42,8 @@ class Answer(Message):
     text: str
 
 
-def channels() -> tuple[SecureChannel, SecureChannel]:
-    offered = offered_subprotocols()
+def channels(version: int = 3) -> tuple[SecureChannel, SecureChannel]:
+    offered = offered_subprotocols(Versions(2, version))
     a, b = (
         Handshake(
             SecuritySettings(identity=Identity.from_seed(bytes([seed]) * 32), trust=Open()),
@@ -127,7 +127,7 @@ SESSION = [
     Packet(bytes(100)),
     Packet(b"", (pattern(9),)),
 ]
-RECORDS = 1 + 3 + 1 + 1 + 1  # with the FIN
+RECORDS = 1 + 1 + 3 + 1 + 1 + 1  # with the FIN
 
 
 @pytest.mark.slow
@@ -180,7 +180,8 @@ class EagerSocket(PipeEnd):
 async def test_a_large_packet_gives_way_to_the_loop_though_the_socket_never_makes_it_wait() -> None:
     out, into = EagerSocket(), EagerSocket()
     out.other, into.other = into, out
-    near, far = (SealedLink(end, channel, LinkLimits()) for end, channel in zip((out, into), channels(), strict=True))
+    ends = zip((out, into), channels(2), strict=True)  # in version 2, buffers leave before the other end has started
+    near, far = (SealedLink(end, channel, LinkLimits()) for end, channel in ends)
     near.start(Inbox())
     model = Packet(b"model", (pattern(20_000_000),))
     near.send(model)
@@ -640,11 +641,12 @@ class Relinked:
 
     limits: LinkLimits = field(default_factory=LinkLimits)
     transfers: tuple[Transfers, Transfers] = field(default_factory=lambda: (Transfers(), Transfers()))
+    version: int = 3
 
     def link(self, kept: int = 1_000_000) -> tuple[SealedLink, SealedLink, Inbox, Inbox]:
         """A new link, of whose records from near to far so many come through before it breaks."""
         a, b = pipe()
-        b.records_let_through = kept
+        b.records_let_through = kept + (self.version > 2)  # the offers come first
         put = b.put
 
         def cut(record: bytes) -> None:
@@ -655,7 +657,7 @@ class Relinked:
         b.put = cut  # type: ignore[method-assign]  # on this one
         links = [
             SealedLink(end, channel, self.limits, transfers=transfers)
-            for end, channel, transfers in zip((a, b), channels(), self.transfers, strict=True)
+            for end, channel, transfers in zip((a, b), channels(self.version), self.transfers, strict=True)
         ]
         inboxes = Inbox(), Inbox()
         for link, inbox in zip(links, inboxes, strict=True):
@@ -665,9 +667,10 @@ class Relinked:
 
 MODEL = (pattern(20 * MAX_RECORD), pattern(7), pattern(5 * MAX_RECORD, 1))
 MODEL_RECORDS = 26
+NO_OFFERS = 2 + 1 + 16  # bytes of that record
 
 
-async def test_a_large_packet_goes_on_upon_the_next_link_with_another_head() -> None:
+async def test_a_large_packet_goes_on_upon_the_next_link_although_it_is_made_anew() -> None:
     nodes = Relinked()
     near, _, *inboxes = nodes.link(kept=10)
     near.send(Packet(b"first", MODEL))
@@ -675,7 +678,7 @@ async def test_a_large_packet_goes_on_upon_the_next_link_with_another_head() -> 
         assert isinstance(await inbox.closed(), LinkTruncated)
     assert nodes.transfers[1].reserved == sum(map(len, MODEL))
     near, _, _, inbox = nodes.link()
-    again = Packet(b"another head", MODEL)
+    again = Packet(b'["reply",', tuple(memoryview(bytes(buffer)) for buffer in MODEL))
     near.send(again)
     assert same((await inbox.received(1))[0], again)
     assert inbox.announced == [(again.head, tuple(map(len, MODEL)))], "it is admitted anew"
@@ -691,7 +694,8 @@ async def test_a_transfer_that_goes_on_must_get_on() -> None:
     near.send(Packet(b"", MODEL))
     await inbox.closed()
     near, far, _, inbox = nodes.link()
-    near._answer = lambda told: None  # type: ignore[method-assign]  # it asks, and sends nothing
+    answer = near._answer
+    near._answer = lambda told: isinstance(told, Have) or answer(told)  # it asks, and sends nothing
     near.send(Packet(b"", MODEL))
     error = await inbox.closed()
     assert isinstance(error, RemoteProtocolError)
@@ -739,21 +743,61 @@ async def test_what_nobody_had_begun_waits_for_no_answer() -> None:
     for count in (1, 2):  # the same buffers again, on the same link
         near.send(Packet(b"", MODEL))
         await inbox.received(count)
-    assert far.statistics.bytes_sent == 0
+    assert far.statistics.bytes_sent == NO_OFFERS
     await near.close()
 
 
 async def test_small_packets_start_anew() -> None:
     nodes = Relinked()
     small = (pattern(LARGE_PACKET - 1),)
-    near, _, _, inbox = nodes.link(kept=5)
+    near, _, _, inbox = nodes.link(kept=1)
     near.send(Packet(b"", small))
     await inbox.closed()
     assert nodes.transfers[1].reserved == 0
     near, far, _, inbox = nodes.link()
     near.send(Packet(b"", small))
     await inbox.received(1)
-    assert far.statistics.bytes_sent == 0
+    assert far.statistics.bytes_sent == NO_OFFERS
+    await near.close()
+
+
+async def test_other_bytes_of_the_same_size_start_anew() -> None:
+    nodes = Relinked()
+    near, _, _, inbox = nodes.link(kept=10)
+    near.send(Packet(b"", MODEL))
+    await inbox.closed()
+    changed = bytearray(MODEL[0])
+    changed[9 * MAX_RECORD] ^= 1
+    other = Packet(b"", (memoryview(changed), *MODEL[1:]))
+    near, _, _, inbox = nodes.link()
+    near.send(other)
+    assert same((await inbox.received(1))[0], other)
+    await near.close()
+
+
+@pytest.mark.parametrize(("head", "is_kept"), [(b'["ask",', True), (b'["tell",', True), (b'["reply",', False)])
+async def test_a_packet_that_has_arrived_after_a_break_is_not_sent_again(head: bytes, is_kept: bool) -> None:
+    nodes, sent = Relinked(), []
+    for _ in range(3):
+        near, far, _, inbox = nodes.link()
+        near.send(packet := Packet(head, MODEL))
+        assert same((await inbox.received(1))[0], packet)
+        near.abort(LinkTruncated("cut"))
+        await inbox.closed()
+        sent.append(near.statistics.bytes_sent > MAX_RECORD)
+        assert near.statistics.transfers_resumed == far.statistics.transfers_resumed == 0, "a repetition is no progress"
+    assert sent == [True, True, not is_kept]
+
+
+async def test_a_node_of_version_2_gets_no_offers_and_starts_anew() -> None:
+    nodes = Relinked(version=2)
+    near, _, _, inbox = nodes.link(kept=10)
+    near.send(Packet(b"", MODEL))
+    await inbox.closed()
+    near, far, _, inbox = nodes.link()
+    near.send(Packet(b"", MODEL))
+    assert same((await inbox.received(1))[0], Packet(b"", MODEL))
+    assert far.statistics.bytes_sent == nodes.transfers[1].reserved == 0
     await near.close()
 
 
@@ -762,11 +806,11 @@ async def test_who_has_forgotten_says_so_and_gets_it_all() -> None:
     near, _, _, inbox = nodes.link(kept=5)
     near.send(Packet(b"", MODEL))
     await inbox.closed()
-    nodes.transfers[1].make_way(0)
     near, far, _, inbox = nodes.link()
+    nodes.transfers[1].make_way(0)
     near.send(Packet(b"", MODEL))
     assert same((await inbox.received(1))[0], Packet(b"", MODEL))
-    assert far.statistics.bytes_sent == 2 + 17 + 16, "one record"
+    assert far.statistics.bytes_sent == NO_OFFERS + 48 + 2 + 17 + 16, "an offer, and then one record"
     await near.close()
 
 

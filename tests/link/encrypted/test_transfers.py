@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gc
+import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,10 +14,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from p2pfl.errors import LinkError, LinkTruncated
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.encrypted.transfers import KEPT_PER_PEER, KEPT_SECONDS, Transfers
-from p2pfl.wire.frame import FrameReader
+from p2pfl.link.encrypted.transfers import KEPT_PER_PEER, KEPT_SECONDS, KEPT_WHOLE, Transfers
+from p2pfl.wire.frame import FrameReader, Have, PartsOffered
 from p2pfl.wire.packet import Packet
-from p2pfl.wire.transfer import LARGE_PACKET, ReceivedPart, SentPart, TransferId
+from p2pfl.wire.transfer import LARGE_PACKET, PartOffer, Prefix, ReceivedPart
 from p2pfl.wire.writer import FrameWriter
 
 PEER = "peer"
@@ -46,6 +46,8 @@ class Clock:
     def run(self) -> None:
         for timer in list(self.timers):
             timer.call()
+            if timer in self.timers:
+                timer.cancel()
 
 
 @dataclass(eq=False)
@@ -53,123 +55,117 @@ class Carrying:
     """A link on which some packets are on their way in."""
 
     remote: str = PEER
-    names: list[TransferId] = field(default_factory=list)
+    parts: list[ReceivedPart] = field(default_factory=list)
     transfers: Transfers | None = None
     error: LinkError | None = None
+    is_transferring: bool = False
 
-    def carries(self, transfer: TransferId) -> bool:
-        return transfer in self.names
+    def offers(self) -> list[PartOffer]:
+        return [each.offer() for each in self.parts]
+
+    def carries(self, prefix: Prefix) -> bool:
+        return any(each.offered == prefix for each in self.parts)
 
     def abort(self, error: LinkError) -> None:
         self.error = error
         assert self.transfers is not None
-        self.transfers.ended(self, [(name, part(10)) for name in self.names], ())
-
-
-def name(number: int = 0) -> TransferId:
-    return TransferId(bytes([7]) * 32, number)
+        self.transfers.ended(self, self.parts, is_broken=True)
 
 
 def part(received: int, *sizes: int) -> ReceivedPart:
     return ReceivedPart(tuple(memoryview(bytearray(size)) for size in sizes or (100,)), received)
 
 
+def after_a_break(*parts: ReceivedPart, clock: Clock | None = None) -> Transfers:
+    transfers = Transfers((clock or Clock()).later)
+    transfers.ended(Carrying(), parts, is_broken=True)
+    return transfers
+
+
+def offered(transfers: Transfers, peer: str = PEER) -> list[int]:
+    return [offer.prefix.length for offer in transfers.offers(peer)]
+
+
 def test_what_came_is_given_once() -> None:
-    transfers, link = Transfers(Clock().later), Carrying()
     kept = part(40)
-    transfers.ended(Carrying(), [(name(), kept)], ())
+    transfers, link = after_a_break(kept), Carrying()
     assert transfers.reserved == 100
-    assert transfers.take(link, name(1), (100,)) is None
-    assert transfers.take(link, name(), (100,)) is kept
-    assert transfers.take(link, name(), (100,)) is None
+    (offer,) = transfers.offers(PEER)
+    assert transfers.take(link, Prefix(bytes(32), 40), (100,)) is None
+    taken = transfers.take(link, offer.prefix, (100,))
+    assert (taken.buffers, taken.received) == (kept.buffers, 40)
+    assert transfers.take(link, offer.prefix, (100,)) is None
     assert transfers.reserved == 0
 
 
 def test_only_the_same_peer_and_the_same_sizes_get_it() -> None:
-    transfers = Transfers(Clock().later)
-    transfers.ended(Carrying(), [(name(), part(40, 50, 50))], ())
-    assert transfers.take(Carrying("somebody else"), name(), (50, 50)) is None
+    transfers = after_a_break(part(40, 50, 50))
+    (offer,) = transfers.offers(PEER)
+    assert offered(transfers, "somebody else") == []
+    assert transfers.take(Carrying("somebody else"), offer.prefix, (50, 50)) is None
+    assert transfers.take(Carrying(), offer.prefix, (100,)) is None
     assert transfers.reserved == 100
-    assert transfers.take(Carrying(), name(), (100,)) is None
-    assert transfers.reserved == 0, "who asks for other sizes will not ask for these"
 
 
-def test_it_is_kept_for_two_minutes() -> None:
-    clock = Clock()
-    transfers = Transfers(clock.later)
-    transfers.ended(Carrying(), [(name(), part(40)), (name(1), part(41))], ())
-    assert [timer.seconds for timer in clock.timers] == [KEPT_SECONDS] * 2
-    transfers.take(Carrying(), name(), (100,))
-    assert len(clock.timers) == 1
+def test_it_is_kept_until_the_line_has_been_calm_for_two_minutes() -> None:
+    clock, link = Clock(), Carrying(is_transferring=True)
+    transfers = after_a_break(part(40), clock=clock)
+    first = clock.timers[0]
+    transfers.ended(Carrying(), [part(41)], is_broken=True)
+    assert [(timer.seconds, timer is first) for timer in clock.timers] == [(KEPT_SECONDS, False)]
+    transfers.opened(link)
     clock.run()
-    assert (transfers.reserved, clock.timers) == (0, [])
+    assert offered(transfers) == [40, 41]
+    link.is_transferring = False
+    clock.run()
+    assert (transfers.reserved, transfers.is_rough(PEER), clock.timers) == (0, False, [])
+
+
+def test_a_goodbye_is_no_break() -> None:
+    transfers = Transfers(Clock().later)
+    transfers.ended(Carrying(), [], is_broken=False)
+    assert not transfers.is_rough(PEER)
 
 
 async def test_on_the_clock_of_the_loop_by_default() -> None:
     transfers = Transfers()
-    transfers.ended(Carrying(), [(name(), part(40))], ())
-    assert repr(transfers) == "<Transfers 1 kept, 100 B; 0 may go on>"
-    assert transfers.take(Carrying(), name(), (100,)) is not None  # and the timer is cancelled
+    transfers.ended(Carrying(), [part(40)], is_broken=True)
+    assert repr(transfers) == "<Transfers 1 kept, 100 B>"
+    await asyncio.sleep(KEPT_SECONDS + 1)
+    assert transfers.reserved == 0
 
 
-def test_a_peer_has_so_many_kept_and_loses_its_own_oldest() -> None:
-    transfers = Transfers(Clock().later)
-    transfers.ended(Carrying("other"), [(name(), part(1))], ())
-    transfers.ended(Carrying(), [(name(number), part(1)) for number in range(KEPT_PER_PEER + 2)], ())
-    assert transfers.reserved == 100 * (KEPT_PER_PEER + 1)
-    assert [transfers.take(Carrying(), name(number), (100,)) is None for number in range(4)] == [1, 1, 0, 0]
-    assert transfers.take(Carrying("other"), name(), (100,)) is not None
-
-
-def test_of_one_packet_the_longer_part_stays() -> None:
-    transfers, long = Transfers(Clock().later), part(60)
-    for partial in (part(40), long, part(50)):
-        transfers.ended(Carrying(), [(name(), partial)], ())
-    assert transfers.reserved == 100
-    assert transfers.take(Carrying(), name(), (100,)) is long
+def test_a_peer_has_so_many_of_each_kind_kept_and_loses_its_own_oldest() -> None:
+    transfers = after_a_break(*(part(1 + number) for number in range(KEPT_PER_PEER + 2)))
+    transfers.ended(Carrying("other"), [part(1)], is_broken=True)
+    for size in range(200, 202 + KEPT_WHOLE):
+        transfers.keep(PEER, part(size - 1, size))
+    assert offered(transfers) == [*range(3, KEPT_PER_PEER + 3), *range(201, 201 + KEPT_WHOLE)]
+    assert offered(transfers, "other") == [1]
 
 
 def test_the_oldest_make_way() -> None:
-    transfers = Transfers(Clock().later)
-    transfers.ended(Carrying(), [(name(number), part(1)) for number in range(3)], ())
+    transfers = after_a_break(part(1), part(2), part(3))
     transfers.make_way(250)
-    assert transfers.reserved == 200
-    assert transfers.take(Carrying(), name(0), (100,)) is None
+    assert (transfers.reserved, offered(transfers)) == (200, [2, 3])
     transfers.make_way(-1)
     assert transfers.reserved == 0
 
 
 def test_a_link_whose_end_was_not_noticed_ends_when_its_packet_goes_on_elsewhere() -> None:
     transfers = Transfers(Clock().later)
-    old = Carrying(names=[name()], transfers=transfers)
-    bystanders = [Carrying(names=[name(1)]), Carrying("other", [name()])]
-    new = Carrying(names=[name()])
-    for link in (old, *bystanders, new):
+    old = Carrying(parts=[part(10)], transfers=transfers)
+    bystanders = [Carrying(parts=[part(11)]), Carrying("other", [part(10)])]
+    for link in (old, *bystanders):
         transfers.opened(link)
-    partial = transfers.take(new, name(), (100,))
-    assert partial is not None
+        link.offers()
+    offer, _ = transfers.offers(PEER)
+    old.parts[0].received = 30
+    new = Carrying(parts=old.parts)
+    transfers.opened(new)
+    assert transfers.take(new, offer.prefix, (100,)).received == 10, "the sender has compared no further bytes"
     assert isinstance(old.error, LinkTruncated)
     assert [link.error for link in (*bystanders, new)] == [None] * 3
-
-
-def test_ours_go_on_once_to_the_same_peer_with_the_same_buffers() -> None:
-    transfers = Transfers()
-    buffers, others = (memoryview(b"a"), memoryview(b"b")), (memoryview(b"a"), memoryview(b"b"))
-    begun = [SentPart(name(5), buffers), SentPart(name(6), buffers)]
-    transfers.ended(Carrying(), (), begun)
-    assert transfers.begun_before("other", buffers) is None
-    assert transfers.begun_before(PEER, others) is None
-    assert transfers.begun_before(PEER, buffers[:1]) is None
-    assert [transfers.begun_before(PEER, buffers) for _ in range(3)] == [*begun, None]
-
-
-def test_what_nobody_can_send_again_is_not_remembered() -> None:
-    transfers = Transfers()
-    for number in range(10):
-        transfers.ended(Carrying(), (), [SentPart(name(number), (memoryview(bytearray(5)),))])
-    gc.collect()
-    transfers.ended(Carrying(), (), ())
-    assert repr(transfers) == "<Transfers 0 kept, 0 B; 0 may go on>"
 
 
 # -- two nodes, whose links break at any byte --------------------------------------------------------------------------
@@ -178,14 +174,17 @@ def test_what_nobody_can_send_again_is_not_remembered() -> None:
 class End:
     """One end of a link, as SealedLink puts it together, over a list of records."""
 
-    def __init__(self, node: Node, link: bytes) -> None:
+    is_transferring = False
+
+    def __init__(self, node: Node) -> None:
         self.node = node
         self.remote = PEER
         self.ended = False
         self.arriving: list[bytes] = []  # records that the other end has sent
-        self.writer = FrameWriter(16, link, lambda buffers: node.transfers.begun_before(PEER, buffers))
+        self.writer = FrameWriter(16)
+        self.writer.offer(list(node.transfers.offers(PEER)))
         self.reader = FrameReader(
-            LinkLimits(), lambda head, sizes: True, node.spare, link, lambda *sent: node.transfers.take(self, *sent)
+            LinkLimits(), lambda head, sizes: True, node.spare, lambda *sent: node.transfers.take(self, *sent)
         )
         node.links.append(self)
         node.transfers.opened(self)
@@ -194,14 +193,17 @@ class End:
     def reserved(self) -> int:
         return 0 if self.ended else self.reader.reserved
 
-    def carries(self, transfer: TransferId) -> bool:
-        return self.reader.holds(transfer)
+    def offers(self) -> list[PartOffer]:
+        return list(self.reader.offers())
+
+    def carries(self, prefix: Prefix) -> bool:
+        return self.reader.holds(prefix)
 
     def abort(self, error: LinkError) -> None:
         assert not self.ended
         self.ended = True
         self.node.links.remove(self)
-        self.node.transfers.ended(self, self.reader.partials(), self.writer.begun)
+        self.node.transfers.ended(self, self.reader.partials(), is_broken=True)
 
     def feed(self, record: bytes) -> None:
         match self.reader.feed(record):
@@ -209,8 +211,12 @@ class End:
                 self.node.arrived.append(packet)
             case None:
                 pass
+            case PartsOffered(offers):
+                self.writer.take_offers(offers)
+            case Have() as have:
+                self.writer.go_on(have)
             case told:
-                self.writer.go_on(told) if type(told).__name__ == "Have" else self.writer.answer(told)
+                self.writer.answer(told)
 
 
 MEMORY = 64 << 20
@@ -255,13 +261,13 @@ class Links(RuleBasedStateMachine):
         self.link()
 
     def link(self) -> None:
-        channel = self.generation.to_bytes(32, "big")
         self.generation += 1
-        self.ends = End(self.nodes[0], channel), End(self.nodes[1], channel)
+        self.ends = End(self.nodes[0]), End(self.nodes[1])
         self.flight: tuple[list[tuple[bytes, int]], list[tuple[bytes, int]]] = [], []  # owner and bytes of each record
         for end in self.ends:
             for key, packet in list(end.node.sending.items()):
-                end.node.sending[key] = again = Packet(b"again %d, " % self.generation + key, packet.buffers)
+                made_anew = tuple(memoryview(bytes(buffer)) for buffer in packet.buffers)
+                end.node.sending[key] = again = Packet(b"again %d, " % self.generation + key, made_anew)
                 end.writer.append(again)
 
     @rule(
@@ -281,7 +287,7 @@ class Links(RuleBasedStateMachine):
     )
     def send(self, side: int, sizes: tuple[int, ...], head: int) -> None:
         node = self.nodes[side]
-        if len(node.sending) >= KEPT_PER_PEER:
+        if len(node.sending) >= 8:
             return
         self.made += 1
         key = b"%d" % self.made + bytes(head)
@@ -356,10 +362,10 @@ class Links(RuleBasedStateMachine):
     @invariant()
     def memory_is_counted(self) -> None:
         for node in self.nodes:
-            kept = sum(sum(kept.partial.sizes) for kept in node.transfers._kept.values())
+            kept = sum(sum(part.sizes) for line in node.transfers._rough.values() for part in line.parts)
             assert node.transfers.reserved == kept
             assert node.spare(0) == MEMORY - kept - sum(link.reader.reserved for link in node.links)
-            assert len(node.clock.timers) == len(node.transfers._kept)
+            assert len(node.clock.timers) == len(node.transfers._rough)
         for end in self.ends:
             assert end.writer.queued >= 0
 
@@ -382,6 +388,7 @@ class Links(RuleBasedStateMachine):
 def test_a_packet_that_is_withdrawn_on_its_way_frees_its_memory() -> None:
     links = Links()
     links.send(side=0, sizes=(1_300_001,), head=0)
+    links.flow((1, 1), (1, 1))  # the offers
     links.flow((1, 1), (1, 1))
     links.withdraw(side=0, which=0)
     assert links.ends[1].reader.reserved > 1_300_000

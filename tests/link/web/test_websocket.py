@@ -866,7 +866,7 @@ async def test_a_transfer_goes_on_where_the_connection_was_cut(dialler_sends: bo
                 inboxes = Inbox(), Inbox()
                 sender.start(inboxes[0])
                 receiver.start(inboxes[1])
-                sent = Packet(b"attempt %d" % attempt, model)
+                sent = Packet(b'["reply",%d' % attempt, model)  # of others, a copy would be kept
                 sender.send(sent)
                 if attempt < 3:
                     for inbox in inboxes:

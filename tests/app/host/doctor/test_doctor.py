@@ -262,7 +262,7 @@ async def test_pins(doctor: Any, home: Path) -> None:
 
 async def test_another_protocol_version(doctor: Any) -> None:
     async with patient() as hub:
-        hub.transport.versions = Versions(3, 3)  # type: ignore[attr-defined]  # of a WebSocketTransport
+        hub.transport.versions = Versions(4, 4)  # type: ignore[attr-defined]  # of a WebSocketTransport
         found = await doctor(hub.addresses[0])
     assert found.only["link"] == "other protocol"
     assert "upgrade p2pfl on this host" in found.sentences

@@ -121,7 +121,8 @@ class Slicing:
             Slice(seat, answers[seat].hash, ask.start, ask.stop, addends_hash(ask.addends))
             for seat, ask in asks.items()
         )
-        await node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices))
+        # Not awaited: a member whose link is full with a download takes no message, and would hold up the sum.
+        node.spawn(node.tell_all(self._slicer.peers.members(), SlicesAdded(self.slices)))
         return await self._slicer.whole(node, self.slices)
 
     def _vanished(self, node: Node, addends: Sequence[Addend]) -> set[int]:

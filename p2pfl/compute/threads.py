@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextvars import copy_context
 from typing import TYPE_CHECKING, TypeVar
 
 from p2pfl.compute.daemons import Daemons
@@ -33,7 +34,8 @@ class Threads(ListCompute):
     async def run_all(self, jobs: Sequence[Job[ResultT]]) -> list[ResultT | Exception]:
         # run_in_executor, because event loops with a virtual clock wait for it.
         loop = asyncio.get_running_loop()
-        futures = [loop.run_in_executor(self._workers, outcome, job) for job in jobs]
+        # The context has the functions that a program has given to `simulate`.
+        futures = [loop.run_in_executor(self._workers, copy_context().run, outcome, job) for job in jobs]
         return [await future for future in futures]
 
     async def close(self) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 from torch import Tensor
@@ -12,7 +11,7 @@ from torch import Tensor
 from p2pfl.data.arrays.augmentations import AUGMENTATIONS, MOVING
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.import_path import failure_of, load_callable
+from p2pfl.learn.import_path import failure_of, load_callable, loaded_once
 from p2pfl.learn.seeded import seeded
 
 __all__ = ["Augmentation"]
@@ -20,7 +19,7 @@ __all__ = ["Augmentation"]
 _OWN = "name a function of your own there, or augment in a torch Dataset with data.live"
 
 
-@lru_cache(maxsize=32)  # run a file once, not for every batch
+@loaded_once  # run a file once, not for every batch
 def _step(name: str) -> Callable[[Any], Any]:
     return AUGMENTATIONS[name] if name in AUGMENTATIONS else load_callable("data.augment", name)
 

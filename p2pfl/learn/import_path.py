@@ -9,26 +9,30 @@ import importlib.util
 import inspect
 import os
 import sys
+import sysconfig
 import traceback
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import lru_cache, wraps
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 
 __all__ = [
     "USER_MODULE",
     "ended_by",
     "failure",
     "failure_of",
+    "forget_loaded",
+    "is_own_file",
     "load_callable",
     "load_file",
     "load_instance",
+    "loaded_once",
     "name_object",
     "named_files",
     "names_object",
@@ -44,6 +48,8 @@ _SOURCE = "_p2pfl_source"  # of a module in a package: the text that it was run 
 _PARSERS = frozenset({"absl", "argparse", "click", "docopt", "fire", "hydra", "optparse", "typer", "tyro"})
 _IN_PYTHON = "<python>"  # in place of a module, for the objects of `name_object`
 _objects: ContextVar[dict[str, object]] = ContextVar("objects")
+_loaded: dict[tuple[object, str], Any] = {}  # the results of `loaded_once`, by loader and import path
+_imported: dict[str, tuple[str, str]] = {}  # the user's modules that import paths have brought in: file and hash
 
 KindT = TypeVar("KindT")
 
@@ -75,6 +81,45 @@ def load_callable(field: str, path: str) -> Callable[..., Any]:
             f"{field} {path!r}: {where} has no class or function {name!r}; check the part after the colon"
         )
     return found  # type: ignore[no-any-return]  # the type of an object in a user's module is not known
+
+
+def loaded_once(load: Callable[[str], KindT]) -> Callable[[str], KindT]:
+    """Remember what `load` gives for an import path until `forget_loaded`, so that a run does not change its code."""
+
+    @wraps(load)
+    def remembered(path: str) -> KindT:
+        if names_object(path):  # the same path names another object in another context
+            return load(path)
+        found: KindT | None = _loaded.get((load, path))
+        if found is None:
+            found = _loaded[load, path] = load(path)
+        return found
+
+    return remembered
+
+
+def forget_loaded() -> None:
+    """Read the user's files again when they are next needed. Call this before a run, since they may have been edited.
+
+    Modules that the program has imported itself stay as they are, until it reloads them.
+    """
+    _loaded.clear()
+    if all(source_hash(file) == digest for file, digest in _imported.values()):
+        return
+    # All go, because the others may hold objects of the edited one.
+    for name, (file, _) in _imported.items():
+        sys.modules.pop(name, None)
+        with suppress(OSError):  # Python misses an edit that keeps the size of a file and the second of its date
+            Path(importlib.util.cache_from_source(file)).unlink()
+    _imported.clear()
+    _executed.cache_clear()
+
+
+def is_own_file(file: str) -> bool:
+    """Whether a file is the user's, and no part of Python, of p2pfl or of an installed package."""
+    path = Path(file)
+    homes = (sysconfig.get_path("stdlib"), Path(__file__).parents[1])
+    return {"site-packages", "dist-packages"}.isdisjoint(path.parts) and not any(map(path.is_relative_to, homes))
 
 
 def load_instance(field: str, path: str, kind: type[KindT]) -> KindT:
@@ -127,9 +172,18 @@ def _load(field: str, path: str) -> tuple[ModuleType, str]:
     """The module of an import path, and the name after the colon."""
     where, _, name = path.rpartition(":")
     if where == _IN_PYTHON:
+        unknown = f"{field} {path!r} was an object of another process; put it in a file, and name it as ./file.py:name"
+        require(name in _objects.get({}), unknown)
         vars(module := ModuleType(where)).update(_objects.get({}))
         return module, name
-    return load_file(field, Path(where)) if where.endswith(".py") else _load_module(field, where), name
+    before = set(sys.modules)
+    try:
+        return load_file(field, Path(where)) if where.endswith(".py") else _load_module(field, where), name
+    finally:  # the helpers of a file that fails stay imported, too
+        for new in set(sys.modules) - before:
+            file = getattr(sys.modules.get(new), "__dict__", {}).get("__file__") or ""
+            if file.endswith(".py") and Path(file).is_absolute() and is_own_file(file):
+                _imported[new] = file, source_hash(file)
 
 
 def taken(what: str, function: Callable[..., Any], offered: Collection[str]) -> tuple[str, ...]:

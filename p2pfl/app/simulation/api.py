@@ -24,6 +24,7 @@ from p2pfl.app.simulation.arguments import (
     Course,
     ModelChoice,
     changes_of,
+    choice_and_settings,
     config_from,
     is_module,
     is_script,
@@ -40,6 +41,7 @@ from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import CourseError, require
+from p2pfl.learn.import_path import forget_loaded
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles, check_seat_roles
 from p2pfl.rounds.stopping import Goal
@@ -118,8 +120,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     interrupting the kernel, ends the simulation after the current round.
 
     `course`: the name of an example, the path of a course file, its tables as a mapping, or the result of `load_config`
-    or `prepare`. `settings`: replaces single settings, which are named as on the command line. `data`: your own
-    examples, such as `(x, y)`, a data frame or a torch `Dataset`; see `prepare`. `ended`: is called after each round.
+    or `prepare`. `settings`: replaces single settings, which are named as on the command line; `train.function`
+    may be the function itself. `data`: your own examples, such as `(x, y)`, a data frame or a torch `Dataset`; see
+    `prepare`. `ended`: is called after each round.
     `model`: a name, a class, a function that makes a module, or a module, of which a copy is trained. `algorithm`: a
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
     `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node, as in `join`.
@@ -148,6 +151,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         return simulate_script(course, settings=settings, **more)
     course = cast("Course", course)  # a function is a script
     check_seat_roles(roles)
+    forget_loaded()
     context, changes = copy_context(), changes_of(data, settings, rounds)
     config = context.run(config_from, course, algorithm, model, changes)
     config = context.run(sized, config, course, changes, data)
@@ -163,7 +167,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
 def sweep(
     course: Course = None,
     *,
-    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice],
+    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice | Mapping[str, Any]],
     seeds: Iterable[int] = (0, 1, 2),
     settings: Mapping[str, Any] | None = None,
     data: Any = None,
@@ -172,8 +176,9 @@ def sweep(
 ) -> Sweep:
     """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
 
-    `algorithms`: a list, or a mapping whose keys are the labels. All settings are checked before the first run.
-    `seeds`: each algorithm runs once with each.
+    `algorithms`: a list, or a mapping whose keys are the labels. In place of an algorithm, a label may have settings
+    of its own, such as `{"course.name": "feddyn", "train.function": fit}`, which replace those in `settings`. All
+    settings are checked before the first run. `seeds`: each algorithm runs once with each.
 
     With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
     all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
@@ -184,18 +189,20 @@ def sweep(
     context, changes = copy_context(), changes_of(data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
     seeds = [*dict.fromkeys(seeds)]
+    forget_loaded()
     named_model = None if model is None else context.run(model_name, model)
     contenders: dict[str, Contender] = {}
     for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
         named = choice[0] if isinstance(choice, tuple) else choice
         label = key or getattr(named, "name", str(named))
         require(label not in contenders, f"algorithms has {label} twice; give a dict with a label for each")
-        contenders[label] = Contender(course, choice, named_model, data, changes)
+        algorithm, own = context.run(choice_and_settings, key, choice, changes)
+        contenders[label] = Contender(course, algorithm, named_model, data, own)
     require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
     alike = context.run(made_alike, contenders)
     configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
-    if not names_data(course, data, changes):
-        context.run(_note_default_data, next(iter(configs.values()))[0])
+    unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
+    context.run(_note_default_data, *(configs[label][0] for label in unnamed))
 
     def work(ended: Callable[[Round], None]) -> Sweep:
         notes = NoteLog()
@@ -215,8 +222,8 @@ def sweep(
     return _run(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
 
 
-def _note_default_data(config: Config[Any]) -> None:
-    NoteLog().say(f"note: {note}" for note in default_data_notes(config))
+def _note_default_data(*configs: Config[Any]) -> None:
+    NoteLog().say(f"note: {note}" for config in configs for note in default_data_notes(config))
 
 
 def _sound_outcome(setup: Setup, **options: Any) -> Outcome:

@@ -34,6 +34,7 @@ __all__ = [
     "Course",
     "ModelChoice",
     "changes_of",
+    "choice_and_settings",
     "config_from",
     "is_module",
     "is_script",
@@ -78,6 +79,20 @@ def changes_of(data: Any, settings: Mapping[str, Any] | None, rounds: int | None
     return dict(settings or {}) | ({} if rounds is None else {"course.rounds": rounds})
 
 
+def choice_and_settings(
+    label: str, choice: AlgorithmChoice | Mapping[str, Any], common: Mapping[str, Any]
+) -> tuple[AlgorithmChoice | None, dict[str, Any]]:
+    """The algorithm and the settings of one label of a sweep. None: the course's algorithm. Raises ConfigError."""
+    if not isinstance(choice, Mapping):
+        return choice, dict(common)
+    require(bool(label), "algorithms is a list with a dict of settings; give a dict with a label for each")
+    require("seed" not in choice, f"{label} has the setting seed, which a sweep varies; give seeds instead")
+    own = {**common, **choice}
+    if callable(function := choice.get("train.function")):  # with the label, a report tells two lambdas apart
+        own["train.function"] = name_object(f"{_name_of(function)} of {label}", function)
+    return own.pop("course.name", None), own
+
+
 def names_data(course: Course, data: Any, changes: Mapping[str, Any]) -> bool:
     """Whether a call or its course chooses the data. A course that is already loaded does. Raises ConfigError."""
     if data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files")):
@@ -104,7 +119,7 @@ def config_from(
         kept = {key: value for key, value in tables.get("model", {}).items() if key not in of_another}
         tables["model"] = kept | {"name": model_name(model)}
     plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
-    config = from_mapping(with_settings(tables, plain))
+    config = from_mapping(_with_named_function(with_settings(tables, plain)))
     return with_graph_seed(config) if "seed" in settings else config
 
 
@@ -117,9 +132,9 @@ def sized(config: Config[Any], course: Course, settings: Mapping[str, Any], data
     return with_natural_clients(config, with_settings(tables if isinstance(tables, Mapping) else {}, settings), data)
 
 
-def rounds_for(course: Course, algorithm: AlgorithmChoice) -> dict[str, Any]:
+def rounds_for(course: Course, algorithm: AlgorithmChoice | None) -> dict[str, Any]:
     """The change that keeps the course's rounds for a settings object that has none. Raises ConfigError."""
-    table = _algorithm(algorithm)[1]
+    table = None if algorithm is None else _algorithm(algorithm)[1]
     if course is None or table is None or "rounds" in table:
         return {}
     return {"course.rounds": _loaded(course, "", check=False).course.rounds}
@@ -159,8 +174,21 @@ def _loaded(course: Course, algorithm: str, *, check: bool) -> Config[Any]:
             if (algorithm or not check) and isinstance(table := course.get("course", {}), Mapping):
                 table = {"name": algorithm or "fedavg", **table}
                 course = {**course, "course": as_table_of(algorithm, table) if algorithm else table}
-            return from_mapping(course, check=check)
+            return from_mapping(_with_named_function(course), check=check)
     return load_config(course, algorithm, check=check)
+
+
+def _with_named_function(tables: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The tables with an import path in place of a function in `train.function`."""
+    train = tables.get("train")
+    function = train.get("function") if isinstance(train, Mapping) else None
+    if not callable(function):
+        return tables
+    return with_settings(tables, {"train.function": name_object(_name_of(function), function)})
+
+
+def _name_of(thing: object) -> str:
+    return getattr(thing, "__name__", type(thing).__name__)
 
 
 def _algorithm(choice: Any) -> tuple[str, dict[str, Any] | None]:
@@ -186,6 +214,6 @@ def model_name(model: Any) -> str:
         return model
     from p2pfl.app.inference.trained_model import without_scaling  # noqa: PLC0415 - loads torch
 
-    name = getattr(model, "__name__", type(model).__name__)
+    name = _name_of(model)
     require(callable(model), f"model is a {name}; give a torch module, its class, or a function that makes one")
     return name_object(name, (lambda: without_scaling(model)) if is_module(model) else model)

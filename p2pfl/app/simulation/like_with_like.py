@@ -30,7 +30,7 @@ class Contender:
     """One algorithm of a sweep, with the other arguments of the sweep."""
 
     course: Course
-    algorithm: AlgorithmChoice
+    algorithm: AlgorithmChoice | None
     model: str | None
     data: Any
     settings: Mapping[str, Any]

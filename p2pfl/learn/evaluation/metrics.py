@@ -35,7 +35,7 @@ from torch import Tensor
 
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ComputeError, ConfigError, require
-from p2pfl.learn.import_path import load_callable
+from p2pfl.learn.import_path import load_callable, loaded_once
 from p2pfl.learn.metrics.definitions import METRICS, metrics_for
 from p2pfl.learn.specs import OF_TOKENS, PROBE, RANKING, metric_name
 from p2pfl.learn.tasks.table import task_name
@@ -57,7 +57,7 @@ _FITTING: Mapping[str, tuple[str, str, tuple[str, ...]]] = {  # words, the kind 
 Floats = npt.NDArray[np.float64]
 
 
-@lru_cache(maxsize=32)  # run a file once, not for every evaluation
+@loaded_once  # run a file once, not for every evaluation
 def own_metric(path: str) -> Callable[..., Any]:
     """The function that `metrics.own` names. Raises ConfigError if it cannot be imported or called."""
     function = load_callable("metrics.own", path)

@@ -41,7 +41,6 @@ import operator
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import fields, replace
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -50,7 +49,7 @@ from torch import Tensor
 
 from p2pfl.errors import ConfigError
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.learn.import_path import load_callable, taken
+from p2pfl.learn.import_path import load_callable, loaded_once, taken
 from p2pfl.learn.seeded import restart_loaders, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.flat_losses import flat_losses
@@ -81,7 +80,7 @@ class _WatchedSpec(TrainSpec):
         return super().__getattribute__(name)
 
 
-@lru_cache(maxsize=32)  # run a file once, not for every client
+@loaded_once  # run a file once, not for every client
 def own_function(path: str) -> tuple[Callable[..., Any], tuple[str, ...]]:
     """The function that `train.function` names, and its parameters. Raises ConfigError if it cannot be called."""
     function = load_callable("train.function", path)

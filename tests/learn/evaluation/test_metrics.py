@@ -9,6 +9,7 @@ import torch
 from p2pfl.data.dataset import Dataset
 from p2pfl.errors import ConfigError
 from p2pfl.learn.evaluation.metrics import check_metrics, measure, own_metric
+from p2pfl.learn.import_path import forget_loaded
 from p2pfl.learn.specs import MetricsSpec
 
 OUTPUTS, TARGETS = torch.tensor([[2.0, 0.0], [0.0, 1.0], [1.0, 0.0]]), torch.tensor([0, 1, 1])
@@ -30,7 +31,7 @@ def file(tmp_path: Path) -> Iterator[str]:
     path = tmp_path / "mine.py"
     path.write_text(TEXT)
     yield str(path)
-    own_metric.cache_clear()
+    forget_loaded()
 
 
 def test_each_goes_by_its_name(file: str) -> None:

@@ -38,7 +38,7 @@ from p2pfl.learn.seeded import drawn_from, seeded, seeded_in_case
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.learn.start import load_start
 from p2pfl.learn.state_entries import StateEntry, entries_of
-from p2pfl.learn.tasks.calling import WatchedFields, refuse_unused
+from p2pfl.learn.tasks.calling import WatchedFields, call, refuse_unused
 from p2pfl.learn.tasks.heads import head_of
 from p2pfl.learn.tasks.own import OwnTask
 from p2pfl.learn.tasks.table import TASKS, task_name
@@ -451,6 +451,7 @@ def task_of(spec: ModelSpec, dataset: Dataset, data: DataSpec | None = None) -> 
         raise unknown("data.task", name, TASKS)
     criterion = None if spec.loss == "auto" else _find("model.loss", spec.loss, LOSSES)
     task = TASKS[name].of(kind_of(dataset), criterion, data or DataSpec())
+    task.place = spec.scores
     return _own_task(data.task, task) if data is not None and is_import_path(data.task) else task
 
 
@@ -540,8 +541,15 @@ def _try(module: nn.Module, task: Task, batch: Batch) -> tuple[Task, bool, bool]
 
     Returns the task for this module, and whether each of the two drew random numbers.
     """
-    with seeded(0), torch.no_grad():
+
+    def results() -> list[Any]:
         with _explained(module, batch):
+            return [call(module.train(training), batch) for training in (True, False)]
+
+    with seeded(0), torch.no_grad():
+        task = task.for_parts(results)
+    with seeded(0), torch.no_grad():
+        with _explained(module.train(), batch):
             task = task.fitted(module, batch)
         drew, (samples, outputs) = _draws(module.train(), task, batch)[0], _draws(module.eval(), task, batch)
         if task.head is not None and (head := head_of(outputs, lambda: _draws(module, task, batch)[1])):
@@ -586,7 +594,7 @@ def _explained(module: nn.Module, batch: Batch) -> Iterator[None]:
 
 
 def _draws(module: nn.Module, task: Task, batch: Batch) -> tuple[bool, Any]:
-    """Whether the outputs and their loss draw random numbers, and the outputs."""
+    """Whether the outputs and their loss draw random numbers, and the scores."""
     with drawn_from() as drawn:
         with _explained(module, batch):
             value = task.loss(outputs := task.outputs(module, batch), batch)
@@ -598,4 +606,4 @@ def _draws(module: nn.Module, task: Task, batch: Batch) -> tuple[bool, Any]:
             raise ConfigError(
                 f"model.loss returns a tensor of shape {tuple(value.shape)}; it must return the batch's mean, a scalar"
             )
-    return drawn[0], outputs
+    return drawn[0], task.scores(outputs)

@@ -66,6 +66,9 @@ class ModelSpec:
     wire: Literal["float32", "bfloat16"] = "float32"
     """The number format in which models are sent: `float32`, or `bfloat16`, which takes half the bytes. Nodes still
     train and average in float32."""
+    scores: int | str = field(default="", kw_only=True)
+    """The part with the scores, if the model returns a tuple, a dict or an object: a position such as 2 or -1, a key or
+    an attribute. Empty: the part named `logits`, or the only tensor that is more than one number."""
 
     def __post_init__(self) -> None:
         require(bool(self.name), "model.name is empty; name a model or package.module:Class")

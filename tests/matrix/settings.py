@@ -247,6 +247,7 @@ EXCEPTIONS = {
     ("vertical", "network.coordinator_mbps"): "the same",
     ("vertical", "devices.coordinator_examples_per_second"): "the same",
     ("tables", "course.rejoin_seconds"): "it waits only for a site that is lost after its last answer",
+    "model.scores": "it needs a model with several outputs; see tests/learn/tasks/test_scores.py",
     "train.tier": "all tiers give the same model",
     "train.limit_seconds": "it counts real time",
     **dict.fromkeys(("course.hosts_may_set", "topology.managers", "train.checkpoint_seconds"), "only hosts use it"),

@@ -199,6 +199,7 @@ HARMLESS = frozenset(
         "data.transform",
         "metrics.clients",
         "metrics.groups",
+        "model.scores",
         "model.wire",
         "partition.by",
         "partition.columns",

@@ -69,7 +69,7 @@ def _each(
     model, shard, found = trained.model, dataset.test, []
     with model.using(trained.params, training=False, seed=0), torch.no_grad():
         for row in torch.split(rows, 1):
-            outputs = model.task.outputs(model.module, model.task.batch(shard, row, None))
+            outputs = model.task.scores(model.task.outputs(model.module, model.task.batch(shard, row, None)))
             require(isinstance(outputs, Tensor) and outputs.shape[:1] == (1,), _unreadable(trained))
             found.append(kept(model.task.logits(outputs)[0]))
     return found, cells, notes

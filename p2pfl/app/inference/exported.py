@@ -46,7 +46,7 @@ class WholeModel(nn.Module):
         self.sources = nn.Buffer(torch.tensor(sources, dtype=torch.int64))
         self.codes = nn.Buffer(torch.tensor(codes, dtype=torch.float32))
         with torch.no_grad():
-            outputs = self.model(self._prepared(self.examples(_PROBES)))
+            outputs = trained.model.task.scores(self.model(self._prepared(self.examples(_PROBES))))
         odd = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
         require(isinstance(outputs, Tensor) and outputs.shape[:1] == (_PROBES,), f"{odd}; {_MEND}")
 

@@ -24,10 +24,11 @@ def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
     with trained.model.using(trained.params, training=False, seed=0), torch.no_grad():
         for batch in torch.split(x, _BATCH):
             outputs = trained.model.task.outputs(trained.model.module, Batch(widened(batch), batch[:0], len(batch)))
+            outputs = trained.model.task.scores(outputs)
             if not isinstance(outputs, Tensor) or outputs.shape[:1] != batch.shape[:1]:
                 raise ConfigError(
                     f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example; "
-                    "apply it in Python, with p2pfl.load_run"
+                    "set model.scores in its course, or apply it in Python, with p2pfl.load_run"
                 )
             found.append(outputs)
     return trained.in_label_units(trained.model.task.logits(torch.cat(found)))

@@ -51,6 +51,7 @@ from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
 from p2pfl.learn.start import unsettled
+from p2pfl.learn.tasks.scores import scores_of
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.internals import internal
 from p2pfl.modules.paths import plain_keys
@@ -365,7 +366,7 @@ def load_run(
             return TableModule(open_table_run(Path(folder), seat)).eval()
         found = open_run(Path(folder), code, seat)
     module = with_pairs_by_name(with_tokenizer_padding(found.module(), found.config.data), found.inputs.ids)
-    return with_scaling(module, found.config.data, found.inputs)
+    return with_scaling(module, found.config.data, found.inputs, found.config.model.scores)
 
 
 def _state_dict_of_group(path: Path, round: int | None, loop: int | None) -> dict[str, Tensor]:
@@ -378,14 +379,14 @@ def _state_dict_of_group(path: Path, round: int | None, loop: int | None) -> dic
     return {spec.name: to_torch(spec, raw).clone() for spec, raw in leaves}
 
 
-def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs) -> nn.Module:
+def with_scaling(module: nn.Module, spec: DataSpec, inputs: ModelInputs, scores: int | str = "") -> nn.Module:
     """Add the hooks by which a module takes raw examples, and predicts in the units of the label."""
     if inputs.kind.features:
         module.register_forward_pre_hook(partial(_encode_first, spec, inputs))
     for scaling in filter(None, (inputs.kind.scaling, inputs.standardised)):
         module.register_forward_pre_hook(partial(_scale_first, scaling))
     if (scale := inputs.kind.label_scale) is not None:
-        module.register_forward_hook(partial(_scale_back, scale))
+        module.register_forward_hook(partial(_scale_back, scale, scores))
     return _with_ids(module, inputs)
 
 
@@ -436,5 +437,8 @@ def _scale_first(scaling: Scaling, module: nn.Module, inputs: tuple[Tensor, ...]
     return scaling.apply(inputs[0]), *inputs[1:]
 
 
-def _scale_back(scale: tuple[float, float], module: nn.Module, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
-    return outputs * scale[1] + scale[0]
+def _scale_back(
+    scale: tuple[float, float], scores: int | str, module: nn.Module, inputs: object, outputs: object
+) -> Tensor:
+    predicted: Tensor = scores_of(outputs, scores)
+    return predicted * scale[1] + scale[0]

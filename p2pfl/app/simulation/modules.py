@@ -28,7 +28,7 @@ class ModuleMaker:
     def __init__(self, setup: Setup) -> None:
         self._inputs, self._seats = inputs_of(setup, whole=True), range(setup.topology.n)
         views = {name: setup.at(None if name == WHOLE else int(name)) for name in self._inputs}
-        self._models = {name: (each.model, each.config.data) for name, each in views.items()}
+        self._models = {name: (each.model, each.config.data, each.config.model.scores) for name, each in views.items()}
         self._in_part = trains_in_part(setup.config) or (setup.variants is not None and not setup.has_server)
         self._is_personal = setup.config.shape.settings.has_only_personal_models
 
@@ -41,12 +41,12 @@ class ModuleMaker:
         choose = "each node has a personal model, and there is no global one; choose one, as in module(seat=0)"
         require(seat is not None or not self._is_personal, choose)
         name = str(seat) if str(seat) in self._models else WHOLE
-        model, data = self._models[name]
+        model, data, scores = self._models[name]
         module, flat = model.copy().module, params if seat is None else own.get(seat, params)
         for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
             attach(tensor, view.clone(memory_format=torch.contiguous_format))
         hooks = _hooks(with_pairs_by_name(with_tokenizer_padding(module, data), self._inputs[name].ids))
-        if _hooks(module := with_scaling(module.eval(), data, self._inputs[name])) > hooks:
+        if _hooks(module := with_scaling(module.eval(), data, self._inputs[name], scores)) > hooks:
             module.register_state_dict_pre_hook(_warn_of_scaling)  # type: ignore[no-untyped-call]  # torch has no types
         return module
 

@@ -107,7 +107,7 @@ class _Sums:
         self._losses.append(loss)
         self._weights.append(weight.float() if isinstance(weight, Tensor) else loss.new_full((), weight).float())
         self._examples += batch.weight
-        for name, value in task.measure(outputs, batch).items():
+        for name, value in task.measure(task.scores(outputs), batch).items():
             self._measured[name] = self._measured[name] + value if name in self._measured else value
 
     def means(self) -> tuple[float, dict[str, float]]:

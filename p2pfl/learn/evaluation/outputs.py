@@ -93,8 +93,9 @@ def predictions_of(params: Tensor, model: Model, shard: Shard) -> Predictions:
     """
     dataset, rows, classes = shard.dataset, len(shard), len(shard.dataset.classes)
     outputs, y, _ = outputs_for(params, model, shard)
+    outputs = model.task.logits(outputs)
     if isinstance(outputs, Tensor):
-        outputs = model.task.logits(outputs).double()
+        outputs = outputs.double()
         if y.is_floating_point() and outputs.numel() == y.numel() and model.loss is not LOSSES["bce"]:
             numbers = (dataset.in_label_units(each).reshape(rows, -1).numpy() for each in (outputs, y.double()))
             return Predictions(next(numbers), next(numbers), shard.row_units)

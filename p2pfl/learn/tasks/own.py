@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -30,6 +30,10 @@ class OwnTask(WrappedTask):
         self._has = {name for name, method in found.items() if callable(method) and not _is_ours(method)}
         require(bool(self._has), f"{self._name} has none of the methods {', '.join(_METHODS)}; give it one")
         self.separable = bool(getattr(own, "separable", usual.separable))
+        usual.takes_parts |= bool(self._has & {"outputs", "loss"})
+        self._reads_outputs = "outputs" in self._has or ("measure" in self._has and usual.takes_parts)
+        idle = self._reads_outputs and usual.place != ""
+        require(not idle, f"model.scores is set, but {self._name} reads the outputs itself; leave it out")
         if isinstance(own, Task):  # so that its methods can call those of the class that it derives from
             vars(own).update(vars(usual) | vars(own) | {"criterion": usual.criterion})
 
@@ -47,6 +51,12 @@ class OwnTask(WrappedTask):
 
     def outputs(self, module: nn.Module, batch: Batch) -> Any:
         return self._of("outputs")(module, batch)
+
+    def scores(self, outputs: Any) -> Any:
+        return outputs if self._reads_outputs else super().scores(outputs)
+
+    def for_parts(self, results: Callable[[], Sequence[Any]]) -> Task:
+        return self if self._reads_outputs else super().for_parts(results)
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         with flat_losses(batch.targets):

@@ -22,6 +22,7 @@ from p2pfl.errors import require
 from p2pfl.learn.tasks.calling import call
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.tasks.heads import Head, as_logits
+from p2pfl.learn.tasks.scores import refuse_without_scores, scores_of
 
 __all__ = ["LOSSES", "Augment", "Loss", "Task", "WrappedTask", "ratio"]
 
@@ -49,6 +50,10 @@ def ratio(sums: Tensor, counts: Tensor) -> Tensor:
     return torch.stack((sums, counts.to(sums.dtype)))
 
 
+def _is_of_torch(criterion: Loss) -> bool:
+    return str(getattr(criterion, "__module__", "")).startswith("torch.")
+
+
 class Task:
     """Makes batches, calls the model, and computes the loss and the metrics. It keeps nothing between calls."""
 
@@ -67,10 +72,17 @@ class Task:
     """The function that the model ends with. None: the targets are no classes, so its outputs are taken as they are."""
     carried: Mapping[str, Tensor] = {}
     """Tensors that a task which is made for one training changes from step to step. Checkpoints hold them."""
+    place: int | str = ""
+    """The value of `model.scores`."""
+    takes_parts = False
+    """Whether the loss is the user's own, and so gets all that the model returns. Any other gets only the scores."""
+    unpacks = False
+    """Whether `outputs` has to take the scores out of what the model returns."""
 
     def __init__(self, criterion: Loss | None = None) -> None:
         self.criterion = LOSSES[self.usual_loss] if criterion is None else criterion
         """The function that `model.loss` names."""
+        self.takes_parts = not (self.criterion in LOSSES.values() or _is_of_torch(self.criterion))
 
     @classmethod
     def of(cls, kind: DataSchema, criterion: Loss | None, data: DataSpec) -> Task:
@@ -80,7 +92,8 @@ class Task:
     @property
     def plain(self) -> bool:
         """Whether training is `criterion(module(x), y)` on rows of tensors, which the fast tiers rely on."""
-        return all(getattr(type(self), name) is getattr(Task, name) for name in ("batch", "outputs", "loss"))
+        is_usual = all(getattr(type(self), name) is getattr(Task, name) for name in ("batch", "outputs", "loss"))
+        return is_usual and not self.unpacks
 
     def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         """The values for those parameters of the model's constructor that follow from the data."""
@@ -105,7 +118,24 @@ class Task:
     def outputs(self, module: nn.Module, batch: Batch) -> Any:
         """The result of the model for a batch."""
         found = call(module, batch)
+        found = found if self.takes_parts else self.scores(found)
         return found if batch.places is None else found[batch.places]
+
+    def scores(self, outputs: Any) -> Any:
+        """The scores among the outputs; the outputs as they are if it is not known where those are."""
+        return scores_of(outputs, self.place)
+
+    def for_parts(self, results: Callable[[], Sequence[Any]]) -> Task:
+        """The task for a model with these results, in a training and in an evaluation. Raises ConfigError."""
+        several = [each for each in results() if not isinstance(each, Tensor)]
+        idle = self.place != "" and not several
+        require(not idle, f"model.scores is {self.place!r}, but the model returns a single tensor; leave it out")
+        if self.place != "" or not self.takes_parts:  # a loss of the user's own may need no scores
+            for each in several:
+                refuse_without_scores(each, self.place, getattr(self, "classes", 0))
+        other = copy(self)
+        other.unpacks = bool(several) and not self.takes_parts
+        return other if other.unpacks else self
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         """The mean loss of a batch, a scalar."""
@@ -117,7 +147,8 @@ class Task:
             return self.criterion(outputs, targets)
 
     def logits(self, outputs: Any) -> Any:
-        """The outputs as metrics and predictions take them: without a final sigmoid or softmax."""
+        """The outputs as metrics and predictions take them: the scores, without a final sigmoid or softmax."""
+        outputs = self.scores(outputs)
         return as_logits(outputs, self.head) if self.head and isinstance(outputs, Tensor) else outputs
 
     def with_head(self, head: Head) -> Self:
@@ -195,6 +226,12 @@ class WrappedTask(Task):
 
     def outputs(self, module: nn.Module, batch: Batch) -> Any:
         return self.inner.outputs(module, batch)
+
+    def scores(self, outputs: Any) -> Any:
+        return self.inner.scores(outputs)
+
+    def for_parts(self, results: Callable[[], Sequence[Any]]) -> Task:
+        return self._around(self.inner.for_parts(results))
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         return self.inner.loss(outputs, batch)

@@ -119,8 +119,8 @@ def test_running_statistics_are_used_and_not_changed() -> None:
 
 
 OTHER_OUTPUTS = {
-    "a tuple": lambda z: (z, z.sum()),
-    "a dict": lambda z: {"logits": z, "hidden": None},
+    "a tuple": lambda z: (z, 2 * z),
+    "a dict": lambda z: {"out": z, "hidden": 2 * z},
     "a sequence for each example": lambda z: z.unsqueeze(1).expand(-1, 5, -1),
     "a single number": lambda z: z.mean(1),
 }
@@ -136,7 +136,7 @@ def test_other_outputs_have_a_loss_alone(form, batch_size: int) -> None:
 
     def loss(outputs, y: Tensor) -> Tensor:
         while not isinstance(outputs, Tensor):
-            outputs = outputs["logits"] if isinstance(outputs, dict) else outputs[0]
+            outputs = outputs["out"] if isinstance(outputs, dict) else outputs[0]
         return outputs.square().mean()
 
     x, y = torch.randn(7, 4), torch.arange(7) % 3

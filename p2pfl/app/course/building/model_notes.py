@@ -9,11 +9,13 @@ from p2pfl.app.course.building.seats import hides_statistics
 from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.run_files import COMMON_MODEL
 from p2pfl.data.changes import DataRecord
+from p2pfl.data.dataset import Shard
 from p2pfl.data.described import reading_notes, summary
 from p2pfl.data.graphs.linked import crossing_notes
 from p2pfl.data.names import listed
 from p2pfl.data.specs import is_import_path
 from p2pfl.errors import pip_install
+from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.model import LOSSES
 from p2pfl.learn.models.pretrained import packing_notes
 from p2pfl.learn.tasks.table import task_name
@@ -60,6 +62,7 @@ def example_notes(setup: Setup, record: DataRecord) -> list[str]:
         read.append("before round 1, sites get sums of the features of each other's nodes, and learn their degrees")
     read += packing_notes(setup.model.module, dataset)
     read += private_notes(setup.model, dataset.train) if config.privacy.per_example else []
+    read += _accuracy_notes(setup)
     return [*summary(dataset.columns), *read, *crossing_notes(dataset, config.partition), *_output_notes(setup)]
 
 
@@ -73,6 +76,22 @@ def _notes_of_other_sites(setup: Setup) -> list[str]:
             if note not in setup.dataset.notes:
                 seats.setdefault(note, []).append(str(seat))
     return [f"how the data of seat {joined(some)} were read: {note}" for note, some in seats.items()]
+
+
+def _accuracy_notes(setup: Setup) -> list[str]:
+    """A note if the targets are classes, but the user's own loss or task leaves it open where the scores are."""
+    config, dataset, model = setup.config, setup.dataset, setup.model
+    if setup.has_external_model or setup.parts or not dataset.classes:
+        return []
+    if not is_import_path(config.model.loss) and not is_import_path(config.data.task):
+        return []
+    found = evaluate(model.initial, model, Shard(dataset, dataset.train_indices[:2]))
+    if found.accuracy is not None or found.own or not found.num_examples:
+        return []
+    mend = "if it returns several tensors, name the one with the scores in model.scores"
+    if is_import_path(config.data.task):
+        mend = "give data.task a method measure"
+    return [f"accuracy is not measured, since no output of the model is known to have a score for each class; {mend}"]
 
 
 def _output_notes(setup: Setup) -> list[str]:

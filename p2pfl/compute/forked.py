@@ -232,9 +232,10 @@ class _Order(msgspec.Struct, array_like=True):
 class _Trained(msgspec.Struct, array_like=True, tag=True):
     num_examples: int | float  # with `float` alone, a count would be decoded as a float
     loss: float
-    steps: int
+    steps: Any  # a fraction if they were measured in steps of another length
     sound: bool  # all weights are finite; checked here because they are in this process's cache
     remembers: bool  # whether there was a step, so that there is a memory
+    state: bytes
 
 
 _Answer = _Trained | SentOutcome
@@ -267,7 +268,7 @@ def _opened(answer: _Answer, job: Portable, result: _Result | None) -> Outcome:
     if answer.sound:
         job.model.found_sound(result.params)
     memory = result.memory if result.memory is None or answer.remembers else result.memory[:0]
-    return FitResult(result.params, answer.num_examples, answer.loss, answer.steps, memory)
+    return FitResult(result.params, answer.num_examples, answer.loss, answer.steps, memory, answer.state)
 
 
 # -- in the process ----------------------------------------------------------------------------------------------------
@@ -321,4 +322,4 @@ def _sealed(found: Outcome, result: tuple[_Span, int | None] | None, arena: Shar
     if found.memory is not None and remembers:
         assert memory is not None, "a memory was requested"
         arena.view(memory, len(found.memory)).copy_(found.memory)
-    return _Trained(found.num_examples, found.loss, found.steps, is_finite(place), remembers)
+    return _Trained(found.num_examples, found.loss, found.steps, is_finite(place), remembers, found.state)

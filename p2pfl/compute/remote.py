@@ -44,7 +44,7 @@ __all__ = [
 ]  # fmt: skip
 
 Array = npt.NDArray[Any]
-_Trained = tuple[Array, float, float, int, Array | None]  # parameters, examples, loss, steps and memory
+_Trained = tuple[Array, float, float, int, Array | None, bytes]  # the fields of a FitResult
 Answer = _Trained | SentOutcome
 
 
@@ -113,6 +113,7 @@ class JobOrder(msgspec.Struct, array_like=True):
     features: tuple[str, int | None] | None = None  # the layer and the seed of a `FeaturesJob`
     private: PrivateSteps | None = None
     by_step_length: bool = False
+    state: bytes = b""
 
 
 class JobOrders(msgspec.Struct, array_like=True):
@@ -137,7 +138,15 @@ class JobOrders(msgspec.Struct, array_like=True):
                 drift, memory = (None if at is None else vectors[at] for at in (order.drift, order.memory))
                 task = None if order.pull is None else order.pull.around(model.task)
                 training = params, model, shard, self.specs[spec], seed, round, drift, memory, place, order.checkpoints
-                jobs.append(FitJob(*training, task=task, private=order.private, by_step_length=order.by_step_length))
+                jobs.append(
+                    FitJob(
+                        *training,
+                        task=task,
+                        private=order.private,
+                        by_step_length=order.by_step_length,
+                        state=order.state,
+                    )
+                )
         return jobs
 
 
@@ -167,6 +176,7 @@ def orders_of(
             order.drift, order.memory = (None if each is None else place(each) for each in (job.drift, job.memory))
             order.checkpoints, order.private = job.checkpoints if local else None, job.private
             order.by_step_length = job.by_step_length
+            order.state = job.state
             order.pull = job.task.packed() if isinstance(job.task, PulledTask) else None
         return order
 
@@ -179,10 +189,10 @@ def opened(answer: Answer) -> Outcome:
     """The outcome of a job, from the answer of a worker."""
     if not isinstance(answer, tuple):
         return received(answer)
-    params, num_examples, loss, steps, memory = answer
+    params, num_examples, loss, steps, memory, state = answer
     # Copied, because the object store is read-only, and must not keep data for as long as it is used here.
     remembered = None if memory is None else torch.from_numpy(memory.copy())
-    return FitResult(torch.from_numpy(params.copy()), num_examples, loss, steps, remembered)
+    return FitResult(torch.from_numpy(params.copy()), num_examples, loss, steps, remembered, state)
 
 
 class RemoteWorker:
@@ -234,4 +244,4 @@ def _sealed(found: Outcome) -> Answer:
     if not isinstance(found, FitResult):
         return sendable(found)
     memory = None if found.memory is None else found.memory.numpy()
-    return found.params.numpy(), found.num_examples, found.loss, found.steps, memory
+    return found.params.numpy(), found.num_examples, found.loss, found.steps, memory, found.state

@@ -23,10 +23,12 @@ from p2pfl.learn.params import model_hash
 from p2pfl.learn.specs import MetricsSpec, TrainSpec
 from p2pfl.learn.subset import Pieces
 from p2pfl.learn.tasks.task import Task
+from p2pfl.learn.training.client_state import ClientState
 from p2pfl.learn.training.optimizers import is_mindful
 from p2pfl.learn.training.per_seat import SeatTables
 from p2pfl.learn.training.private import PrivateSteps, check_private
 from p2pfl.learn.training.train import FitResult
+from p2pfl.learn.training.user_function import takes
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.privacy.account import Account
 from p2pfl.rounds.client_metrics import weighted_mean
@@ -42,6 +44,7 @@ log = logging.getLogger("p2pfl.rounds")
 
 LARGE = 1 << 18
 """Calculations on more numbers than this take over a millisecond, and run on another thread."""
+_ASIDE = ("personal", "finetune")  # the uses of trainings beside that of the round: they only read the client's state
 
 
 class SeatExamples(NamedTuple):
@@ -94,6 +97,7 @@ class Learner:
     more_tests: tuple[Shard, ...] = field(default=(), kw_only=True)  # of other sites, if they cannot be part of `test`
     is_judged_by_clients: bool = field(default=False, kw_only=True)  # see `Goal.of_clients`
     is_unseen: bool = field(default=False, kw_only=True)  # in gossip: it only mixes and evaluates
+    client_state: ClientState = field(default_factory=ClientState, kw_only=True)  # of `train.function`
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -109,6 +113,15 @@ class Learner:
     def has_optimizer_state(self) -> bool:
         """Whether `fit` has an optimizer with a state that `memory` can carry to the next round."""
         return not self.is_script and is_mindful(self.train)
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether `fit` changes `client_state`."""
+        return not self.model.is_external and takes(self.train, "state")
+
+    def aside(self) -> Learner:
+        """The learner for trainings outside of the rounds, which leave this client's state as it is."""
+        return replace(self, client_state=replace(self.client_state)) if self.keeps_state else self
 
     def allowing(self, trainings: int) -> Self:
         """The learner for a hook of an algorithm in which a script's loop can make only so many trainings."""
@@ -241,13 +254,18 @@ class Learner:
         shard = unsealed((newer and newer.shard) or self.training_shard).at(round)
         private = None if self.private is None else self.private.charged(shard, spec, round, seed)
         arguments = params, self.model, shard, spec, seed, round, drift, memory
-        job = FitJob(*arguments, task=task, private=private, by_step_length=self.by_step_length)
+        job = FitJob(
+            *arguments, task=task, private=private, by_step_length=self.by_step_length, state=self.client_state.packed
+        )
         try:
-            return await self._fitted(job, spec)
+            found = await self._fitted(job, spec)
         except ComputeError:
             if self.private is not None:
                 self.private.failed(shard, spec)
             raise
+        if spec.function and use not in _ASIDE:
+            self.client_state.packed = found.state
+        return found
 
     async def _fitted(self, job: FitJob, spec: TrainSpec) -> FitResult:
         limit = spec.limit_seconds

@@ -11,7 +11,7 @@ from p2pfl.learn.import_path import names_object
 
 __all__ = ["default_data_notes"]
 
-_EXAMPLES = frozenset(("shard", "x", "y"))  # the parameters by which a training function gets its examples
+_EXAMPLES = frozenset(("shard", "dataset", "x", "y"))  # the parameters by which a training function gets its examples
 
 
 def default_data_notes(config: Config[Any]) -> list[str]:

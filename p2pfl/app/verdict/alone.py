@@ -40,6 +40,7 @@ async def trained_alone(learners: Sequence[Learner], rounds: int) -> list[Tensor
     """The model of each learner after so many rounds without any exchange. Raises UserError or ComputeError."""
 
     async def train(learner: Learner) -> Tensor:
+        learner = learner.aside()  # the learner of all rows shares its state with the first
         params, spec = learner.model.initial, replace(learner.train, within_seconds=0.0)
         for round in range(rounds):
             params = (await learner.fit(params, round, train=spec)).params

@@ -38,7 +38,7 @@ from p2pfl.learn.training.linear_chain import LinearChain, chain_of
 from p2pfl.learn.training.placement import fit_there
 from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.learn.training.train import Fit, FitResult, fit_plainly, training_task
-from p2pfl.learn.training.user_function import fit_by_own, own_function
+from p2pfl.learn.training.user_function import check_function, fit_by_own
 
 __all__ = ["Tiers", "fit_all", "fit_one", "former_tier", "gains_together", "tier_of"]
 
@@ -56,7 +56,7 @@ def tier_of(model: Model, spec: TrainSpec) -> Tier:
     Raises ConfigError if `spec.tier` names one that is not possible, or if the settings do not fit the model.
     """
     if spec.function:
-        own_function(spec.function)
+        check_function(spec)
         return Tier("own", f"train.function is {spec.function}")
     training_task(model.task, spec)
     hindrances = {"cohort": _not_cohort(model, spec), "fused": _not_fused(model, spec), "plain": ""}

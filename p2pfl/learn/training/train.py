@@ -68,6 +68,7 @@ class FitResult:
     loss: float  # mean over the examples, each under the weights of its step; NaN without examples
     steps: int
     memory: Tensor | None = None  # the optimizer's state, if it was asked for: see `Fit.memory`
+    state: bytes = b""  # see `Fit.state`
 
 
 Fetch = Callable[[], list[FitResult]]
@@ -96,6 +97,7 @@ class Fit:
     task: Task | None = None  # in place of the model's own
     private: PrivateSteps | None = None  # trains by DP-SGD. Batches and noise then do not follow from `seed`
     by_step_length: bool = False  # whether the algorithm calculates with the learning rate and the number of steps
+    state: bytes = b""  # that `train.function` has kept for this client; see client_state.py
 
     @property
     def device(self) -> torch.device:

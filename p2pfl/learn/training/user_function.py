@@ -2,6 +2,11 @@
 
 The function is called with those of these arguments that it has parameters for, by name:
 
+    module  an ordinary module, to train in place; see module_function.py. x and y are then tensors
+    dataset the examples as a torch Dataset                  state   a dict that stays with the client
+
+A function without `module` trains the flat vector:
+
     params  (layout.numel,) float32, which it may change     shard   the client's examples
     model   a p2pfl.learn.model.Model                        spec    the table [train], for this round
     seed    for all its random numbers                       round   from 0
@@ -37,17 +42,20 @@ torch, numpy and Python are seeded with `seed`. The function has to seed any oth
 
 from __future__ import annotations
 
+import inspect
+import math
 import operator
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import fields, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.import_path import load_callable, loaded_once, taken
 from p2pfl.learn.seeded import restart_loaders, seeded
@@ -55,28 +63,33 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.tasks.flat_losses import flat_losses
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.checked_steps import CheckedSteps
+from p2pfl.learn.training.client_examples import torch_dataset
+from p2pfl.learn.training.client_state import packed_state, unpacked_state
+from p2pfl.learn.training.module_function import fit_module, require_read
 from p2pfl.learn.training.train import Fit, FitResult
 from p2pfl.learn.training.transfers import copy_on
 
-__all__ = ["fit_by_own", "own_function", "takes_arrays"]
+__all__ = ["check_function", "fit_by_own", "own_function", "takes", "takes_arrays"]
 
-_OFFERED = ("params", "model", "shard", "spec", "seed", "round", "drift", "weights", "x", "y")
+_NEWER = ("module", "dataset", "state")  # than release 0.9.0
+_OFFERED = ("params", "model", "shard", "spec", "seed", "round", "drift", "weights", "x", "y", *_NEWER)
+_OF_VECTOR = frozenset(("params", "weights", "drift"))
 
 
 class _WatchedSpec(TrainSpec):
-    """Training settings that note whether a function has read `proximal`."""
+    """Training settings that note which of them a function has read."""
 
-    is_read = False
+    read: set[str]
 
     @classmethod
     def of(cls, spec: TrainSpec) -> _WatchedSpec:
         watched = cls(**{each.name: getattr(spec, each.name) for each in fields(spec)})
-        vars(watched).clear()  # the checks of the settings have read it
+        watched.read.clear()  # the checks of the settings have read them
         return watched
 
     def __getattribute__(self, name: str) -> Any:
-        if name == "proximal":
-            vars(self)["is_read"] = True
+        read = object.__getattribute__(self, "__dict__").setdefault("read", set())
+        read.add(name)
         return super().__getattribute__(name)
 
 
@@ -84,12 +97,35 @@ class _WatchedSpec(TrainSpec):
 def own_function(path: str) -> tuple[Callable[..., Any], tuple[str, ...]]:
     """The function that `train.function` names, and its parameters. Raises ConfigError if it cannot be called."""
     function = load_callable("train.function", path)
-    return function, taken(f"train.function {path!r}", function, _OFFERED)
+    names = taken(f"train.function {path!r}", function, _OFFERED)
+    if not _OF_VECTOR.isdisjoint(names):  # it may be older than these arguments, and mean something else by their names
+        parameters = inspect.signature(function).parameters
+        names = tuple(
+            name for name in names if name not in _NEWER or parameters[name].default is inspect.Parameter.empty
+        )
+    if "module" in names and (idle := ", ".join(sorted(_OF_VECTOR.intersection(names)))):
+        raise ConfigError(
+            f"train.function {path!r} takes both module and {idle}, but only module is trained, and its gradients are "
+            f"corrected for you; leave out {idle}"
+        )
+    return function, names
+
+
+def takes(spec: TrainSpec, name: str) -> bool:
+    """Whether these settings name a function that gets this argument."""
+    return bool(spec.function) and name in own_function(spec.function)[1]
+
+
+def check_function(spec: TrainSpec) -> None:
+    """Raise ConfigError if `train.function` cannot be called, or if its parameters show that a setting is idle."""
+    if takes(spec, "module") and not takes(spec, "spec"):
+        require_read(spec, ())
 
 
 def takes_arrays(path: str) -> bool:
     """Whether a function takes numpy arrays, which are in host memory."""
-    return not {"weights", "x", "y"}.isdisjoint(own_function(path)[1])
+    names = own_function(path)[1]
+    return "module" not in names and not {"weights", "x", "y"}.isdisjoint(names)
 
 
 def fit_by_own(work: Fit) -> FitResult:
@@ -100,7 +136,7 @@ def fit_by_own(work: Fit) -> FitResult:
     """
     path = work.spec.function
     function, names = own_function(path)
-    if work.drift is not None and "drift" not in names:
+    if work.drift is not None and "drift" not in names and "module" not in names:
         raise ConfigError(
             f"train.function {path!r} has no parameter drift, which this algorithm needs; add it to gradients"
         )
@@ -111,8 +147,34 @@ def fit_by_own(work: Fit) -> FitResult:
             f"train.function {path!r} cannot keep an optimizer's state between rounds, as course.carry asks for; set "
             "course.carry to false"
         )
+    state = unpacked_state(work.state)
+    if "state" in names:
+        function = partial(function, state=state)
+    found = (_fit_module if "module" in names else _fit_vector)(work, function, names)
+    return replace(found, state=packed_state(state, path))
+
+
+def _fit_module(work: Fit, function: Callable[..., Any], names: tuple[str, ...]) -> FitResult:
+    if not len(work.shard):  # a loader would refuse to shuffle nothing
+        return FitResult(work.begin(), 0, math.nan, 0)
+    offered = {name: value for name, value in _offered(work, names).items() if name in names}
+    if "spec" in names:  # the hooks add the pull, and the function must not add it again
+        require(not work.spec.follow, "train.follow is set, but a train.function with module has none; leave it out")
+        offered["spec"] = _WatchedSpec.of(replace(offered["spec"], proximal=0.0))
+    restart_loaders()
+    with seeded(work.seed), flat_losses(work.shard.dataset.y, work.device):
+        found = fit_module(work, partial(function, **offered))
+    require_read(work.spec, offered["spec"].read if "spec" in names else ())
+    return found
+
+
+def _fit_vector(work: Fit, function: Callable[..., Any], names: tuple[str, ...]) -> FitResult:
+    path = work.spec.function
     vector = copy_on(work.params, work.device)
-    offered = {name: value for name, value in _offered(work, vector, names).items() if name in names}
+    offered = _offered(work, names) | {"params": vector}
+    if "weights" in names:
+        offered["weights"] = ArrayLayout(work.model.layout.schema).views(vector.numpy())
+    offered = {name: value for name, value in offered.items() if name in names}
     if work.spec.proximal and "spec" in names:
         offered["spec"] = _WatchedSpec.of(offered["spec"])
     restart_loaders()
@@ -122,7 +184,7 @@ def fit_by_own(work: Fit) -> FitResult:
         found = function(**offered)
     if not isinstance(found, FitResult):
         found = _result(path, found, work, vector, checked.count)
-    if work.spec.proximal and found.num_examples and not ("spec" in names and offered["spec"].is_read):
+    if work.spec.proximal and found.num_examples and not ("spec" in names and "proximal" in offered["spec"].read):
         raise ConfigError(
             f"train.function {path!r} does not read spec.proximal, so the pull of this course has no effect; add "
             "spec.proximal * (weights - first weights) to gradients"
@@ -137,19 +199,19 @@ def fit_by_own(work: Fit) -> FitResult:
     return FitResult(params.detach(), found.num_examples, found.loss, found.steps)
 
 
-def _offered(work: Fit, vector: Tensor, names: tuple[str, ...]) -> dict[str, Any]:
-    """The arguments that a function can have. Arrays of examples are made only if it takes them."""
+def _offered(work: Fit, names: tuple[str, ...]) -> dict[str, Any]:
+    """The arguments besides the weights and the state. Examples are copied only if the function takes them."""
     offered = {name: getattr(work, name) for name in ("model", "shard", "seed", "round", "drift")}
     offered["spec"] = work.spec.at(work.round)
     if Work.of(len(work.shard), work.spec, work.model.least).joined:  # `batches` does not know the model
         offered["spec"] = replace(offered["spec"], drop_last=True)
-    offered["params"] = vector
-    if "weights" in names:
-        offered["weights"] = ArrayLayout(work.model.layout.schema).views(vector.numpy())
+    if "dataset" in names:
+        offered["dataset"] = torch_dataset(work.shard)
     if "x" in names or "y" in names:
+        work.shard.dataset.require_plain("a train.function with x and y", "take dataset instead")
         shard = work.shard.shifted()
         x, y = shard.dataset.batch(shard.indices)
-        offered |= {"x": x.numpy(), "y": y.numpy()}
+        offered |= {"x": x, "y": y} if "module" in names else {"x": x.numpy(), "y": y.numpy()}
     return offered
 
 

@@ -395,7 +395,8 @@ class OwnPace(Gossiping):
 
     def state(self) -> RoleState:
         """The state to remember between rounds, or between repetitions of the last one."""
-        return {"params": self.params, "round": self._round, "repeats": self._training.repeats, "alone": self._lone}
+        counts = {"round": self._round, "repeats": self._training.repeats, "alone": self._lone}
+        return {"params": self.params, **counts, **self._learner.client_state.state()}
 
     def resume(self, state: RoleState) -> None:
         """Restore the last committed round, or a later repetition from the journal."""
@@ -407,6 +408,7 @@ class OwnPace(Gossiping):
         """Restore exactly this state, which may come from an older release."""
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         self._training.repeats, self._lone = int(state.get("repeats", 0)), int(state.get("alone", 0))
+        self._learner.client_state.resume(state)
 
     # -- news of finished nodes ------------------------------------------------------------------------------------
 

@@ -180,11 +180,12 @@ class Sampled(Gossiping, ABC):
 
     def state(self) -> RoleState:
         """The state contains only our own model; the views of others will be received again."""
-        return {"params": self.params, "round": self._round}
+        return {"params": self.params, "round": self._round, **self._learner.client_state.state()}
 
     def resume(self, state: RoleState) -> None:
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         self._committed = self._round
+        self._learner.client_state.resume(state)
 
     # -- for subclasses ------------------------------------------------------------------------------------------------
 

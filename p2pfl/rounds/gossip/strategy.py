@@ -254,7 +254,8 @@ class Stepping(Gossiping, ABC):
     def state(self) -> RoleState:
         rare: RoleState = {"alone": self._lone, "stopped": self._stopped}
         rare = {name: value for name, value in rare.items() if value}
-        return {"params": self.params, "round": self._round, **rare, **self._best.state(), **self._steps.state()}
+        parts = {**self._best.state(), **self._steps.state(), **self._learner.client_state.state()}
+        return {"params": self.params, "round": self._round, **rare, **parts}
 
     def resume(self, state: RoleState) -> None:
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
@@ -262,7 +263,7 @@ class Stepping(Gossiping, ABC):
         if self._settings.is_steered:
             self._best.resume(state)
             self._stop_for(str(state.get("stopped", "")))
-        self._steps.resume(state)
+        self._steps.resume(self._learner.client_state.resume(state))
 
     def _public(self) -> Tensor:
         return self._steps.public(self.statistics.hidden(self.params))

@@ -45,7 +45,8 @@ def clients_keep_best(settings: FedAvgSettings, learner: Learner, strategy: Stra
     if not may_keep_best(settings):
         return False
     local = strategy.local()
-    return local.stateful and (learner.is_judged_by_clients or isinstance(local, PersonalModelTraining))
+    is_stateful = local.stateful or learner.keeps_state
+    return is_stateful and (learner.is_judged_by_clients or isinstance(local, PersonalModelTraining))
 
 
 class BestAnnouncer:

@@ -59,19 +59,20 @@ class Outbox:
         self._summed = SummedState(strategy, self.local)
         self._training_seconds = math.inf  # of the last training, in real time
         self._last_round = -1  # that a script has trained
-        held = durable.journal is not None or self.local.stateful
+        self.stateful = self.local.stateful or learner.keeps_state
+        held = durable.journal is not None or self.stateful
         self._owed = UpdateCache(durable, self._packed, self._unpacked, strategy.up.numel) if held else None
         if self._owed is not None and (kept := self._owed.kept) is not None:
             self.resume(below(_LOCAL, kept))
             self._last_round = int(kept["round"])
 
     def state(self) -> RoleState:
-        """The state of the client's half, and what it takes to take back the newest update."""
-        return self._summed.state()
+        """The state of the client's half and function, and what it takes to take back the newest update."""
+        return {**self._summed.state(), **self._learner.client_state.state()}
 
     def resume(self, state: RoleState) -> None:
         """Restore a state."""
-        self._summed.resume(state)
+        self._summed.resume(self._learner.client_state.resume(state))
 
     async def update(
         self,
@@ -118,7 +119,7 @@ class Outbox:
 
     def release(self) -> bool:
         """See UpdateCache.release. A client with a state keeps its update: a damaged file would make it train twice."""
-        return self._owed is not None and not self.local.stateful and self._owed.release()
+        return self._owed is not None and not self.stateful and self._owed.release()
 
     async def saved(self) -> Update | None:
         """See UpdateCache.saved."""
@@ -132,7 +133,7 @@ class Outbox:
     async def score(self, round: int, params: Tensors) -> Score:
         """Evaluate the model that this client uses in a round, on its own examples."""
         served = await self.read(params)
-        learner = self._learner.at(round)
+        learner = self._learner.at(round).aside()
         found = await self.local.evaluate(learner, served, learner.measured)
         if learner.tested is None:
             return Score(Rating(found.figures, found.num_examples), {})
@@ -270,8 +271,8 @@ class Trainer:
 
     @property
     def stateful(self) -> bool:
-        """Whether the client's half remembers something between rounds."""
-        return self.outbox.local.stateful
+        """Whether the client's half or function remembers something between rounds."""
+        return self.outbox.stateful
 
     async def run(self, node: Node) -> None:
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
@@ -305,7 +306,7 @@ class Trainer:
     async def keep_best(self, node: Node, round: int, served: Tensors) -> None:
         """Save the model that this client has evaluated in a round (from 0). It ends with the last one saved."""
         self._duties.check_evaluation(round)
-        personal = await self.outbox.local.personal(self._learner.at(round), await self.outbox.read(served))
+        personal = await self.outbox.local.personal(self._learner.at(round).aside(), await self.outbox.read(served))
         self._best = personal.clone()  # a user's own half may go on to train it in place
         await self._durable.keep(node, JournalEntry.PERSONAL_BEST, {"params": self._best})
 
@@ -331,7 +332,7 @@ class Trainer:
                 return None if own is None else (asked.round, own)
             served = down.split(served)[MODEL]
         if personal or len(served) != len(self.params):
-            served = await local.personal(self._learner.at(asked.round), served)
+            served = await local.personal(self._learner.at(asked.round).aside(), served)
         return asked.round, served
 
     def end_rounds(self, rounds: int) -> None:

@@ -173,7 +173,12 @@ class Streamer(Gossiping):
     def state(self) -> RoleState:
         common = self._exchange.common
         model: RoleState = {"params": self.params, "round": self._round, "total": common.total, "alone": self._lone}
-        return {**model, **self._exchange.log.state(common.applied), **self._work.state()}
+        return {
+            **model,
+            **self._exchange.log.state(common.applied),
+            **self._work.state(),
+            **self._learner.client_state.state(),
+        }
 
     def resume(self, state: RoleState) -> None:
         exchange, total = self._exchange, as_tensor(state["total"])
@@ -181,7 +186,7 @@ class Streamer(Gossiping):
         applied = exchange.log.resume(state)
         exchange.common = replace(exchange.common, total=total, statistics=self.params[len(total) :], applied=applied)
         self._lone = int(state.get("alone", 0))
-        self._work.resume(state)
+        self._work.resume(self._learner.client_state.resume(state))
 
     @Pull.handler
     async def pull(self, request: Pull, peer: Peer) -> Pulled:

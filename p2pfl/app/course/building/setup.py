@@ -160,10 +160,19 @@ class Setup:
         if self.config.compress.up.stateful or not self.config.privacy.plain or self.config.topology.open:
             return ()
         asleep = self.algorithm.sleepers(self.topology.union, self.config.course)
-        if len(asleep) <= _ALL_AWAKE:
+        if len(asleep) <= _ALL_AWAKE or self._has_function_with("state"):
             return ()
         sample = self.roles(next(iter(asleep)), Inline())
         return () if any(getattr(role, "stateful", False) for role in sample) else asleep
+
+    def _has_function_with(self, argument: str) -> bool:
+        """Whether the `train.function` of any seat takes this argument."""
+        trains = [train for train in self.config.shape.trains.different if train.function]
+        if not trains or not self.kind.trains or self.has_external_model:
+            return False
+        from p2pfl.learn.training.user_function import takes  # noqa: PLC0415 - loads torch
+
+        return any(takes(train, argument) for train in trains)
 
     @property
     def tier(self) -> Tier:
@@ -358,6 +367,11 @@ class Setup:
     def check(self) -> None:
         """Raise ConfigError if the settings do not suit the model, the data or the topology. This creates no role."""
         name = self.config.course.name
+        require(
+            not (self._has_function_with("state") and self.algorithm.has_own_roles),
+            f"train.function takes state, which the roles of course.name {name!r} do not save; leave it out, or "
+            "declare the algorithm with server_algorithm or gossip_algorithm",
+        )
         try:
             varied = {} if self.variants is None else {own: seat for seat, own in self.variants.seats.items()}
             for seat in self.tables or (0, *varied.values()):

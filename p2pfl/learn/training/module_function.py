@@ -1,0 +1,118 @@
+"""Local training by a `train.function` that takes `module`, and trains it in place as a script does.
+
+Each training gets a new copy of the module, so nothing that is done to it reaches the next client or the server.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Collection
+from dataclasses import fields
+from functools import partial
+from numbers import Real
+from typing import Any
+
+from torch import Tensor, contiguous_format, nn
+
+from p2pfl.errors import ConfigError, require
+from p2pfl.learn.arrays import ArrayLayout
+from p2pfl.learn.gradients import carry_hooks
+from p2pfl.learn.module_state import computed
+from p2pfl.learn.specs import TrainSpec
+from p2pfl.learn.tensor_kinds import Constants, carry_kinds, tensors_of
+from p2pfl.learn.training.batches import Work
+from p2pfl.learn.training.corrected import CorrectedSteps, MeasuredSteps
+from p2pfl.learn.training.train import Fit, FitResult
+from p2pfl.modules.names import named_tensors
+
+__all__ = ["fit_module", "require_read"]
+
+_SHARED = 1 << 20  # elements from which a frozen parameter is not copied: it may be part of a huge pretrained model
+_APPLIED = ("function", "limit_seconds", "checkpoint_seconds", "proximal", "momentum")
+"""The settings of [train] that take effect without the function: the last two by hooks on its optimizer."""
+_READ_AS = dict.fromkeys(("schedule", "schedule_rounds", "schedule_factor", "warmup_rounds"), "lr") | {
+    "within_seconds": "steps"
+}
+"""Settings that reach the function through another one."""
+_USUAL = TrainSpec()
+_LEFT_TO_FUNCTION = [each.name for each in fields(TrainSpec) if each.name not in _APPLIED]
+
+
+def require_read(spec: TrainSpec, read: Collection[str]) -> None:
+    """Raise ConfigError if a setting is not the default one, although the function has read only these."""
+    given = (name for name in _LEFT_TO_FUNCTION if getattr(spec, name) != getattr(_USUAL, name))
+    if idle := [name for name in given if _READ_AS.get(name, name) not in read]:
+        settings = ", ".join(f"train.{name}" for name in idle)
+        wanted = ", ".join(dict.fromkeys(f"spec.{_READ_AS.get(name, name)}" for name in idle))
+        raise ConfigError(
+            f"the course or its algorithm sets {settings}, which train.function {spec.function!r} never reads; leave "
+            f"that out, or give the function the parameter spec and use {wanted}"
+        )
+
+
+def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
+    """Call `train(module=...)` with a copy of the module, and read the weights back. Raises ConfigError."""
+    layout, path = work.model.layout, work.spec.function
+    vector = work.params.to(work.device, copy=True)
+    module, constants = _ordinary_copy(work, vector)
+    hooks = _hooks(work, partial(_tensors, module))
+    try:
+        loss = train(module=module)
+    finally:
+        hooks.remove()
+    is_number = isinstance(loss, Real) or (isinstance(loss, Tensor) and loss.numel() == 1)
+    require(
+        loss is None or is_number,
+        f"train.function {path!r} returns a {type(loss).__name__}; train module in place, and return the mean loss or "
+        "nothing",
+    )
+    if isinstance(hooks, MeasuredSteps):
+        steps: Any = hooks.plain_steps()  # may be a fraction
+    else:
+        hooks.require_steps()
+        steps = hooks.steps
+    constants.check()
+    try:
+        trained = layout.tensors(module)  # by name, since the function may have replaced some
+    except ConfigError as error:
+        raise ConfigError(
+            f"train.function {path!r} has changed which tensors module has ({error}); keep further layers outside of "
+            "it, with their weights in state"
+        ) from error
+    for view, tensor in zip(layout.views(vector), trained, strict=True):
+        view.copy_(tensor.detach())
+    steps = steps or Work.of(len(work.shard), work.spec, work.model.least).steps  # no class of torch.optim was used
+    loss = loss.item() if isinstance(loss, Tensor) else loss
+    return FitResult(vector, len(work.shard), math.nan if loss is None else float(loss), steps)
+
+
+def _ordinary_copy(work: Fit, vector: Tensor) -> tuple[nn.Module, Constants]:
+    """A module in training mode whose tensors have the values of `vector`, each in contiguous memory of its own."""
+    model = work.model
+    with model.using(vector, training=True, seed=work.seed):
+        copies = computed(model.module)
+        for each in tensors_of(model.module):
+            tensor = each.tensor
+            if each.is_parameter and each.kind == "constant" and tensor.numel() >= _SHARED:
+                copies[id(tensor)] = tensor
+            elif each.kind in ("trained", "averaged"):  # views into the vector, perhaps channels-last
+                own = tensor.detach().clone(memory_format=contiguous_format)
+                copies[id(tensor)] = nn.Parameter(own, tensor.requires_grad) if each.is_parameter else own
+                vars(copies[id(tensor)]).update(vars(tensor) if type(tensor) is nn.Parameter else {})
+        module = copy.deepcopy(model.module, copies)
+        carry_hooks(model.module, module, copies)
+        carry_kinds(model.module, module)
+    return module, Constants(tensors_of(module), "leave it trainable in the constructor, and freeze it in the function")
+
+
+def _tensors(module: nn.Module) -> dict[str, Tensor]:
+    return {each.name: each.tensor for each in named_tensors(module)}
+
+
+def _hooks(work: Fit, tensors: Callable[[], dict[str, Tensor]]) -> CorrectedSteps:
+    """The hooks of scripts. An algorithm that calculates with train.momentum needs exactly the steps of [train]."""
+    spec = work.spec
+    drift = {} if work.drift is None else ArrayLayout(work.model.layout.schema).views(work.drift.cpu().numpy())
+    kind = CorrectedSteps if work.by_step_length and spec.momentum else MeasuredSteps
+    return kind(tensors, drift, spec.proximal, work.lr if work.by_step_length else None, spec.momentum)

@@ -1,0 +1,33 @@
+"""Training functions as researchers write them. Tests name them by their import path."""
+
+import copy
+
+import torch
+from torch.nn.functional import cross_entropy
+
+SEEN = []  # by the functions that ran in this process: a client's examples, its count of trainings, and the round
+
+
+def plain(module, x, y):
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.05)
+    for rows in torch.arange(len(y)).split(16):
+        optimizer.zero_grad()
+        loss = cross_entropy(module(x[rows.to(x.device)]), y[rows.to(x.device)])
+        loss.backward()
+        optimizer.step()
+    return loss
+
+
+def remembering(module, x, y, state, round):
+    """The weights depend on all earlier trainings of the client. It returns no loss."""
+    previous = copy.deepcopy(module)
+    if state:
+        previous.load_state_dict(state["weights"])
+    plain(module, x, y)
+    state["count"] = state.get("count", 0) + 1
+    with torch.no_grad():
+        for weight, earlier in zip(module.parameters(), previous.parameters(), strict=True):
+            if weight.requires_grad:
+                weight.lerp_(earlier, 0.1 / state["count"])
+    state["weights"] = module.state_dict()
+    SEEN.append((float(x.sum()), state["count"], round))

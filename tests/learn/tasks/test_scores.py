@@ -128,6 +128,6 @@ def test_predictions_and_exports_use_the_scores(
 
 
 def test_a_standardised_label_is_predicted_in_its_units(tmp_path: Path) -> None:
-    more = {"model.scores": 1, "data.standardise": True, "metrics.own": []}
+    more = {"model.scores": 1, "data.task": "regression", "data.standardise": True, "metrics.own": []}
     found = simulated(tmp_path, "h, s[:, :1]", more | {"data.source": f"{tmp_path / 'net0.py'}:numbers"})
     assert found.module()(torch.zeros(1, 4)).item() == pytest.approx(1000, abs=5)

@@ -35,6 +35,7 @@ Scheme = Callable[[Integers, int, PartitionSpec, "np.random.Generator"], Parts]
 _STREAM = 3  # a random stream that no other module uses
 _IDS = 0x696473  # separates the choice of ids from other draws with the same seed
 _DRAWS = 200  # attempts to give every client its minimum number of examples
+_MOVED = 0.05  # of the examples may be moved to clients that have too few; more would change the skew that was set
 
 
 class RowKeys(NamedTuple):
@@ -99,8 +100,9 @@ def _dealt_by(name: str, keys: RowKeys, spec: PartitionSpec) -> Integers:
 def deal(labels: Integers, spec: PartitionSpec, clients: int, seed: int) -> Parts:
     """The places in `labels` (classes, or natural ids for `natural`) that each client gets, in ascending order.
 
-    A draw that leaves a client with fewer than `spec.min_examples` is repeated, at most 200 times. Raises ConfigError
-    if none succeeds, or if the scheme is not possible.
+    A draw that leaves a client with fewer than `spec.min_examples` is repeated, at most 200 times. Among many
+    clients, every Dirichlet draw does so; the last one is then filled up. Raises ConfigError if that would move too
+    many examples, or if the scheme is not possible.
     """
     if clients < 1:
         raise ConfigError(f"partition: there are {clients} clients; there must be at least 1")
@@ -118,10 +120,27 @@ def deal(labels: Integers, spec: PartitionSpec, clients: int, seed: int) -> Part
         if fewest >= spec.min_examples:
             return [np.sort(part) for part in parts]
         best = max(best, fewest)
+    lacking = sum(max(0, spec.min_examples - len(part)) for part in parts)
+    if spec.scheme == "dirichlet" and lacking <= _MOVED * len(labels):
+        return _filled_up(parts, spec.min_examples)
     raise ConfigError(
         f"partition.min_examples is {spec.min_examples}, but in {draws} draws of {spec.scheme} over {clients} clients "
-        f"the smallest got at most {best}; lower it, use fewer clients, or make the partition less skewed"
+        f"the smallest got at most {best}; set partition.min_examples = {best}, use fewer clients, or make the "
+        "partition less skewed"
     )
+
+
+def _filled_up(parts: Parts, least: int) -> Parts:
+    """The parts, sorted, after each has got `least` examples, one at a time from the part that is then the largest."""
+    sizes = np.array([len(part) for part in parts])
+    for small in np.flatnonzero(sizes < least):
+        while sizes[small] < least:
+            large = sizes.argmax()
+            parts[small] = np.append(parts[small], parts[large][-1])
+            parts[large] = parts[large][:-1]
+            sizes[small] += 1
+            sizes[large] -= 1
+    return [np.sort(part) for part in parts]
 
 
 def _iid(labels: Integers, clients: int, spec: PartitionSpec, rng: np.random.Generator) -> Parts:

@@ -505,7 +505,8 @@ class PartitionSpec:
     exponent: float = bounded(1.5, least=0)
     """power: the client of rank r gets a share in proportion to r^-exponent."""
     min_examples: int = bounded(1, least=0)
-    """The smallest number of training examples that a client may get."""
+    """The smallest number of training examples that a client may get. If 200 draws of `dirichlet` all leave a client
+    with fewer, the largest clients give it what it lacks, up to 5 % of all examples."""
     holdout: float = bounded(0.0, least=0, below=1)
     """Share of its examples that each client keeps for its own evaluation, and does not train on. With 0, clients
     evaluate on test examples: their own, or a share of the course's with their proportions of classes."""

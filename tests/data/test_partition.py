@@ -231,3 +231,18 @@ def test_parts_of_a_client_have_one_distribution() -> None:
         for part in (*shard.split(0.25, 0, by_class=True), test):
             found = torch.bincount(digits.y[part.indices], minlength=10) / len(part)
             assert (found - whole).abs().sum() / 2 < 0.1
+
+
+@pytest.mark.slow
+def test_a_thousand_clients_at_dirichlet_0_1_all_get_examples_and_stay_skewed() -> None:
+    labels = np.arange(12_000) % 10
+    parts = deal(labels, PartitionSpec("dirichlet", alpha=0.1), 1000, 0)
+    assert min(map(len, parts)) == 1
+    assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(len(labels)))
+    assert np.mean([np.bincount(labels[part]).max() / len(part) for part in parts]) > 0.6
+
+
+def test_a_partition_that_cannot_be_filled_up_names_a_minimum_that_works() -> None:
+    with pytest.raises(ConfigError, match=r"set partition\.min_examples = 0,"):
+        deal(LABELS, PartitionSpec("dirichlet", alpha=0.01, min_examples=10), 30, 0)
+    assert len(deal(LABELS, PartitionSpec("dirichlet", alpha=0.01, min_examples=0), 30, 0)) == 30

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import threading
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +28,7 @@ from p2pfl.learn.half_weights import train_in_float32
 from p2pfl.learn.import_path import ended_by, failure, load_callable
 from p2pfl.learn.live_store import LiveStore
 from p2pfl.learn.memory import file_backed
+from p2pfl.learn.model_lock import ModelLock
 from p2pfl.learn.models.builtin import MODELS
 from p2pfl.learn.models.geometric import has_lazy_layers, refuse_cached, with_channels
 from p2pfl.learn.models.pretrained import check_texts
@@ -87,7 +87,7 @@ class Model:
     _constants: Constants = field(init=False)
     _addresses: list[tuple[int, Tensor]] = field(init=False)  # where each of `_tensors` is bound, and its view
     _drew: dict[bool, bool] = field(default_factory=dict, kw_only=True)  # by `training`: whether a use has drawn
-    lock: threading.Lock = field(default_factory=threading.Lock)  # held during each use; take it after `seeded`
+    lock: ModelLock = field(default_factory=ModelLock)  # held during each use; take it after `seeded`
     # Vectors that were found to be finite: address and length, then storage and version.
     _sound: dict[tuple[int, int], tuple[ref[UntypedStorage], int]] = field(default_factory=dict)
 
@@ -267,7 +267,8 @@ class Model:
 
         Training changes `flat`: its parameters and the other averaged tensors. An evaluation leaves it as it is. `seed`
         seeds the random numbers of the module. Any other state of the module's layers is reset after the block. Raises
-        ConfigError if the vector does not fit, or if the block has changed a constant tensor.
+        ConfigError if the vector does not fit, if this thread is in such a block already, or if the block has changed a
+        constant tensor.
         """
         flat = flat.clone() if self.writes and not training else flat
         with self._seeded(seed, training), self.lock:
@@ -326,6 +327,22 @@ class Model:
             present = each.present
             if present is not None and (present is not each.tensor or not present.is_floating_point()):
                 _store(each.name, present, view)
+
+    @contextmanager
+    def lent(self) -> Iterator[Model]:
+        """Yield the model for code that may write to its module outside of `using`.
+
+        The module then rests on a copy of `initial`, so such code cannot change the vector that all nodes share.
+        """
+        lent = copy.copy(self)
+        object.__setattr__(lent, "initial", self.initial.clone())
+        with self.lock:
+            self._bind(lent.initial)
+        try:
+            yield lent
+        finally:
+            with self.lock:
+                self._bind(self.initial)
 
     def move_to_disk(self, folder: Path) -> None:
         """Free the memory of the initial weights, which few algorithms read after the first round."""

@@ -31,6 +31,7 @@ __all__ = [
     "seed_words",
     "seeded",
     "seeded_in_case",
+    "seeded_meanwhile",
     "set_device_generators",
 ]  # fmt: skip
 
@@ -61,6 +62,17 @@ def seeded(seed: int) -> Iterator[None]:
 
     A thread that also needs the lock of a model must acquire this one first.
     """
+    with _generators, seeded_meanwhile(seed):
+        _blocks.append(seed)
+        try:
+            yield
+        finally:
+            _blocks.pop()
+
+
+@contextmanager
+def seeded_meanwhile(seed: int) -> Iterator[None]:
+    """Like `seeded`, for a long block, within which this thread and others have `seeded` blocks of their own."""
     with _generators:
         python, legacy, default, devices = random.getstate(), np.random.get_state(), _state(), device_generators()
         random.seed(seed)
@@ -71,11 +83,10 @@ def seeded(seed: int) -> Iterator[None]:
         for kind in {device.partition(":")[0] for device in devices}:
             backend = _torch().get_device_module(kind)
             (backend.manual_seed if kind == "mps" else backend.manual_seed_all)(seed)
-        _blocks.append(seed)
-        try:
-            yield
-        finally:
-            _blocks.pop()
+    try:
+        yield
+    finally:
+        with _generators:
             random.setstate(python)
             np.random.set_state(legacy)
             if default is not None:

@@ -65,7 +65,8 @@ class Checkpoint:
                     if isinstance(value, int | float | str):
                         plain[key] = value
                     else:
-                        tensors[key] = as_tensor(value).clone()  # safetensors rejects tensors that share memory
+                        # safetensors rejects tensors that share memory, and those that are channels-last
+                        tensors[key] = as_tensor(value).detach().clone().contiguous()
         text = {"standing": orjson.dumps(asdict(self.standing)).decode(), "plain": orjson.dumps(plain).decode()}
         with whole_file(folder / CHECKPOINT, durable=False) as part:
             save_file(tensors, part, text)

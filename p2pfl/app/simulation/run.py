@@ -19,9 +19,11 @@ from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import ConfigError
+from p2pfl.learn.seeded import seeded_meanwhile
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles
 from p2pfl.rounds.algorithm import HoldsModel, Resumes
+from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.open_world import OpenWorld
@@ -199,7 +201,9 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
         training = SimulatedTraining(setup, compute, told, reached.standing)
     stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made, roles), list[Round](), 0
     while True:
-        with nullcontext() if training is None else training.soundness.explaining():
+        # The user's algorithm, sampler or rule may draw. A resumed run has the same stretches, and so the same numbers.
+        drawing = seeded_meanwhile(seed_of(setup.config.seed, "own code", reached.standing.round))
+        with drawing, nullcontext() if training is None else training.soundness.explaining():
             recorder, vectors, reached = stretch.run(reached)
         rounds, skipped = rounds + recorder.rounds, skipped + recorder.skipped
         if recorder.reason or reached.standing.round >= setup.config.course.rounds:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from threading import Lock
 from typing import Any
 from weakref import ref
 
@@ -24,6 +23,7 @@ from torch.autograd import forward_ad
 
 from p2pfl.data.dataset import Batch
 from p2pfl.learn.gradients import gradients_of, uses_of
+from p2pfl.learn.model_lock import ModelLock
 from p2pfl.learn.training.batches import batches, repeated
 from p2pfl.learn.training.progress import TrainingProgress
 from p2pfl.learn.training.sgd_step import Part, StepCoefficients, parts_of
@@ -35,7 +35,7 @@ __all__ = ["fit_fused", "large_layers"]
 _LARGE = 2**15  # elements of a weight: below this size, a custom backward pass costs more than the gradient
 
 
-def large_layers(module: nn.Module, lock: Lock | None = None) -> tuple[str, ...]:
+def large_layers(module: nn.Module, lock: ModelLock | None = None) -> tuple[str, ...]:
     """The names of the linear layers for which fused updates are possible and worthwhile.
 
     Found once for each module. `lock`: that of its `Model`, because a training may change the layers for a while.
@@ -44,7 +44,7 @@ def large_layers(module: nn.Module, lock: Lock | None = None) -> tuple[str, ...]
 
 
 @lru_cache(maxsize=256)
-def _found(module: ref[nn.Module], lock: Lock | None) -> tuple[str, ...]:
+def _found(module: ref[nn.Module], lock: ModelLock | None) -> tuple[str, ...]:
     original = module()
     assert original is not None, "the caller keeps it alive"
     with lock or contextlib.nullcontext():

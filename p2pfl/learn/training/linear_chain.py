@@ -18,7 +18,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
-from threading import Lock
 from typing import Any, Never
 from weakref import ref
 
@@ -28,6 +27,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from p2pfl.learn.model_lock import ModelLock
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
@@ -93,7 +93,7 @@ class LinearChain:
         object.__setattr__(self, "widths", self.inputs + sum(images) + sum(layer.outputs for layer in dense))
 
 
-def chain_of(module: nn.Module, example: tuple[int, ...] = (), lock: Lock | None = None) -> LinearChain | str:
+def chain_of(module: nn.Module, example: tuple[int, ...] = (), lock: ModelLock | None = None) -> LinearChain | str:
     """The chain that `module` is equal to in training, or the reason why it is none. Found once for each module.
 
     `example`: the shape of one input. Only convolutions and pooling need it. `lock`: that of the module's `Model`.
@@ -103,7 +103,7 @@ def chain_of(module: nn.Module, example: tuple[int, ...] = (), lock: Lock | None
 
 
 @lru_cache(maxsize=256)
-def _found(module: ref[nn.Module], example: tuple[int, ...], lock: Lock | None) -> LinearChain | str:
+def _found(module: ref[nn.Module], example: tuple[int, ...], lock: ModelLock | None) -> LinearChain | str:
     original = module()
     assert original is not None, "the caller keeps it alive"
     with seeded(0), lock or nullcontext():

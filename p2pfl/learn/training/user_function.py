@@ -46,7 +46,7 @@ import inspect
 import math
 import operator
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import fields, replace
 from functools import partial
 from typing import Any
@@ -68,6 +68,7 @@ from p2pfl.learn.training.client_state import packed_state, unpacked_state
 from p2pfl.learn.training.module_function import fit_module, require_read
 from p2pfl.learn.training.train import Fit, FitResult
 from p2pfl.learn.training.transfers import copy_on
+from p2pfl.learn.training.vector_order import check_returned, checked_cuts
 
 __all__ = ["check_function", "fit_by_own", "own_function", "takes", "takes_arrays"]
 
@@ -180,7 +181,10 @@ def _fit_vector(work: Fit, function: Callable[..., Any], names: tuple[str, ...])
     restart_loaders()
     checked = CheckedSteps(vector, work.lr, work.spec.momentum, path)
     watching = checked if work.by_step_length else nullcontext()
-    with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device), watching:
+    with seeded(work.seed), flat_losses(work.shard.dataset.y, vector.device), watching, ExitStack() as guards:
+        if "model" in names:
+            offered["model"] = guards.enter_context(work.model.lent())
+        guards.enter_context(checked_cuts(work, names))
         found = function(**offered)
     if not isinstance(found, FitResult):
         found = _result(path, found, work, vector, checked.count)
@@ -194,6 +198,7 @@ def _fit_vector(work: Fit, function: Callable[..., Any], names: tuple[str, ...])
         raise ConfigError(
             f"train.function {path!r} returns no float32 vector of shape {tuple(work.params.shape)}; return the params"
         )
+    check_returned(work, params)
     if work.by_step_length:
         checked.require_of([params, *work.model.layout.views(params.detach().contiguous())])
     return FitResult(params.detach(), found.num_examples, found.loss, found.steps)

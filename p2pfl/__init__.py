@@ -20,8 +20,9 @@ if TYPE_CHECKING:
     from p2pfl.app.course.catalogue import ALGORITHMS
     from p2pfl.app.course.config import Config, TopologySpec, from_mapping, load_config
     from p2pfl.app.inference.trained_model import load_run
-    from p2pfl.app.simulation.api import Diverged, Sweep, simulate, sweep
+    from p2pfl.app.simulation.api import Diverged, simulate
     from p2pfl.app.simulation.run import Outcome
+    from p2pfl.app.tuning.sweep import Sweep, sweep
     from p2pfl.crypto.identity import Identity, NetworkKey
     from p2pfl.errors import (
         ComputeError,
@@ -118,7 +119,8 @@ _HOMES = {
     "app.course.catalogue": "ALGORITHMS",
     "app.course.config": "Config TopologySpec from_mapping load_config",
     "app.inference.trained_model": "load_run",
-    "app.simulation.api": "Diverged Sweep simulate sweep",
+    "app.simulation.api": "Diverged simulate",
+    "app.tuning.sweep": "Sweep sweep",
     "app.simulation.run": "Outcome",
     "studies.study": "Study study",
     "crypto.identity": "Identity NetworkKey",

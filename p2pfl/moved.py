@@ -275,6 +275,7 @@ MOVED = {
     "app.host.service.rendezvous:{CONTACTS,Contacts,FindContacts,relay_transport}": "node.access.contacts:*",
     "app.host.vetting:Vetting": "app.host.joining.policy_check:PolicyCheck",
     "app.inference.offsite:emulator_command": "app.commands.emulator:emulator_command",
+    "app.simulation.api:{Sweep,sweep}": "app.tuning.sweep:*",
     "app.simulation:simulate": ":simulate",
     "app.site.policy_file:{POLICY,policy_of,read_policy}": "privacy.policy_reader:*",
     "app.status.sent:kind_of": "journal.sent:kind_of",

@@ -32,6 +32,7 @@ __all__ = [
     "load_callable",
     "load_file",
     "load_instance",
+    "load_object",
     "loaded_once",
     "name_object",
     "named_files",
@@ -83,6 +84,12 @@ def load_callable(field: str, path: str) -> Callable[..., Any]:
     return found  # type: ignore[no-any-return]  # the type of an object in a user's module is not known
 
 
+def load_object(field: str, path: str) -> object:
+    """The object that an import path names; None if its module has none. Raises ConfigError if the import fails."""
+    module, name = _load(field, path)
+    return getattr(module, name, None)
+
+
 def loaded_once(load: Callable[[str], KindT]) -> Callable[[str], KindT]:
     """Remember what `load` gives for an import path until `forget_loaded`, so that a run does not change its code."""
 
@@ -109,6 +116,9 @@ def forget_loaded() -> None:
     # All go, because the others may hold objects of the edited one.
     for name, (file, _) in _imported.items():
         sys.modules.pop(name, None)
+        package, _, last = name.rpartition(".")
+        with suppress(KeyError):  # `from package import module` looks there first
+            del vars(sys.modules[package])[last]
         with suppress(OSError):  # Python misses an edit that keeps the size of a file and the second of its date
             Path(importlib.util.cache_from_source(file)).unlink()
     _imported.clear()

@@ -26,6 +26,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.group.places.simulated import refuse_in_simulation
 from p2pfl.host.launched import Launched
 from p2pfl.learn.arrays import Floats
+from p2pfl.learn.import_path import forget_loaded
 from p2pfl.learn.seeded import seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.link.address import parse_address
@@ -76,6 +77,7 @@ def join(
     """
     if model is None:
         raise ConfigError("model is missing; give your torch module, as in p2pfl.join(peers, model) or model=model")
+    forget_loaded()
     return joined_rounds(peers, model, evaluate, noise, options, is_embedded=False)
 
 

@@ -15,6 +15,7 @@ import orjson
 from rich.console import Console
 from rich.table import Table
 
+from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.runs.job_facts import run_warnings
 from p2pfl.app.runs.method_results import method_of, print_result, shown_result
 from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
@@ -52,7 +53,7 @@ class ReportOptions(GoalOptions):
     """Compare runs by the results in their folders: quality, speed and cost."""
 
     runs: Positional[tuple[Path, ...]]
-    """The folders of runs, such as runs/NAME. The folder of a group's member stands for all its runs."""
+    """The folders of runs, such as runs/NAME. The folder of a group's member or of a sweep stands for all its runs."""
     tolerance: float = 0.01
     """Without --target, a run has converged when it is so close to its best value."""
     html: Path | bool = False
@@ -96,6 +97,7 @@ def _read(paths: Sequence[Path]) -> list[Result]:
     from p2pfl.app.status.stored import read_result, to_compare  # noqa: PLC0415
     from p2pfl.host.status.status_file import is_in_group  # noqa: PLC0415
 
+    paths = [run for path in paths for run in _sweep_runs(path) or [path]]
     found = [run for path in paths for run in group_runs(path) or fetched_runs(path) or several_courses(path) or [path]]
     may_be_empty = {path: is_in_group(path) or is_of_script(path) for path in found}
     results = read_all(found, lambda path, name: read_result(path, name, may_be_empty=may_be_empty[path]))
@@ -105,6 +107,11 @@ def _read(paths: Sequence[Path]) -> list[Result]:
             for note in notes or [f"{result.name} has no pooled number yet"] * (not result.rows):
                 sys.stderr.write(f"note: {one_line(note)}\n")
     return to_compare(results)
+
+
+def _sweep_runs(path: Path) -> list[Path]:
+    """The finished runs in the folder of a sweep; none for another folder."""
+    return sorted(report.parent for report in path.glob(f"*/seed-*/{REPORT}"))
 
 
 def _tell_of_empty(options: ReportOptions, result: Result) -> None:

@@ -23,15 +23,16 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
-from p2pfl.app.tuning.inputs import inputs_of
+from p2pfl.app.tuning.inputs import code_of, inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record, former_readings_of, goal_entries, searched_course
+from p2pfl.app.tuning.record import Record, former_readings_of, goal_entries, searched_course, unknown_notes
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
 from p2pfl.data.described import reading_notes
 from p2pfl.errors import require
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.learn.import_path import forget_loaded
 from p2pfl.sim.availability import Availability
 
 __all__ = ["tune_command"]
@@ -45,6 +46,7 @@ def tune_command(arguments: list[str]) -> int:
     with loading():  # the algorithm of the course
         options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
     make_reproducible()
+    forget_loaded()
 
     def read(more: Sequence[str]) -> Config[Any]:
         again: TuneOptions = parse_options(TuneOptions, [*arguments, *more], "p2pfl tune") if more else options
@@ -80,6 +82,7 @@ def tune_command(arguments: list[str]) -> int:
             *code_notes(options.config),
             *data_notes,
             *read_notes,
+            *unknown_notes(inputs),
             *variants.notes(),
             *warnings_of(options.config, options.goal),
         )
@@ -132,7 +135,10 @@ def _prepare(planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) 
     """
     inputs: dict[str, str] = {}
     notes: list[str] = []
-    for number in _corners(planned.points, space):
+    corners = _corners(planned.points, space)
+    for number in corners:  # first, because loading data and building models may change the globals of the code
+        inputs |= code_of(configs[number])
+    for number in corners:
         check_end(configs[number])
         setup = prepare(configs[number])
         Availability(setup.config.availability, setup.config.seed, setup.topology.n)

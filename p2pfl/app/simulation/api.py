@@ -1,14 +1,13 @@
-"""`p2pfl.simulate` and `p2pfl.sweep`: simulate courses and scripts for a program or a notebook."""
+"""`p2pfl.simulate`: simulates courses and scripts for a program or a notebook."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
@@ -18,24 +17,18 @@ from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.config import Config, check_new_run
 from p2pfl.app.course.default_data import default_data_notes
 from p2pfl.app.runs.method_results import result_entries, result_of
-from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
 from p2pfl.app.simulation.arguments import (
     AlgorithmChoice,
     Course,
     ModelChoice,
     changes_of,
-    choice_and_settings,
     config_from,
-    is_module,
     is_script,
-    model_name,
     names_data,
-    refuse_script,
     setup_from,
     sized,
 )
-from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
-from p2pfl.app.simulation.notebook import plot_rounds, progress_line, round_rows
+from p2pfl.app.simulation.notebook import progress_line
 from p2pfl.app.simulation.notes import NoteLog, failure_lines, round_lines, start_lines
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.simulation.run import simulate as simulate_setup
@@ -44,21 +37,16 @@ from p2pfl.errors import CourseError, require
 from p2pfl.learn.import_path import forget_loaded
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles, check_seat_roles
-from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 from p2pfl.sim.world import Observer
-from p2pfl.tables.results.method_result import data_frame
 
 if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from pandas import DataFrame
-
     from p2pfl.app.simulation.checkpoint import Checkpoint
     from p2pfl.app.simulation.run import Outcome
     from p2pfl.app.simulation.scripts.outcome import ScriptOutcome
     from p2pfl.compute.job import Compute
 
-__all__ = ["Diverged", "Sweep", "simulate", "sweep"]
+__all__ = ["Diverged", "note_default_data", "noted_outcome", "now_or_awaited", "simulate", "with_objects"]
 
 ResultT = TypeVar("ResultT")
 
@@ -156,79 +144,21 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     config = context.run(config_from, course, algorithm, model, changes)
     config = context.run(sized, config, course, changes, data)
     if not names_data(course, data, changes):
-        context.run(_note_default_data, config)
+        context.run(note_default_data, config)
     if not (isinstance(course, Setup) and course.config is config and data is None):
         course = context.run(setup_from, config, model, data)
     work = partial(context.run, _sound_outcome, course, compute=compute, told=told, start=start, roles=roles, **more)
-    return _run(work, ended, config.course.rounds)
+    return now_or_awaited(work, ended, config.course.rounds)
 
 
-@default_modes()
-def sweep(
-    course: Course = None,
-    *,
-    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice | Mapping[str, Any]],
-    seeds: Iterable[int] = (0, 1, 2),
-    settings: Mapping[str, Any] | None = None,
-    data: Any = None,
-    model: ModelChoice = None,
-    rounds: int | None = None,
-) -> Sweep:
-    """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
-
-    `algorithms`: a list, or a mapping whose keys are the labels. In place of an algorithm, a label may have settings
-    of its own, such as `{"course.name": "feddyn", "train.function": fit}`, which replace those in `settings`. All
-    settings are checked before the first run. `seeds`: each algorithm runs once with each.
-
-    With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
-    all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
-    """
-    refuse_script(course, "p2pfl.sweep")
-    for name, given in (("algorithms", algorithms), ("seeds", seeds)):
-        require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
-    context, changes = copy_context(), changes_of(data, settings, rounds)
-    require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
-    seeds = [*dict.fromkeys(seeds)]
-    forget_loaded()
-    named_model = None if model is None else context.run(model_name, model)
-    contenders: dict[str, Contender] = {}
-    for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
-        named = choice[0] if isinstance(choice, tuple) else choice
-        label = key or getattr(named, "name", str(named))
-        require(label not in contenders, f"algorithms has {label} twice; give a dict with a label for each")
-        algorithm, own = context.run(choice_and_settings, key, choice, changes)
-        contenders[label] = Contender(course, algorithm, named_model, data, own)
-    require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
-    alike = context.run(made_alike, contenders)
-    configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
-    unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
-    context.run(_note_default_data, *(configs[label][0] for label in unnamed))
-
-    def work(ended: Callable[[Round], None]) -> Sweep:
-        notes = NoteLog()
-        unlike = [*unlike_courses({label: runs[0] for label, runs in configs.items()}, alike)]
-        if is_module(model) and len(seeds) > 1:
-            unlike.append("model is a module, so all seeds have its first weights; give its class to vary these too")
-        notes.say(f"note: {note}" for note in unlike)
-        outcomes: dict[str, dict[int, Outcome]] = {label: {} for label in configs}
-        for label, runs in configs.items():
-            for config in runs:
-                setup = setup_from(config, model, data)
-                outcomes[label][config.seed] = _outcome(setup, notes, f"{label}, seed {config.seed}", ended=ended)
-        notes.say(f"note: {note}" for note in unlike_work(outcomes))
-        return Sweep(outcomes)
-
-    most_rounds = max(runs[0].course.rounds for runs in configs.values())
-    return _run(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
-
-
-def _note_default_data(*configs: Config[Any]) -> None:
+def note_default_data(*configs: Config[Any]) -> None:
+    """Log a note if these courses, which name no data, train the user's model on the built-in digits."""
     NoteLog().say(f"note: {note}" for config in configs for note in default_data_notes(config))
 
 
 def _sound_outcome(setup: Setup, **options: Any) -> Outcome:
     """The outcome of a single run. Raises Diverged."""
-    outcome = _outcome(setup, NoteLog(), **options)
+    outcome = noted_outcome(setup, NoteLog(), **options)
     if outcome.divergence:
         error = Diverged(outcome.divergence)
         error.outcome = outcome
@@ -236,7 +166,7 @@ def _sound_outcome(setup: Setup, **options: Any) -> Outcome:
     return outcome
 
 
-def _outcome(
+def noted_outcome(
     setup: Setup,
     notes: NoteLog,
     run: str = "",
@@ -262,6 +192,11 @@ def _outcome(
     if outcome.warning:
         notes.say([f"WARNING: {outcome.warning}"], run)
     notes.say(failure_lines(outcome), run)
+    return with_objects(setup, outcome)
+
+
+def with_objects(setup: Setup, outcome: Outcome) -> Outcome:
+    """The outcome with its `method_result`, or with what `module` needs."""
     name = setup.config.course.name
     if outcome.result and name in CATALOGUE:
         return replace(outcome, method_result=result_of(result_entries(name, outcome.result.encode())))
@@ -272,7 +207,7 @@ def _outcome(
     return replace(outcome, _modules=ModuleMaker(setup))
 
 
-def _run(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
+def now_or_awaited(work: Callable[..., ResultT], ended: Callable[[Round], None], rounds: int) -> ResultT:
     """Do the work now or, in a running event loop, when the result is awaited."""
     with suppress(RuntimeError):
         asyncio.get_running_loop()
@@ -295,50 +230,3 @@ async def _on_thread(work: Callable[..., ResultT], ended: Callable[[Round], None
     except asyncio.CancelledError:
         stopped.set()
         raise
-
-
-@dataclass(frozen=True, slots=True)
-class Sweep:
-    """The outcomes of several simulations, by the label of the algorithm and then by seed."""
-
-    outcomes: Mapping[str, Mapping[int, Outcome]]
-    """By label, and then by seed."""
-
-    def frame(self) -> DataFrame:
-        """A pandas frame with a row for each algorithm, seed and round."""
-        runs = ((label, seed, each.rounds) for label, seeds in self.outcomes.items() for seed, each in seeds.items())
-        return data_frame(
-            {"algorithm": name, "seed": seed} | row for name, seed, run in runs for row in round_rows(run)
-        )
-
-    def summary(self, metric: str = "") -> DataFrame:
-        """A pandas frame with each algorithm's mean and sample deviation over the seeds, in the rounds that were kept.
-
-        `metric`: by default accuracy, or else loss; that of the clients if any algorithm has personal models.
-        """
-        return data_frame({"algorithm": label, "metric": by} | of._asdict() for label, by, of in self._means(metric))
-
-    def _means(self, metric: str) -> Iterator[tuple[str, str, SeedMean]]:
-        """A seed without the metric, as after divergence, makes the mean not a number."""
-        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
-        for label, seeds in self.outcomes.items():
-            known = {name for each in seeds.values() for done in each.rounds for name in done.metrics}
-            require(metric in ("", *known), f"{label} has no metric {metric!r}; choose one of {sorted(known)}")
-            usual = Goal(of_clients=of_clients).name_in(known) or Goal().name_in(known) or "train_loss"
-            name = metric or on_test_rows(usual, known)
-            kept = (each.kept.metrics if each.kept else {} for each in seeds.values())
-            yield label, name, SeedMean.of([metrics.get(name, math.nan) for metrics in kept])
-
-    def __repr__(self) -> str:
-        return "\n".join(f"{label}: {name} {mean}" for label, name, mean in self._means(""))
-
-    def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
-        """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""
-        runs = {label: [each.rounds for each in seeds.values()] for label, seeds in self.outcomes.items()}
-        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
-        return plot_rounds(runs, metric, axes, of_clients)
-
-    def __await__(self) -> Generator[None, None, Sweep]:
-        """Return this result, as an `Outcome` does."""
-        yield from ()
-        return self

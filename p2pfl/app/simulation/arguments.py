@@ -89,7 +89,7 @@ def choice_and_settings(
     require("seed" not in choice, f"{label} has the setting seed, which a sweep varies; give seeds instead")
     own = {**common, **choice}
     if callable(function := choice.get("train.function")):  # with the label, a report tells two lambdas apart
-        own["train.function"] = name_object(f"{_name_of(function)} of {label}", function)
+        own["train.function"] = name_object(f"{_name_of(function)} ({label})", function)
     return own.pop("course.name", None), own
 
 

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from os.path import isfile
 from pathlib import Path
+from typing import Any
 
 from blake3 import blake3
 
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import source_of_seat
-from p2pfl.app.course.config import config_of
+from p2pfl.app.course.config import Config, config_of
 from p2pfl.app.course.permission import reaches
-from p2pfl.learn.import_path import source_hash
+from p2pfl.learn.import_path import load_object, source_hash
 
-__all__ = ["inputs_of"]
+__all__ = ["code_of", "inputs_of"]
 
 
 def inputs_of(setup: Setup) -> dict[str, str]:
@@ -29,12 +30,29 @@ def inputs_of(setup: Setup) -> dict[str, str]:
     for reach in (reach for reach in reaches(config) if reach.is_code):
         found[reach.value] = source_hash(reach.value.rpartition(":")[0])
         if reach.is_source:  # the function may read any file
-            settings = blake3(repr((config.seed, config.data, config.partition, config.topology)).encode())
-            digest = blake3()
-            for tensor in (setup.dataset.x, setup.dataset.y):
-                digest.update(tensor.contiguous().numpy().reshape(-1).view("B").data)
-            found[f"the examples of {reach.value} ({settings.hexdigest(3)})"] = digest.hexdigest()
+            found |= _examples(setup, reach.value)
+    if config.data.source == "in memory":  # so may a torch Dataset
+        found |= _examples(setup, "data")
     return found
+
+
+def _examples(setup: Setup, source: str) -> dict[str, str]:
+    config, digest = setup.config, blake3()
+    settings = blake3(repr((config.seed, config.data, config.partition, config.topology)).encode())
+    for tensor in (setup.dataset.x, setup.dataset.y):
+        digest.update(tensor.contiguous().numpy().reshape(-1).view("B").data)
+    return {f"the examples of {source} ({settings.hexdigest(3)})": digest.hexdigest()}
+
+
+def code_of(config: Config[Any]) -> dict[str, str]:
+    """Hashes of a course's code as it is loaded now, with the helpers and values that it uses, by a name for people."""
+    from p2pfl.app.tuning.fingerprint import fingerprint  # noqa: PLC0415 - loads torch
+
+    return {
+        f"{reach.field} {reach.value!r}, or something that it uses,": fingerprint(load_object(reach.field, reach.value))
+        for reach in reaches(config)
+        if reach.is_code
+    }
 
 
 def _contents(path: Path) -> str:

@@ -32,7 +32,13 @@ from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = ["Record", "TrialResult", "former_readings_of", "goal_entries", "judge", "searched_course"]
+__all__ = [
+    "UNKNOWN", "Record", "TrialResult", "former_readings_of", "goal_entries", "judge", "searched_course",
+    "unknown_notes",
+]  # fmt: skip
+
+UNKNOWN = "unknown: "
+"""In place of the hash of an input that cannot be compared. The reason follows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,19 +91,30 @@ def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | Non
     return next(recent, (None, rounds[-1]))
 
 
+def unknown_notes(inputs: Mapping[str, str]) -> list[str]:
+    """A note for each input that cannot be compared."""
+    return [
+        f"{name} cannot be checked for changes ({digest.removeprefix(UNKNOWN)}), so this folder cannot be resumed"
+        for name, digest in inputs.items()
+        if digest.startswith(UNKNOWN)
+    ]
+
+
 class Record:
     """The folder of a search, locked for this process."""
 
-    def __init__(self, path: Path, search: Mapping[str, Any], mend: str = "give --run another name") -> None:
+    def __init__(
+        self, path: Path, search: Mapping[str, Any], mend: str = "give --run another name", option: str = "--runs"
+    ) -> None:
         """`search`: all settings that affect the results. `mend`: the advice if the folder is taken.
 
-        Raises ConfigError if the folder belongs to another search.
+        `option`: that which names the folder. Raises ConfigError if the folder belongs to another search.
         """
-        self.path = path
+        self.path, self._mend, self._option = path, mend, option
         before = object_of(path / "search.json")
         plain = orjson.loads(orjson.dumps(search))
         require(not before or before == plain, f"{path} belongs to another search; {mend}")
-        with writing("--runs", path):
+        with writing(option, path):
             make_owned_folder(path)
             self._lines = Lines(path / "trials.jsonl", "a")
             try:
@@ -121,14 +138,17 @@ class Record:
         """Store hashes of data and code, by name. Raises ConfigError if earlier trials had others."""
         before = object_of(self.path / "inputs.json")
         changed = next((name for name, digest in inputs.items() if before.get(name, digest) != digest), "")
-        require(not changed, f"{changed} changed since {self.path} began; delete that folder, or give --run a new name")
-        with writing("--runs", self.path):
+        cure = f"delete that folder, or {self._mend}"
+        if before and (unknown := unknown_notes(inputs)):
+            raise ConfigError(f"{self.path}: {unknown[0]}; {cure}")
+        require(not changed, f"{changed} changed since {self.path} began; {cure}")
+        with writing(self._option, self.path):
             write_owned(self.path / "inputs.json", orjson.dumps({**before, **inputs}))
 
     def propose(self, trial: int, point: Point) -> None:
         """Store the settings of a trial before it begins, because its checkpoint fits no others."""
         self.proposed[str(trial)] = point
-        with writing("--runs", self.path), whole_file(self.path / "proposed.json", durable=False) as part:
+        with writing(self._option, self.path), whole_file(self.path / "proposed.json", durable=False) as part:
             part.write_bytes(orjson.dumps(self.proposed))
 
     def add(self, finding: TrialResult) -> None:

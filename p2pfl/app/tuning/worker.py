@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.build import prepare
+from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.config import from_mapping, with_words_of
 from p2pfl.app.course.references import seal_code
 from p2pfl.app.course.run_files import CHECKPOINT
@@ -22,7 +23,7 @@ from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.own_models import store_own_models
 from p2pfl.app.simulation.report import report_entries
-from p2pfl.app.simulation.run import simulate
+from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.terminal.round_counts import only_counts_round
 from p2pfl.compute.daemons import spawning
 from p2pfl.errors import P2pflError
@@ -30,7 +31,7 @@ from p2pfl.journal.json_lines import object_of
 from p2pfl.node.events import Event
 from p2pfl.sim.report import Round
 
-__all__ = ["Answer", "TrialDone", "TrialFailed", "TrialJob", "TrialWorker", "run_trial"]
+__all__ = ["Answer", "TrialDone", "TrialFailed", "TrialJob", "TrialWorker", "recorded_run", "run_trial"]
 
 
 class TrialJob(msgspec.Struct):
@@ -78,30 +79,32 @@ def run_trial(task: TrialJob, ended: Callable[[Round], None]) -> list[Round]:
         setup = prepare(with_words_of(from_mapping(task.course), object_of(path / "course.json")))
         if start.standing.former_names:
             setup = setup.with_former_names()
+        step = partial(simulate, start=start, saved=lambda reached: reached.save(path), until=task.rounds)
+        return recorded_run(folder, setup, step, ended, started).rounds
 
-        def tell(done: Round) -> None:
-            folder.metrics(**asdict(done))
-            ended(done)
 
-        def log(seconds: float, seat: int, event: Event) -> None:
-            if not only_counts_round(event, has_metrics=setup.kind.measures_rounds):
-                folder.log(f"{seconds:.6f} seat {seat}: {event}")
+def recorded_run(
+    folder: RunFolder, setup: Setup, run: Callable[..., Outcome], ended: Callable[[Round], None], started: float
+) -> Outcome:
+    """Call `run` as `simulate`, and write its rounds, events and results. `started`: by `time.perf_counter`."""
 
-        outcome = simulate(
-            setup,
-            ended=tell,
-            told=log,
-            start=start,
-            saved=lambda reached: reached.save(path),
-            until=task.rounds,
-        )
-        outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
-        if outcome.reason:
+    def tell(done: Round) -> None:
+        folder.metrics(**asdict(done))
+        ended(done)
+
+    def log(seconds: float, seat: int, event: Event) -> None:
+        if not only_counts_round(event, has_metrics=setup.kind.measures_rounds):
+            folder.log(f"{seconds:.6f} seat {seat}: {event}")
+
+    outcome = run(setup, ended=tell, told=log)
+    outcome = replace(outcome, rounds=[*(Round(**row) for row in folder.earlier), *outcome.rounds])
+    if outcome.reason:
+        if len(outcome.params):  # roles of one's own may have no model
             folder.model(setup.layout, outcome.params.numpy())
-            for note in store_own_models(folder, setup, outcome):
-                folder.log(note)
-            folder.report(report_entries(setup, outcome, time.perf_counter() - started))
-    return outcome.rounds
+        for note in store_own_models(folder, setup, outcome):
+            folder.log(note)
+        folder.report(report_entries(setup, outcome, time.perf_counter() - started))
+    return outcome
 
 
 class TrialWorker:

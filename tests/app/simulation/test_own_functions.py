@@ -77,6 +77,14 @@ def test_an_edited_file_and_its_helper_are_read_again(path, tmp_path, monkeypatc
     Path("edited_helper.py").unlink()
 
 
+def test_an_edited_helper_in_a_package_is_read_again(tmp_path):
+    loop = "from . import helper\ndef fit(params):\n    return params * 0 + helper.VALUE, 1, 0.5\n"
+    (tmp_path / "loop.py").write_text(loop)
+    for value in (1, 2):
+        (tmp_path / "helper.py").write_text(f"VALUE = {value}")
+        assert weight(f"{tmp_path / 'loop.py'}:fit") == pytest.approx(value)
+
+
 def test_edited_metrics_and_augmentations_are_read_again(tmp_path):
     file, found = tmp_path / "parts.py", []
     for value in (1, 2):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 
 import pytest
@@ -43,3 +44,16 @@ def test_a_change_is_named(source, changed, named, tmp_path, monkeypatch, capsys
     Path(changed).write_text(Path(changed).read_text() + "0.5,1\n")
     assert main(command) == 2 and named in capsys.readouterr().err
     assert main([*command, "--run", "new"]) == 0
+
+
+def test_an_edited_helper_is_named(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(TrialSearch, "run", lambda self, workers: None)
+    monkeypatch.setattr("p2pfl.app.commands.tune.TrialWorker", lambda lock: io.StringIO())
+    Path("loop.py").write_text("import tuned_helper\ndef fit(params):\n    return params * tuned_helper.RATE, 1, 0.5")
+    Path("tuned_helper.py").write_text("RATE = 1")
+    Path("course.toml").write_text('course.name = "fedavg"\ntrain.function = "./loop.py:fit"')
+    command = ["tune", "course.toml", "--scheduler", "grid", "--over", "seed=0,1"]
+    assert main(command) == main(command) == 0
+    Path("tuned_helper.py").write_text("RATE = 2")
+    assert main(command) == 2 and "train.function" in capsys.readouterr().err

@@ -1,0 +1,191 @@
+"""`p2pfl.sweep`: simulates each of several algorithms with each of several seeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from contextvars import copy_context
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.runs.over_seeds import SeedMean, on_test_rows
+from p2pfl.app.simulation.api import note_default_data, noted_outcome, now_or_awaited, with_objects
+from p2pfl.app.simulation.arguments import (
+    AlgorithmChoice,
+    Course,
+    ModelChoice,
+    changes_of,
+    choice_and_settings,
+    is_module,
+    model_name,
+    names_data,
+    refuse_script,
+    setup_from,
+)
+from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
+from p2pfl.app.simulation.notebook import plot_rounds, round_rows
+from p2pfl.app.simulation.notes import NoteLog, failure_lines
+from p2pfl.app.simulation.run import Outcome
+from p2pfl.app.tuning.record import Record, unknown_notes
+from p2pfl.compute.modes import default_modes
+from p2pfl.errors import require
+from p2pfl.learn.import_path import forget_loaded
+from p2pfl.rounds.stopping import Goal
+from p2pfl.sim.report import Round
+from p2pfl.tables.results.method_result import data_frame
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from pandas import DataFrame
+
+
+__all__ = ["Sweep", "sweep"]
+
+
+@default_modes()
+def sweep(  # noqa: PLR0913 - a public function, which has grown by options
+    course: Course = None,
+    *,
+    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice | Mapping[str, Any]],
+    seeds: Iterable[int] = (0, 1, 2),
+    settings: Mapping[str, Any] | None = None,
+    data: Any = None,
+    model: ModelChoice = None,
+    rounds: int | None = None,
+    folder: str | Path | None = None,
+) -> Sweep:
+    """Simulate each algorithm with each seed. All else is as for `simulate`, also the `await` in a notebook.
+
+    `algorithms`: a list, or a mapping whose keys are the labels. In place of an algorithm, a label may have settings
+    of its own, such as `{"course.name": "feddyn", "train.function": fit}`, which replace those in `settings`. All
+    settings are checked before the first run. `seeds`: each algorithm runs once with each.
+    `folder`: keeps the runs, for `p2pfl report`. The same call then runs only those that are missing. It raises
+    ConfigError if a label's finished runs had other settings, data or code.
+
+    With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
+    all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
+    """
+    refuse_script(course, "p2pfl.sweep")
+    for name, given in (("algorithms", algorithms), ("seeds", seeds)):
+        require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
+    context, changes = copy_context(), changes_of(data, settings, rounds)
+    require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
+    seeds = [*dict.fromkeys(seeds)]
+    forget_loaded()
+    named_model = None if model is None else context.run(model_name, model)
+    contenders: dict[str, Contender] = {}
+    for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
+        named = choice[0] if isinstance(choice, tuple) else choice
+        label = key or getattr(named, "name", str(named))
+        require(label not in contenders, f"algorithms has {label} twice; give a dict with a label for each")
+        algorithm, own = context.run(choice_and_settings, key, choice, changes)
+        contenders[label] = Contender(course, algorithm, named_model, data, own)
+    require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
+    alike = context.run(made_alike, contenders)
+    configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
+    unnamed = [label for label, each in contenders.items() if not names_data(course, data, each.settings)]
+    context.run(note_default_data, *(configs[label][0] for label in unnamed))
+
+    def work(ended: Callable[[Round], None]) -> Sweep:
+        notes = NoteLog()
+        unlike = [*unlike_courses({label: runs[0] for label, runs in configs.items()}, alike)]
+        if is_module(model) and len(seeds) > 1:
+            unlike.append("model is a module, so all seeds have its first weights; give its class to vary these too")
+        notes.say(f"note: {note}" for note in unlike)
+        outcomes: dict[str, dict[int, Outcome]] = {label: {} for label in configs}
+        with ExitStack() as locks:
+            records = {} if folder is None else _records(Path(folder), contenders, alike, locks, notes)
+            for label, runs in configs.items():
+                for config in runs:
+                    setup = setup_from(config, model, data)
+                    outcomes[label][config.seed] = _outcome(setup, records.get(label), notes, label, ended)
+        notes.say(f"note: {note}" for note in unlike_work(outcomes))
+        return Sweep(outcomes)
+
+    most_rounds = max(runs[0].course.rounds for runs in configs.values())
+    return now_or_awaited(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
+
+
+def _records(
+    folder: Path,
+    contenders: Mapping[str, Contender],
+    alike: Mapping[str, dict[str, Any]],
+    locks: ExitStack,
+    notes: NoteLog,
+) -> dict[str, Record]:
+    """Open and check the folders of all labels. Raises ConfigError."""
+    from p2pfl.app.tuning.sweep_folder import check_label, label_record  # noqa: PLC0415 - loads torch
+
+    records = {}
+    for label, contender in contenders.items():
+        records[label] = locks.enter_context(label_record(folder, label))
+        [config] = contender.by_seed(alike[label], [0])
+        inputs = check_label(records[label], config, contender.data)
+        notes.say((f"note: {note}" for note in unknown_notes(inputs)), label)
+    return records
+
+
+def _outcome(
+    setup: Setup, record: Record | None, notes: NoteLog, label: str, ended: Callable[[Round], None]
+) -> Outcome:
+    """Simulate one run, unless the record has it."""
+    run = f"{label}, seed {setup.config.seed}"
+    if record is None:
+        return noted_outcome(setup, notes, run, ended=ended)
+    from p2pfl.app.tuning.sweep_folder import run_and_store, stored_outcome  # noqa: PLC0415 - loads torch
+
+    if (stored := stored_outcome(record, setup)) is None:
+        return run_and_store(record, setup, partial(noted_outcome, notes=notes, run=run), ended)
+    notes.say(failure_lines(stored), run)
+    return with_objects(setup, stored)
+
+
+@dataclass(frozen=True, slots=True)
+class Sweep:
+    """The outcomes of several simulations, by the label of the algorithm and then by seed."""
+
+    outcomes: Mapping[str, Mapping[int, Outcome]]
+    """By label, and then by seed."""
+
+    def frame(self) -> DataFrame:
+        """A pandas frame with a row for each algorithm, seed and round."""
+        runs = ((label, seed, each.rounds) for label, seeds in self.outcomes.items() for seed, each in seeds.items())
+        return data_frame(
+            {"algorithm": name, "seed": seed} | row for name, seed, run in runs for row in round_rows(run)
+        )
+
+    def summary(self, metric: str = "") -> DataFrame:
+        """A pandas frame with each algorithm's mean and sample deviation over the seeds, in the rounds that were kept.
+
+        `metric`: by default accuracy, or else loss; that of the clients if any algorithm has personal models.
+        """
+        return data_frame({"algorithm": label, "metric": by} | of._asdict() for label, by, of in self._means(metric))
+
+    def _means(self, metric: str) -> Iterator[tuple[str, str, SeedMean]]:
+        """A seed without the metric, as after divergence, makes the mean not a number."""
+        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
+        for label, seeds in self.outcomes.items():
+            known = {name for each in seeds.values() for done in each.rounds for name in done.metrics}
+            require(metric in ("", *known), f"{label} has no metric {metric!r}; choose one of {sorted(known)}")
+            usual = Goal(of_clients=of_clients).name_in(known) or Goal().name_in(known) or "train_loss"
+            name = metric or on_test_rows(usual, known)
+            kept = (each.kept.metrics if each.kept else {} for each in seeds.values())
+            yield label, name, SeedMean.of([metrics.get(name, math.nan) for metrics in kept])
+
+    def __repr__(self) -> str:
+        return "\n".join(f"{label}: {name} {mean}" for label, name, mean in self._means(""))
+
+    def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
+        """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""
+        runs = {label: [each.rounds for each in seeds.values()] for label, seeds in self.outcomes.items()}
+        of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
+        return plot_rounds(runs, metric, axes, of_clients)
+
+    def __await__(self) -> Generator[None, None, Sweep]:
+        """Return this result, as an `Outcome` does."""
+        yield from ()
+        return self

@@ -1,0 +1,112 @@
+"""Stores the runs of `p2pfl.sweep`, so that an interrupted sweep runs only what is missing.
+
+runs/table/LABEL/           the record of a search (see record.py), whose trials are the seeds
+    seed-0/ ...             the run folder of each
+        outcome.safetensors the `Outcome`: its vectors, and all else as JSON in the header
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
+
+from p2pfl.app.course.build import Setup
+from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.runs.run_folder import RunFolder
+from p2pfl.app.simulation.run import Outcome
+from p2pfl.app.tuning.fingerprint import fingerprint
+from p2pfl.app.tuning.inputs import code_of, inputs_of
+from p2pfl.app.tuning.record import Record, TrialResult
+from p2pfl.app.tuning.worker import recorded_run
+from p2pfl.atomic import whole_file
+from p2pfl.errors import require
+from p2pfl.sim.report import Round
+
+__all__ = ["check_label", "label_record", "run_and_store", "stored_outcome"]
+
+_OUTCOME = "outcome.safetensors"
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _StoredOutcome(Outcome):
+    """An outcome from a folder. It lacks the nodes' states in `end`, from which `kept` would follow."""
+
+    kept_round: int | None = field(default=None, kw_only=True)
+
+    @property
+    def kept(self) -> Round | None:
+        return next((done for done in self.rounds if done.round == self.kept_round), None)
+
+
+def label_record(folder: Path, label: str) -> Record:
+    """Lock the folder of a label. Raises ConfigError if it is taken."""
+    name = quote(label, safe=" =,+()").replace(".", "%2E", label.startswith("."))  # a label may be a path, or ".."
+    return Record(folder / name, {"sweep": label}, "give the sweep another folder", option="folder")
+
+
+def check_label(record: Record, config: Config[Any], data: object) -> dict[str, str]:
+    """Raise ConfigError if the finished runs of a label had other settings, code or data. Returns their hashes.
+
+    Call this before any run, since training may change the globals of a function. `config`: with the seed 0.
+    """
+    name = config.course.name
+    require(config.shape.kind.trains, f"folder stores trainings, but {name} is a method on tables; leave folder out")
+    inputs = {"the course": fingerprint(to_mapping(config)), "data": fingerprint(data), **code_of(config)}
+    if not record.findings and (record.path / "inputs.json").exists():  # so a function that has failed can be mended
+        for unfinished in record.path.glob("seed-*"):
+            shutil.rmtree(unfinished)
+        (record.path / "inputs.json").unlink()
+    record.check_inputs(inputs)
+    return inputs
+
+
+def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
+    """The outcome of a run that has finished; None if it must run. Raises ConfigError if a file of it has changed."""
+    record.check_inputs(inputs_of(setup))  # for each run, because each reads its files anew
+    if (setup.config.seed, setup.config.course.rounds) not in record.findings:
+        return None
+    try:
+        with safe_open(_path(record, setup) / _OUTCOME, "pt") as file:
+            vectors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - `file` cannot be iterated
+            plain = json.loads(file.metadata()["plain"])
+    except (SafetensorError, OSError):  # deleted, or lost in a power cut
+        return None
+    rounds = [Round(**row) for row in plain.pop("rounds")]
+    params = vectors.pop("params")
+    return _StoredOutcome(params, rounds, own={int(seat): own for seat, own in vectors.items()}, **plain)
+
+
+def run_and_store(
+    record: Record, setup: Setup, simulate: Callable[..., Outcome], ended: Callable[[Round], None]
+) -> Outcome:
+    """Simulate a run in its folder. It counts as finished unless a seat could never train, which may pass."""
+    config, path = setup.config, _path(record, setup)
+    with RunFolder(path.parent, to_mapping(config), path.name) as folder:
+        outcome = recorded_run(folder, setup, simulate, ended, time.perf_counter())
+    if not (outcome.hopeless or outcome.broken_workers):
+        _store(outcome, path / _OUTCOME)
+        record.add(TrialResult(config.seed, config.course.rounds, {"seed": config.seed}))
+    return outcome
+
+
+def _store(outcome: Outcome, path: Path) -> None:
+    vectors = {"params": outcome.params} | {str(seat): own for seat, own in outcome.own.items()}
+    values = {each.name: getattr(outcome, each.name) for each in fields(outcome)}
+    plain = {name: value for name, value in values.items() if isinstance(value, int | float | str)}
+    rounds = {"rounds": [*map(asdict, outcome.rounds)], "kept_round": outcome.kept and outcome.kept.round}
+    with whole_file(path, durable=False) as part:
+        # safetensors rejects tensors that share memory, and only `json` keeps numbers that are not finite
+        save_file({name: each.clone() for name, each in vectors.items()}, part, {"plain": json.dumps(plain | rounds)})
+
+
+def _path(record: Record, setup: Setup) -> Path:
+    return record.path / f"seed-{setup.config.seed}"

@@ -53,6 +53,17 @@ def test_a_function_of_the_same_name_is_another_one():
     assert in_table.params[0].item() == pytest.approx(3)
 
 
+def test_simulations_that_are_awaited_later_keep_their_functions():
+    async def cell():
+        waiting = [
+            p2pfl.simulate(COURSE, settings={"train.function": partial(fill, value=value)}, **COMMON)
+            for value in (1.0, 2.0)
+        ]
+        return [(await each).params[0].item() for each in waiting]
+
+    assert asyncio.run(cell()) == pytest.approx([1, 2])
+
+
 @pytest.mark.parametrize("kind", [Threads, Processes])
 def test_workers_find_the_function(kind):
     compute = kind(1)

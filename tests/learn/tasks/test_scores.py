@@ -131,3 +131,10 @@ def test_a_standardised_label_is_predicted_in_its_units(tmp_path: Path) -> None:
     more = {"model.scores": 1, "data.task": "regression", "data.standardise": True, "metrics.own": []}
     found = simulated(tmp_path, "h, s[:, :1]", more | {"data.source": f"{tmp_path / 'net0.py'}:numbers"})
     assert found.module()(torch.zeros(1, 4)).item() == pytest.approx(1000, abs=5)
+
+
+def test_dp_sgd_takes_the_scores_and_a_tier_that_cannot_is_refused(tmp_path: Path) -> None:
+    private = {"privacy.mode": "ldp", "privacy.unit": "example", "privacy.epsilon": 8.0, "model.scores": 1}
+    assert simulated(tmp_path, "h, s", private).skipped == 0
+    with pytest.raises(ConfigError, match=r"train\.tier is functional"):
+        simulated(tmp_path, "h, s", {"model.scores": 1, "train.tier": "functional"})

@@ -125,8 +125,9 @@ class TrainSpec:
     about ten times as large."""
     function: str = ""
     """Your own training function, `package.module:function` or `./file.py:function`, instead of the built-in training.
-    It gets those of `params`, `model`, `shard`, `spec`, `seed`, `round` and `drift` that it has parameters for; see
-    docs/reference/courses.md."""
+    It gets the arguments that it has parameters for: a `module` to train in place, the client's `x` and `y` or its
+    `dataset`, a dict `state` that stays with the client, `spec`, `seed` and `round`. docs/reference/courses.md has
+    these and those for the flat vector."""
     limit_seconds: float = bounded(0.0, least=0)
     """Training that takes longer than this fails for the round, if above 0. It protects against a model that hangs. A
     training that hangs keeps its thread or process until it ends."""

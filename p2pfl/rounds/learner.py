@@ -97,7 +97,7 @@ class Learner:
     more_tests: tuple[Shard, ...] = field(default=(), kw_only=True)  # of other sites, if they cannot be part of `test`
     is_judged_by_clients: bool = field(default=False, kw_only=True)  # see `Goal.of_clients`
     is_unseen: bool = field(default=False, kw_only=True)  # in gossip: it only mixes and evaluates
-    client_state: ClientState = field(default_factory=ClientState, kw_only=True)  # of `train.function`
+    client_state: ClientState = field(default_factory=ClientState, kw_only=True)  # what `train.function` keeps
     parts: Payload = field(init=False)
     """Converts between a flat vector and the tensors of a message."""
 
@@ -117,7 +117,11 @@ class Learner:
     @property
     def keeps_state(self) -> bool:
         """Whether `fit` changes `client_state`."""
-        return not self.model.is_external and takes(self.train, "state")
+        return self.function_takes("state")
+
+    def function_takes(self, argument: str) -> bool:
+        """Whether a `train.function` trains, and gets this argument."""
+        return not self.model.is_external and takes(self.train, argument)
 
     def aside(self) -> Learner:
         """The learner for trainings outside of the rounds, which leave this client's state as it is."""
@@ -263,7 +267,7 @@ class Learner:
             if self.private is not None:
                 self.private.failed(shard, spec)
             raise
-        if spec.function and use not in _ASIDE:
+        if spec.function and not use.startswith(_ASIDE):
             self.client_state.packed = found.state
         return found
 

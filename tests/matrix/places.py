@@ -107,7 +107,9 @@ def _resuming(roles: Sequence[object]) -> list[Resumes]:
 # -- processes ---------------------------------------------------------------------------------------------------------
 
 
-async def on_hosts(setup: Setup, home: Path, lost: int | None = None, again: int | None = None) -> Hashes:
+async def on_hosts(
+    setup: Setup, home: Path, lost: int | None = None, again: int | None = None, more: Sequence[str] = ()
+) -> Hashes:
     """Between processes; after the first round the seat `lost` is killed, or the seat `again` killed and restarted."""
     course = home / "course.json"
     course.write_bytes(orjson.dumps(to_mapping(setup.config)))
@@ -117,7 +119,7 @@ async def on_hosts(setup: Setup, home: Path, lost: int | None = None, again: int
     async def start(seat: int) -> Running:
         role = ("--peers", address, "--seat", str(seat), *listening)
         first = ("--course", str(course), "--listen", address)
-        options = (*(role if seat else first), "--compute", "inline")
+        options = (*(role if seat else first), "--compute", "inline", *more)
         return await kept.enter_async_context(node(home / str(seat), *options))
 
     async with AsyncExitStack() as kept:

@@ -115,6 +115,11 @@ def _shares(learner: Learner, classes: int) -> Tensor:
 
 
 def _fedproto(learner: Learner, settings: FedProtoSettings) -> Strategy:
+    require(
+        not learner.function_takes("module"),
+        "course.name is fedproto, which adds to the loss, but a train.function with module computes its own; leave out "
+        "train.function, or take params and model, and use model.loss",
+    )
     head, variety = LinearHead.of(learner.model), learner.variety
     if variety is not None:
         table, general = f"nodes.{variety.tables.name_of(learner.seat)}", LinearHead.of(variety.general)

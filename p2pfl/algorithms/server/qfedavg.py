@@ -80,6 +80,10 @@ class FairDescent(Novel):
 def _qfedavg(learner: Learner, settings: QFedAvgSettings) -> Strategy:
     rates = [learner.train.rate(round) for round in (0, settings.rounds - 1)]
     require(min(rates) > 0, "train.lr is 0 or falls to it, and qfedavg divides by it; raise it or its schedule_factor")
+    require(
+        not learner.function_takes("module") or learner.function_takes("spec"),
+        "qfedavg divides by train.lr, which train.function cannot know; give it the parameter spec, and use spec.lr",
+    )
     up, trainable = Payload(learner.model, h=1), learner.model.layout.trainable_numel
     return Strategy(
         learner.parts,

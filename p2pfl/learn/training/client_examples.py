@@ -30,7 +30,7 @@ class _ReadOnDemand(Dataset[tuple[Any, Tensor]]):
         batch = self._shard.batch(self._shard.indices[at].reshape(1), seed)
         require(
             not batch.graph and batch.places is None,
-            "train.function takes dataset, but a graph cannot be stacked by a loader; take shard and model instead",
+            "train.function takes dataset, but a graph cannot be stacked by a loader; take shard instead",
         )
         return tree_map_only(Tensor, lambda values: values[0], batch.inputs), batch.targets[0]
 

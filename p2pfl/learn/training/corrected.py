@@ -26,6 +26,8 @@ class CorrectedSteps:
     come before them.
     """
 
+    settings = "round.settings"  # the name by which the user's code knows the table [train]
+
     def __init__(
         self,
         tensors: Callable[[], Mapping[str, Tensor]],
@@ -99,7 +101,7 @@ class CorrectedSteps:
     def _before_group(self, optimizer: Optimizer, group: dict[str, Any], weights: list[Tensor]) -> None:
         """Check the next step of a group of parameters, of which these weights are the module's."""
         if self._lr is not None:
-            require_sgd(optimizer, group, self._lr, self._momentum, "round.settings")
+            require_sgd(optimizer, group, self._lr, self._momentum, self.settings)
 
     def _correct(self, weights: list[Tensor], scale: Tensor | None) -> None:
         """`scale`: by which a fused optimizer has yet to divide the gradients."""

@@ -31,17 +31,17 @@ __all__ = ["fit_module", "require_read"]
 _SHARED = 1 << 20  # elements from which a frozen parameter is not copied: it may be part of a huge pretrained model
 _APPLIED = ("function", "limit_seconds", "checkpoint_seconds", "proximal", "momentum")
 """The settings of [train] that take effect without the function: the last two by hooks on its optimizer."""
-_READ_AS = dict.fromkeys(("schedule", "schedule_rounds", "schedule_factor", "warmup_rounds"), "lr") | {
-    "within_seconds": "steps"
-}
+_READ_AS = {
+    "schedule": "lr", "schedule_rounds": "lr", "schedule_factor": "lr", "warmup_rounds": "lr",
+    "within_seconds": "steps",
+}  # fmt: skip
 """Settings that reach the function through another one."""
-_USUAL = TrainSpec()
-_LEFT_TO_FUNCTION = [each.name for each in fields(TrainSpec) if each.name not in _APPLIED]
 
 
 def require_read(spec: TrainSpec, read: Collection[str]) -> None:
     """Raise ConfigError if a setting is not the default one, although the function has read only these."""
-    given = (name for name in _LEFT_TO_FUNCTION if getattr(spec, name) != getattr(_USUAL, name))
+    usual, names = TrainSpec(), (each.name for each in fields(spec) if each.name not in _APPLIED)
+    given = (name for name in names if getattr(spec, name) != getattr(usual, name))
     if idle := [name for name in given if _READ_AS.get(name, name) not in read]:
         settings = ", ".join(f"train.{name}" for name in idle)
         wanted = ", ".join(dict.fromkeys(f"spec.{_READ_AS.get(name, name)}" for name in idle))
@@ -55,12 +55,14 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
     """Call `train(module=...)` with a copy of the module, and read the weights back. Raises ConfigError."""
     layout, path = work.model.layout, work.spec.function
     vector = work.params.to(work.device, copy=True)
-    module, constants = _ordinary_copy(work, vector)
-    hooks = _hooks(work, partial(_tensors, module))
-    try:
-        loss = train(module=module)
-    finally:
-        hooks.remove()
+    with work.model.using(vector, training=True, seed=work.seed):  # it also seeds the generators in the model's file
+        module = _ordinary_copy(work.model.module)
+        constants = Constants(tensors_of(module), "leave it trainable in the constructor, and freeze it in your loop")
+        hooks = _hooks(work, partial(_tensors, module))
+        try:
+            loss = train(module=module)
+        finally:
+            hooks.remove()
     is_number = isinstance(loss, Real) or (isinstance(loss, Tensor) and loss.numel() == 1)
     require(
         loss is None or is_number,
@@ -87,23 +89,23 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
     return FitResult(vector, len(work.shard), math.nan if loss is None else float(loss), steps)
 
 
-def _ordinary_copy(work: Fit, vector: Tensor) -> tuple[nn.Module, Constants]:
-    """A module in training mode whose tensors have the values of `vector`, each in contiguous memory of its own."""
-    model = work.model
-    with model.using(vector, training=True, seed=work.seed):
-        copies = computed(model.module)
-        for each in tensors_of(model.module):
-            tensor = each.tensor
-            if each.is_parameter and each.kind == "constant" and tensor.numel() >= _SHARED:
-                copies[id(tensor)] = tensor
-            elif each.kind in ("trained", "averaged"):  # views into the vector, perhaps channels-last
-                own = tensor.detach().clone(memory_format=contiguous_format)
-                copies[id(tensor)] = nn.Parameter(own, tensor.requires_grad) if each.is_parameter else own
-                vars(copies[id(tensor)]).update(vars(tensor) if type(tensor) is nn.Parameter else {})
-        module = copy.deepcopy(model.module, copies)
-        carry_hooks(model.module, module, copies)
-        carry_kinds(model.module, module)
-    return module, Constants(tensors_of(module), "leave it trainable in the constructor, and freeze it in the function")
+def _ordinary_copy(module: nn.Module) -> nn.Module:
+    """A copy in which each tensor of the vector has contiguous memory of its own, and is no channels-last view."""
+    copies = computed(module)
+    for each in tensors_of(module):
+        tensor = each.tensor
+        is_shared = each.is_parameter and each.kind == "constant" and tensor.numel() >= _SHARED
+        if is_shared and type(tensor) is not nn.Parameter:  # quantized, with scales of its own
+            copies[id(tensor)] = tensor
+        elif is_shared or each.kind in ("trained", "averaged"):
+            values = tensor.detach() if is_shared else tensor.detach().clone(memory_format=contiguous_format)
+            copies[id(tensor)] = nn.Parameter(values, tensor.requires_grad) if each.is_parameter else values
+            if type(tensor) is nn.Parameter:  # loops read marks on it, such as one against weight decay
+                vars(copies[id(tensor)]).update(vars(tensor))
+    twin = copy.deepcopy(module, copies)
+    carry_hooks(module, twin, copies)
+    carry_kinds(module, twin)
+    return twin
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -115,4 +117,6 @@ def _hooks(work: Fit, tensors: Callable[[], dict[str, Tensor]]) -> CorrectedStep
     spec = work.spec
     drift = {} if work.drift is None else ArrayLayout(work.model.layout.schema).views(work.drift.cpu().numpy())
     kind = CorrectedSteps if work.by_step_length and spec.momentum else MeasuredSteps
-    return kind(tensors, drift, spec.proximal, work.lr if work.by_step_length else None, spec.momentum)
+    hooks = kind(tensors, drift, spec.proximal, work.lr if work.by_step_length else None, spec.momentum)
+    hooks.settings = "spec"
+    return hooks

@@ -68,7 +68,7 @@ class FitResult:
     loss: float  # mean over the examples, each under the weights of its step; NaN without examples
     steps: int
     memory: Tensor | None = None  # the optimizer's state, if it was asked for: see `Fit.memory`
-    state: bytes = b""  # see `Fit.state`
+    state: bytes = b""  # the client's `state` after a `train.function`, packed
 
 
 Fetch = Callable[[], list[FitResult]]

@@ -15,8 +15,8 @@ A function without `module` trains the flat vector:
 
 If the model cannot train on a single example, and the last batch would have only one, `spec.drop_last` is set.
 
-The function returns a FitResult; or the trained vector (or its arrays by name), the number of examples and the mean
-loss. An example:
+A function without `module` returns a FitResult; or the trained vector (or its arrays by name), the number of examples
+and the mean loss. An example:
 
     def fit(params, model, shard, spec, seed):
         losses = []
@@ -74,7 +74,7 @@ __all__ = ["check_function", "fit_by_own", "own_function", "takes", "takes_array
 
 _NEWER = ("module", "dataset", "state")  # than release 0.9.0
 _OFFERED = ("params", "model", "shard", "spec", "seed", "round", "drift", "weights", "x", "y", *_NEWER)
-_OF_VECTOR = frozenset(("params", "weights", "drift"))
+_OF_VECTOR = frozenset(("params", "weights", "model", "drift"))
 
 
 class _WatchedSpec(TrainSpec):

@@ -5,6 +5,8 @@ import copy
 import torch
 from torch.nn.functional import cross_entropy
 
+from p2pfl.learn.tasks.calling import call
+
 SEEN = []  # by the functions that ran in this process: a client's examples, its count of trainings, and the round
 
 
@@ -31,3 +33,22 @@ def remembering(module, x, y, state, round):
                 weight.lerp_(earlier, 0.1 / state["count"])
     state["weights"] = module.state_dict()
     SEEN.append((float(x.sum()), state["count"], round))
+
+
+def following_spec(module, x, y, state, round, spec):
+    optimizer = torch.optim.SGD(module.parameters(), lr=spec.lr, weight_decay=spec.weight_decay)
+    for _ in range(spec.steps or spec.epochs):
+        optimizer.zero_grad()
+        cross_entropy(module(x[: spec.batch_size]), y[: spec.batch_size]).backward()
+        optimizer.step()
+    state["count"] = state.get("count", 0) + 1
+    SEEN.append((float(x.sum()), state["count"], round))
+
+
+def on_a_graph(module, shard, state, round, spec):
+    optimizer = torch.optim.SGD(module.parameters(), lr=spec.lr)
+    batch = shard.batch(shard.indices[: spec.batch_size], 0)
+    cross_entropy(call(module, batch)[batch.places], batch.targets).backward()
+    optimizer.step()
+    state["count"] = state.get("count", 0) + 1
+    SEEN.append((len(shard), state["count"], round))

@@ -16,6 +16,7 @@ from p2pfl.compute.inline import Inline
 from p2pfl.compute.processes import Processes
 from p2pfl.compute.spawned import DeviceProcesses
 from p2pfl.errors import ConfigError
+from p2pfl.learn.training.client_examples import torch_dataset
 from tests.learn.training import loops
 from tests.matrix.places import on_hosts, simulated
 from tests.matrix.table import ALGORITHMS, tables_of
@@ -68,6 +69,25 @@ def test_dp_sgd_and_an_idle_setting_are_refused_before_the_run():
         prepared("fedavg", more={"train": {"function": f"{loops.__name__}:plain", "epochs": 2}})
 
 
+def test_a_state_is_refused_if_no_role_would_save_it():
+    with pytest.raises(ConfigError, match=r"train\.function takes state"):
+        prepared("fedavg", more={"course": {"name": f"{loops.__name__}:OWN_ROLES"}})
+
+
+def test_a_graph_is_no_dataset():
+    with pytest.raises(ConfigError, match=r"dataset.*take shard"):
+        torch_dataset(prepared("fedsage", "on_a_graph").shards[1])[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "course"), [("gossip-diloco", {"fragments": 2}), ("fedavg", {"server_trains": True})], ids=str
+)
+def test_a_streaming_node_and_a_server_that_trains_keep_their_state_over_checkpoints(name, course):
+    loops.SEEN.clear()
+    simulate(prepared(name, **course), start=Checkpoint(RunTotals(every=1)))
+    assert {(count, round) for _, count, round in loops.SEEN} == {(1, 0), (2, 1), (3, 2)}
+
+
 def by_hand(setup, name, rounds, pull):
     """FedProx, FedDyn or SCAFFOLD from their papers, with all clients in each round. Gives the last weights."""
     shards = [shard.dataset.batch(shard.indices) for shard in setup.shards.values()]
@@ -109,8 +129,9 @@ def test_an_unchanged_loop_gives_the_weights_of_plain_torch(name):
 @pytest.mark.parametrize(
     "course",
     [{"coordinator": "elect"}, {"server_trains": True}, {"finetune_epochs": 1, "evaluate": "clients"},
-     {"privacy": "secagg", "secagg": {"most_examples": 50}}, {"name": "ditto"}],
-    ids=["elected", "server trains", "fine-tuned", "masked", "personal"],
+     {"privacy": "secagg", "secagg": {"most_examples": 50}}, {"name": "ditto"},
+     {"name": f"{loops.__name__}:PERSONAL", "evaluate": "clients"}],
+    ids=["elected", "server trains", "fine-tuned", "masked", "personal", "own half"],
 )  # fmt: skip
 def test_only_the_training_of_a_round_changes_the_state(course):
     loops.SEEN.clear()

@@ -22,7 +22,7 @@ from p2pfl.wire.arrays import tensor_over
 __all__ = ["ClientState", "packed_state", "unpacked_state"]
 
 _ENTRY = "function-state"  # its name in the state of a role
-_KEPT = Tensor | np.ndarray | np.generic | int | float | str | bytes | None | dict | list | tuple | set
+_KEPT = (Tensor, np.ndarray, np.generic, int, float, str, bytes, dict, list, tuple, set)
 
 
 @dataclass(slots=True)
@@ -50,7 +50,7 @@ class _PlainPacker(Packer):
             cure = "keep its state_dict(), and load that in the next round"
         # A named tuple or a defaultdict would come back as another type.
         is_special = hasattr(value, "_make") or hasattr(value, "default_factory")
-        is_plain = isinstance(value, _KEPT) and not is_special
+        is_plain = value is None or (isinstance(value, _KEPT) and not is_special)
         require(is_plain, f"{name} is a {type(value).__name__}, which cannot be saved; {cure}")
         return super()._pack(value, name)
 

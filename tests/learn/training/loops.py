@@ -1,11 +1,15 @@
 """Training functions as researchers write them. Tests name them by their import path."""
 
 import copy
+from dataclasses import replace
 
 import torch
 from torch.nn.functional import cross_entropy
 
 from p2pfl.learn.tasks.calling import call
+from p2pfl.rounds.assembly.assemble import server_algorithm
+from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.rounds.server.strategy import Averaging, Strategy, Training
 
 SEEN = []  # by the functions that ran in this process: a client's examples, its count of trainings, and the round
 
@@ -52,3 +56,21 @@ def on_a_graph(module, shard, state, round, spec):
     optimizer.step()
     state["count"] = state.get("count", 0) + 1
     SEEN.append((len(shard), state["count"], round))
+
+
+class Personal(Training):
+    """A user's half that trains before each evaluation."""
+
+    async def personal(self, learner, served):
+        return (await learner.fit(served, 0)).params
+
+
+class OwnRole:
+    async def run(self, node):
+        pass
+
+
+PERSONAL = server_algorithm(
+    "personal", FedAvgSettings, lambda learner, _: Strategy(learner.parts, learner.parts, Averaging, Personal)
+)
+OWN_ROLES = replace(PERSONAL, roles=(OwnRole,), play=lambda _: (OwnRole(),), others=lambda _: (), check=lambda _: None)

@@ -32,6 +32,7 @@ nav:
   - p2pfl trains for you:
       - A first course: tutorials/course.md
       - Compare algorithms: tutorials/simulate.md
+      - Your own loop on many clients: tutorials/paper.md
       - Read data: how-to/data.md
       - Choose a model: how-to/models.md
       - Measure and use the model: how-to/metrics.md

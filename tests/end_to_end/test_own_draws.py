@@ -33,7 +33,7 @@ MINE = server_algorithm("mine", FedAvgSettings, strategy)
 """
 
 
-async def test_hosts_repeat_the_draws_of_an_own_algorithm_unless_seeds_are_secret(tmp_path: Path) -> None:
+async def test_the_seed_of_a_course_does_not_give_away_the_noise_of_an_own_algorithm(tmp_path: Path) -> None:
     (file := tmp_path / "mine.py").write_text(SOURCE)
     (course := tmp_path / "course.toml").write_text(
         f'course = {{name = "{file}:MINE", rounds = 1}}\nmodel = {{name = "{file}:Net", scores = 1}}\n'
@@ -41,15 +41,13 @@ async def test_hosts_repeat_the_draws_of_an_own_algorithm_unless_seeds_are_secre
     )
     code = "--code", f"{file}:MINE", f"{file}:Net"
 
-    async def trained(name: str, *options: str) -> bytes:
+    async def trained(name: str) -> bytes:
         async with (
             node(tmp_path / f"{name}-hub", "--course", str(course), *code, "--listen", ":0") as hub,
-            node(tmp_path / f"{name}-client", "--peers", await hub.address(), *code, *options) as client,
+            node(tmp_path / f"{name}-client", "--peers", await hub.address(), *code) as client,
         ):
             assert [await hub.end(), await client.end()] == [0, 0]
         assert "accuracy" in str(await hub.row("round"))
         return next((tmp_path / f"{name}-hub").rglob("model.safetensors")).read_bytes()
 
-    first = await trained("first")
-    assert await trained("second") == first
-    assert await trained("secret", "--seeds", "secret") != first
+    assert await trained("first") != await trained("second")

@@ -46,11 +46,10 @@ from p2pfl.compute.attempts import Attempts
 from p2pfl.compute.job import Compute, Job
 from p2pfl.compute.meter import FlopMeter
 from p2pfl.compute.own_code import OwnCompute
-from p2pfl.data.specs import OwnExport, is_import_path
+from p2pfl.data.specs import OwnExport
 from p2pfl.errors import require
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.bare_model import BareModel
-from p2pfl.learn.seeded import seed_generators
 from p2pfl.learn.training.progress import Checkpoints
 from p2pfl.node.events import Event, Observer, RoundEnded, RoundStarted
 from p2pfl.offload import HUGE, offload
@@ -59,7 +58,6 @@ from p2pfl.rounds.durable import CheckpointFound
 from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.script_learner import ScriptLearner
-from p2pfl.rounds.seeds import seed_of
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.steering import steering_of
 
@@ -177,8 +175,6 @@ class ModelRun(SeatRun):
             compute = Checkpointed(compute, plan, lambda round: self.node.emit(CheckpointFound(round + 1)))
         if secret := self._secret():
             compute = SecretSeeds(compute, secret)
-        elif not setup.has_external_model and _has_own_algorithm(config):  # a script's generators are its own
-            seed_generators(seed_of(config.seed, "own code at a host", seat))
         if config.shape.settings.is_elected:
             return self._measuring_roles(compute)
         steering = steering_of(self.node)
@@ -332,12 +328,6 @@ class _RoundWatch(Observer):
     def push(self, event: Event) -> None:
         if isinstance(event, RoundEnded):
             self.soundness.note_round(event, self.role.params)
-
-
-def _has_own_algorithm(config: Config[Any]) -> bool:
-    """Whether the algorithm, the sampler or the robust rule is the user's, and so may use the default generators."""
-    settings = config.shape.settings
-    return any(map(is_import_path, (config.course.name, settings.sampler, settings.robust_rule)))
 
 
 def keep_inputs(folder: RunFolder, setup: Setup, seat: int, own: OwnExport | None = None) -> None:

@@ -41,13 +41,17 @@ def prepared(name, function="remembering", more=None, **course):
 def test_each_algorithm_trains_by_the_function_and_resumes_its_state(name, tmp_path):
     function = "following_spec" if name in NEED_SPEC else "remembering"
     function = "on_a_graph" if name == "fedsage" else function
-    rounds = 12 if name in ("pooled", "gossip-learning", "fedsage") else 3  # not all train in each round
+    rounds = 12 if name in ("pooled", "gossip-learning", "fedsage") else 5  # not all train in each round
     saved = []
     loops.SEEN.clear()
     whole = simulate(prepared(name, function, rounds=rounds), start=Checkpoint(RunTotals(every=2)), saved=saved.append)
     seen = loops.SEEN.copy()
     assert not whole.end.standing.missing
     assert max(count for _, count, _ in seen) > 1
+    if name != "pooled":  # its clients have the same examples
+        for client in {examples for examples, _, _ in seen}:
+            counts = [count for examples, count, _ in seen if examples == client]
+            assert counts == sorted(counts), "the state was lost at a checkpoint"
     saved[0].save(tmp_path)
     loops.SEEN.clear()
     resumed = simulate(prepared(name, function, rounds=rounds), start=Checkpoint.load(tmp_path))

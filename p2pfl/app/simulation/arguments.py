@@ -67,7 +67,7 @@ def refuse_script(course: object, program: str) -> None:
     require(
         not is_script(course),
         f"{program} takes a course, not a script; simulate the script once for each trial, or name your own model in a "
-        "course, which for hundreds of clients is far cheaper than a script's processes (docs/how-to/models.md)",
+        "course, which for hundreds of clients is far cheaper than a script's processes (docs/tutorials/paper.md)",
     )
 
 

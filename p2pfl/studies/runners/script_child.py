@@ -17,7 +17,7 @@ import msgspec
 
 from p2pfl.errors import ConfigError, PolicyError, PrivacySpent, TooFewMembers, require
 from p2pfl.group.member.site import GroupOptions, JobService
-from p2pfl.group.places.job import JOB
+from p2pfl.group.places.job import hand_in_host
 from p2pfl.group.places.placing import stand_in, unplaced
 from p2pfl.group.places.variables import USUAL_FOLDER
 from p2pfl.privacy.host_ledgers import HostLedgers
@@ -164,7 +164,7 @@ def _outcome(folder: Path) -> TrainingOutcome:
 
 def main(folder: Path) -> int:
     """Run or resume the script of a job. Returns the exit code."""
-    os.environ[JOB] = str(folder)
+    hand_in_host(f"{__spec__.name}:{host_of.__name__}", folder)  # `__name__` is "__main__"
     outcome = _outcome(folder)
     save(folder / OUTCOME, outcome)
     return int(bool(outcome.error))

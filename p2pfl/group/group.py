@@ -358,7 +358,7 @@ class Group:
         require(not is_trial, "`simulate` and `launch` start the server themselves; call `serve` only on its host")
         options = placed(self._options)
         require(options.has_course, 'peers have no server; give this Group the topology of its sites, such as "star"')
-        serving = asyncio.create_task(import_module("p2pfl.app.topologies.own_server").serve(options))
+        serving = asyncio.create_task(import_module("p2pfl.app.script_courses.own_server").serve(options))
         await outlast_cancellations(serving, hurry=serving.cancel)
 
     async def __aenter__(self) -> Self:
@@ -471,7 +471,7 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """The stay in a course. Courses are built on the core, which therefore loads it by its name, as a plug-in."""
-    entry: ProcessEntry[Any] = import_module("p2pfl.app.topologies.entry").CourseEntry(options)
+    entry: ProcessEntry[Any] = import_module("p2pfl.app.script_courses.entry").CourseEntry(options)
     return entry
 
 

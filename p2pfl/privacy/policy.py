@@ -21,7 +21,7 @@ _LIMITS = ("epsilon_max", "example_epsilon_max")
 class Policy:
     """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`.
 
-    A rule is a field here, and a check in app/site/rules.py. Its docstring explains it to users. Its metadata have an
+    A rule is a field here, and a check in app/policy/rules.py. Its docstring explains it to users. Its metadata have an
     `example` for policy.toml, and may say that the rule is `usual`, so that a new file sets it, or that it is
     `of_data`, so that it cannot be checked in full without the site's data.
     """

@@ -15,9 +15,9 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.policy.disclosures import leaving
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.disclosures import leaving
-from p2pfl.app.site.terms import Terms
 from p2pfl.data.expected_schema import kind_of
 from p2pfl.data.graphs.molecules import parse_smiles
 from p2pfl.data.sources import load_dataset

@@ -14,9 +14,9 @@ import torch
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import Config
+from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.rules import SiteFacts
-from p2pfl.app.site.terms import Terms
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, PolicyError
 from tests.app.host.kit import Sites, course, patients, played

@@ -14,7 +14,7 @@ import pytest
 
 import p2pfl
 from p2pfl.app.commands.main import main
-from tests.app.topologies.embedded import FINAL, SERVER, SITES, free_addresses, places, train
+from tests.app.script_courses.embedded import FINAL, SERVER, SITES, free_addresses, places, train
 from tests.manual.test_docs import blocks
 
 pytestmark = pytest.mark.slow

@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
+from p2pfl.app.script_courses.means import MeanBook
 from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
-from p2pfl.app.topologies.means import MeanBook
 from p2pfl.consensus.host_list import HostList
 from p2pfl.node.dialing import Dialler
 from p2pfl.node.membership_gossip import Gossip

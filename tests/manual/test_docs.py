@@ -25,11 +25,11 @@ from p2pfl.app.course.options import parse_options
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.app.script_courses.coordinator import CoordinatorOptions
+from p2pfl.app.script_courses.options import with_course_settings
 from p2pfl.app.simulation.run import Outcome
-from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.app.terminal.parser import parse
-from p2pfl.app.topologies.coordinator import CoordinatorOptions
-from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.privacy.policy_reader import read_policy
 from tests.reference.commands import NAMES, declared
 from tests.reference.fields import BLOCK

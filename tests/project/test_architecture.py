@@ -272,8 +272,8 @@ def test_no_two_folders_import_each_other() -> None:
 
 
 APP = (
-    "tables", "commands", "audit", "report", "tuning", "topologies", "client", "host", "status", "simulation",
-    "inference", "verdict", "runs", "message_flow", "site", "course", "terminal",
+    "tables", "commands", "audit", "report", "tuning", "script_courses", "client", "host", "status", "simulation",
+    "inference", "verdict", "runs", "message_flow", "policy", "course", "terminal",
 )  # fmt: skip
 
 

@@ -47,7 +47,7 @@ NAMES = {  # these find an id, an option or a setting in any sentence, whatever 
 }
 REPEATS = {  # these leave out a sentence that was said already
     "app/host/joining/policy_check.py:has_warned",
-    "app/site/terms_page.py:_readers",
+    "app/policy/terms_page.py:_readers",
     "node/outages.py:is_new_cause",
     "text.py:with_pronoun",  # only a name; in other wordings, it is shown twice
 }

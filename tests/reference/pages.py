@@ -20,9 +20,9 @@ from msgspec import Struct
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.shape import FLOWER
-from p2pfl.app.site.disclosures import DISCLOSURES, Disclosure
-from p2pfl.app.site.exposure import DECLARED, OTHER_PARTS, RowExposure
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.disclosures import DISCLOSURES, Disclosure
+from p2pfl.app.policy.exposure import DECLARED, OTHER_PARTS, RowExposure
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.terminal.options import docstrings
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.host.status.words import as_sentence

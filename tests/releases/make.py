@@ -658,7 +658,8 @@ def loops(release: Release) -> None:
 
 def topologies(release: Release) -> None:
     """A script, and its launched runs on a star and a ring, which were stopped in their third round."""
-    shutil.copy(release.code / "tests/app/topologies/script.py", release.home)
+    (script,) = release.code.glob("tests/app/*/script.py")  # its folder has another name since 0.10.0
+    shutil.copy(script, release.home)
     for *options, sites in (("star", "3"), ("ring", "--unmasked", "4")):
         launch = ("launch", "--topology.family", *options, sites, "script.py", "pytree", "2")
         with release.python("-m", "p2pfl", *launch) as process:

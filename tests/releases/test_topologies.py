@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.app.topologies.test_table import SITES, check_results, options_of
+from tests.app.script_courses.test_table import SITES, check_results, options_of
 from tests.preloaded import NODE
 from tests.releases.kit import EIGHTH, NINTH, p2pfl, unpacked
 

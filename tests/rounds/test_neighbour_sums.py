@@ -10,8 +10,8 @@ import pytest
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.fedgcn import with_neighbour_sums
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.policy.disclosures import barred
+from p2pfl.app.policy.rules import SiteFacts, breaches
 from p2pfl.data.graphs.neighbour_sums import NeighbourTerms
 from p2pfl.errors import CourseError
 from p2pfl.privacy.policy import Policy

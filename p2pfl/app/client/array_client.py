@@ -31,11 +31,11 @@ from p2pfl.app.host.running import RunResult, print_saved_report, report, run_ro
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.host.voters.handover import offer_results
+from p2pfl.app.policy.exposure import exposure_notes
+from p2pfl.app.policy.rules import Breach, SiteFacts, columns_of, protection_of
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.divergence import TrainingWatch
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.rules import Breach, SiteFacts, columns_of, protection_of
-from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.data.specs import DataSpec

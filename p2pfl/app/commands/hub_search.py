@@ -10,8 +10,8 @@ from typing import Any
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.host.options import NodeOptions
-from p2pfl.app.site.rules import refuse
-from p2pfl.app.site.search import trial_breaches
+from p2pfl.app.policy.rules import refuse
+from p2pfl.app.policy.search import trial_breaches
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.on_hosts import HubSearch, announced, check_course

@@ -11,7 +11,7 @@ from p2pfl.app.commands.init_fitting import fitting, with_sizes
 from p2pfl.app.commands.init_options import InitOptions, read_options
 from p2pfl.app.commands.init_proposals import proposals
 from p2pfl.app.commands.main import loading
-from p2pfl.app.site.policy_file import policy_template
+from p2pfl.app.policy.policy_file import policy_template
 from p2pfl.errors import require
 from p2pfl.privacy.policy_reader import POLICY
 

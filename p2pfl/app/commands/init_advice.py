@@ -12,9 +12,9 @@ from p2pfl.app.commands.init_proposals import MASKED, TREES, WAIT_FOR_ALL, WITH_
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.site.exposure import method_exposure
-from p2pfl.app.site.rules import drowning
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.exposure import method_exposure
+from p2pfl.app.policy.rules import drowning
+from p2pfl.app.policy.terms import Terms
 from p2pfl.data.specs import names_function
 from p2pfl.text import one_line, toml_value
 

@@ -14,12 +14,12 @@ from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from p2pfl.app.script_courses.options import with_course_settings
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.labelled_output import LabelledOutput
 from p2pfl.app.terminal.options import Hidden, Positional, Remainder, with_values
 from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.terminal.words import command_line
-from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.capacity import allow_open_files, gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
 from p2pfl.errors import ConfigError, CourseError, require

@@ -37,7 +37,7 @@ def run_host(arguments: list[str], preset: Preset = NODE) -> int:
     )
     if file and CourseShape(written).model_name == SCRIPT_MODEL:
         with loading():
-            from p2pfl.app.topologies.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
+            from p2pfl.app.script_courses.coordinator import coordinator_command  # noqa: PLC0415 - loads torch
         return coordinator_command(["--course", file, *arguments], preset)
     death = supervise(arguments)
     if isinstance(death, Exit):

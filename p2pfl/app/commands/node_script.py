@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+from p2pfl.app.script_courses.options import with_course_settings
 from p2pfl.app.terminal.options import Hidden, Positional, ScriptArguments, with_values
 from p2pfl.app.terminal.script_file import python_words
-from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.group.places.variables import HostSettings
 from p2pfl.script_loop import loop_environment
 

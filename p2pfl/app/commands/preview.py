@@ -18,8 +18,8 @@ from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
 from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.exposure import exposure_notes
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.terminal.console import plain_console, table, writing
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Positional
@@ -233,7 +233,7 @@ def _checked_file(options: CheckOptions) -> Config[Any]:
     file = Path(options.course)
     if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
         from p2pfl.app.course.building.script_tables import chosen_tables, with_sites  # noqa: PLC0415 - loads the node
-        from p2pfl.app.topologies.course import ScriptCourse  # noqa: PLC0415 - loads torch
+        from p2pfl.app.script_courses.course import ScriptCourse  # noqa: PLC0415 - loads torch
 
         config = ScriptCourse(with_sites(chosen_tables(file, {}), None), masked=True).config()
         refusal = why_not_script(config)

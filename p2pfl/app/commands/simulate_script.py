@@ -15,6 +15,7 @@ import msgspec
 from p2pfl.app.runs.rehearsal_text import duration, summary_lines
 from p2pfl.app.runs.rehearsals import REHEARSAL
 from p2pfl.app.runs.run_folder import fresh_folder, name_aside
+from p2pfl.app.script_courses.options import with_course_settings
 from p2pfl.app.simulation.scripts.record import GroupRecord
 from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.settings import ScriptSettings
@@ -26,7 +27,6 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Hidden, Positional, ScriptArguments
 from p2pfl.app.terminal.shared_options import WorldOptions
 from p2pfl.app.terminal.words import command_line
-from p2pfl.app.topologies.options import with_course_settings
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import json_line
 

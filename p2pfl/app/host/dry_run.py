@@ -15,8 +15,8 @@ from p2pfl.app.host.joining.offers import checked_tables, readable
 from p2pfl.app.host.joining.resume import begun
 from p2pfl.app.host.run_opening import load_training
 from p2pfl.app.host.site_data import holders_of, terms_of
-from p2pfl.app.site.rules import Breach, SiteFacts, breaches
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.rules import Breach, SiteFacts, breaches
+from p2pfl.app.policy.terms import Terms
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_named

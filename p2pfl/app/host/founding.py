@@ -34,8 +34,8 @@ from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import SourceServer, common_code, sources_of
+from p2pfl.app.policy.rules import breaches, refuse
 from p2pfl.app.runs.agreement import Agreement
-from p2pfl.app.site.rules import breaches, refuse
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import is_import_path, is_named

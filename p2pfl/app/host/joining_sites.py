@@ -34,7 +34,7 @@ from p2pfl.app.host.run_opening import Enrolled, RunOpener
 from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.site_data import holders_of, terms_of
 from p2pfl.app.host.source_files import different_sources
-from p2pfl.app.site.rules import Breach, refuse
+from p2pfl.app.policy.rules import Breach, refuse
 from p2pfl.consensus.host_census import NEEDS_A_LIST
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_table

@@ -20,9 +20,9 @@ from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.inference.joint_model import JointModel, open_parts, unmatched_notes
 from p2pfl.app.inference.predicted_rows import PredictedRows, tell_notes
 from p2pfl.app.inference.predictions import predictions
+from p2pfl.app.policy.rules import SiteFacts, breaches, refuse
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import RunMark, read_mark
-from p2pfl.app.site.rules import SiteFacts, breaches, refuse
-from p2pfl.app.site.terms import Terms
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.own_port import listen_as_listed

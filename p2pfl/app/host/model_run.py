@@ -31,10 +31,10 @@ from p2pfl.app.host.running import RunResult, report, report_result, run_roles
 from p2pfl.app.host.seat_run import SeatRun
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
 from p2pfl.app.inference.trained_model import inputs_of
+from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.app.runs.divergence import LossHistory
 from p2pfl.app.runs.kept_models import ModelKeeper
 from p2pfl.app.runs.run_folder import RunFolder
-from p2pfl.app.site.rules import SiteFacts
 from p2pfl.app.verdict.judge import Judge, Pooled
 from p2pfl.app.verdict.last_round import common_test_rows
 from p2pfl.app.verdict.pooling import MetricsPool

@@ -14,7 +14,7 @@ from p2pfl.app.course.options import parse_course
 from p2pfl.app.course.typed_tables import typed_table
 from p2pfl.app.host.own_files import READING, with_own_files, with_reading_of
 from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.site.search import AnnouncedTrial
+from p2pfl.app.policy.search import AnnouncedTrial
 from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.options import Flat, Hidden, Repeated
 from p2pfl.app.terminal.parser import last_value, parse, values_of

@@ -29,8 +29,8 @@ from p2pfl.app.host.joining.steps import Ready, Seated
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.own_files import share_note
 from p2pfl.app.host.site_data import SiteData, holders_of, terms_of
+from p2pfl.app.policy.rules import Breach
 from p2pfl.app.runs.agreement import Agreement
-from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.budget import budget_warning, refuse_spent
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.schema import DataSchema

@@ -17,9 +17,9 @@ from p2pfl.app.host.own_files import share_note
 from p2pfl.app.host.running import RunResult, report_result, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, terms_of
+from p2pfl.app.policy.exposure import exposure_notes
+from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.app.runs.method_results import result_entries
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.rules import SiteFacts
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import OwnExport
 from p2pfl.rounds.algorithm import HoldsResult

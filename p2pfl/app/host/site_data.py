@@ -34,8 +34,8 @@ from p2pfl.app.course.permission import NEEDS_DATA, NO_FILE
 from p2pfl.app.course.private_users import shares_items
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.options import LocalData, NodeOptions
-from p2pfl.app.site.rules import SiteFacts, columns_of
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.rules import SiteFacts, columns_of
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
 from p2pfl.data.expected_schema import ExpectedSchema

@@ -11,10 +11,10 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes, topology_notes
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.permission import code_notes, reaches
+from p2pfl.app.policy.exposure import exposure_notes
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.divergence import diverging
 from p2pfl.app.simulation.run import Outcome
-from p2pfl.app.site.exposure import exposure_notes
-from p2pfl.app.site.terms import Terms
 from p2pfl.learn.import_path import names_object
 from p2pfl.node.events import Event, UpdateMissing
 from p2pfl.node.own_roles import RoleStopped

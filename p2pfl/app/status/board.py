@@ -10,9 +10,9 @@ from contextlib import suppress
 
 import msgspec
 
+from p2pfl.app.policy.readers import who_can_read
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.script_folders import is_course_run, run_title
-from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
 from p2pfl.app.status.curve import MetricCurve, expected_metric
 from p2pfl.app.status.facts import CourseFacts

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from p2pfl.app.course.catalogue import entry_of
 from p2pfl.app.course.run_files import REPORT, STATUS, is_of_hosts
 from p2pfl.app.course.shape import CourseShape
+from p2pfl.app.policy.readers import who_can_read
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.script_folders import is_of_script, run_title
 from p2pfl.app.runs.summaries import Result, labelled
 from p2pfl.app.runs.verdict_lines import OWN_MODELS, common_hash, verdict_value
-from p2pfl.app.site.readers import who_can_read
 from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
 from p2pfl.app.status.stored_job import job_status
 from p2pfl.errors import ConfigError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 
-from p2pfl.app.site.strangers import SitesUnlisted
+from p2pfl.app.policy.strangers import SitesUnlisted
 from p2pfl.app.status.disks import DiskReports
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pfl.app.site.exposure import COMMON_BASELINE, DECLARED, UNKNOWN, RowExposure
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.exposure import COMMON_BASELINE, DECLARED, UNKNOWN, RowExposure
+from p2pfl.app.policy.terms import Terms
 from p2pfl.host.status.status import PrivacyAnswer
 from p2pfl.host.status.words import as_sentence
 

@@ -10,7 +10,7 @@ from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.derived_tables import role_columns
 from p2pfl.app.course.config import Config
 from p2pfl.app.host.site_data import SiteData
-from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.compute.inline import Inline
 from p2pfl.data.specs import DataSpec
 from p2pfl.tables.methods.totals import named_values

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pfl.app.site.rules import Breach, SiteFacts
-from p2pfl.app.site.terms import Terms
-from p2pfl.app.site.terms_page import shortened
+from p2pfl.app.policy.rules import Breach, SiteFacts
+from p2pfl.app.policy.terms import Terms
+from p2pfl.app.policy.terms_page import shortened
 from p2pfl.privacy.policy import Policy
 
 __all__ = ["method_levels", "part_of_site", "rows_behind_each", "sum_breaches"]

@@ -8,9 +8,9 @@ from typing import Any
 
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.policy.search import AnnouncedTrial, SearchedSetting, space_faults
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import finished_trials
-from p2pfl.app.site.search import AnnouncedTrial, SearchedSetting, space_faults
-from p2pfl.app.site.terms import Terms
 from p2pfl.app.tuning.search import TrialSearch
 from p2pfl.app.tuning.space import Choices, Space
 from p2pfl.app.tuning.worker import TrialDone, TrialFailed

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.building.seats import training_seats
 from p2pfl.app.course.config import to_mapping
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.verdict.choices import is_of_choices
 from p2pfl.app.verdict.findings import HIDDEN, split_of
 from p2pfl.app.verdict.judge import Judge, Pooled

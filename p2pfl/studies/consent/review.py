@@ -11,8 +11,8 @@ from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.rules import Breach, breaches, noise_suffices, refuse
-from p2pfl.app.site.terms_page import terms_page
+from p2pfl.app.policy.rules import Breach, breaches, noise_suffices, refuse
+from p2pfl.app.policy.terms_page import terms_page
 from p2pfl.data.site_table import SiteTable
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.node.node import Node

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.node.node import Node
 from p2pfl.privacy.host_ledgers import HostLedgers
 from p2pfl.privacy.policy import Policy

@@ -13,7 +13,7 @@ import msgspec
 from p2pfl.app.course.config import Config, from_mapping
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
-from p2pfl.app.site.rules import SiteFacts
+from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.crypto.identity import Identity
 from p2pfl.data.names import matches
 from p2pfl.data.specs import SiteSpec

@@ -13,8 +13,8 @@ from torch.nn import functional
 from p2pfl.algorithms.server.fedgc import FedGcSettings, ProjectionRelay
 from p2pfl.app.course.build import Setup
 from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.policy.exposure import exposure_notes
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.exposure import exposure_notes
 from p2pfl.errors import ConfigError
 from p2pfl.learn.tasks.contrastive import PROJECTED
 from p2pfl.rounds.seeds import seed_of

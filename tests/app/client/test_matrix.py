@@ -12,9 +12,9 @@ import torch
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.policy.rules import protection_of
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.rules import protection_of
-from p2pfl.app.site.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import course, federation, flat, rows, sent

@@ -16,8 +16,8 @@ import p2pfl
 from p2pfl import Message, MessageError, Node, Reveals
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.service.process_options import SiteOptions
-from p2pfl.app.site.rules import SiteFacts
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.terminal.console import Display
 from p2pfl.journal.sent import kind_of
 from p2pfl.link.memory.network import MemoryNetwork

@@ -19,7 +19,7 @@ from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config, from_mapping, to_mapping
 from p2pfl.app.course.identity import portable
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.terms import Terms
 from p2pfl.errors import ConfigError
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from tests.app.host.test_open_entry import open_course, running

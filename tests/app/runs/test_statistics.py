@@ -18,11 +18,11 @@ from p2pfl.app.host.options import host_command
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.inference.trained_model import open_run
+from p2pfl.app.policy.disclosures import barred
+from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.app.policy.terms_page import terms_page
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.rules import SiteFacts, breaches
-from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.status.stored import saved_status, stored_status
 from p2pfl.errors import ConfigError
 from p2pfl.privacy.policy import Policy

@@ -13,9 +13,9 @@ import pytest
 from p2pfl.app.commands.node import run_host
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import load_config, to_mapping
+from p2pfl.app.policy.search import AnnouncedTrial, SearchedSetting, trial_breaches
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.search import AnnouncedTrial, SearchedSetting, trial_breaches
 from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.learn.params import model_hash
 from tests.app.host.kit import Sites, course

@@ -16,8 +16,8 @@ from p2pfl.app.course.config import course_hash, course_text
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.trainer_node import TrainerNode
+from p2pfl.app.policy.disclosures import barred, leaving
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.disclosures import barred, leaving
 from p2pfl.app.verdict.judge import Judge
 from p2pfl.app.verdict.pooling import MetricsPool, TakePooled
 from p2pfl.app.verdict.pooling import _guarded_totals as guarded_totals

@@ -37,7 +37,11 @@ def _fresh_processes(rows: Sequence[Row], at_once: int) -> ProcessPoolExecutor:
     """A process for each task, forked from one that has loaded the libraries. That saves seconds for each node."""
     os.environ.update(OMP_NUM_THREADS="1", FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
     modules = ["tests.benchmarks.lines.runs", "p2pfl.group.group", "p2pfl.app.commands.node"]
-    modules += ["p2pfl.app.topologies.entry", "p2pfl.app.topologies.loop", "p2pfl.app.topologies.coordinator"]
+    modules += [
+        "p2pfl.app.script_courses.entry",
+        "p2pfl.app.script_courses.loop",
+        "p2pfl.app.script_courses.coordinator",
+    ]
     if any(row.program in WITH_FLOWER for row in rows):
         modules.append("tests.benchmarks.flower_star")
     context = multiprocessing.get_context("forkserver")

@@ -23,7 +23,7 @@ from p2pfl.app.course.config import course_text, from_mapping
 from p2pfl.app.course.model_inputs import WHOLE
 from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.site.rules import SiteFacts, breaches
+from p2pfl.app.policy.rules import SiteFacts, breaches
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec, SiteSpec

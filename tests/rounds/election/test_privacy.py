@@ -8,7 +8,7 @@ import pytest
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.disclosures import barred
+from p2pfl.app.policy.disclosures import barred
 from p2pfl.attacks.wiretap import Wiretap
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import NoUpdates

@@ -10,8 +10,8 @@ import p2pfl
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import to_mapping
 from p2pfl.app.course.stored_rows import stored_rows
-from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.disclosures import barred
+from p2pfl.app.policy.terms import Terms
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.journal.disk import Folder

@@ -9,8 +9,8 @@ import pytest
 
 from p2pfl import Policy, PolicyError
 from p2pfl.app.client.course_noise import CourseNoise
-from p2pfl.app.site.rules import SiteFacts, breaches
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.app.policy.terms import Terms
 from p2pfl.errors import NoUpdates
 from p2pfl.node.events import RoundEnded
 from p2pfl.rounds.secure.all_sites import AllSites

@@ -13,8 +13,8 @@ from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.message_flow.check import check_course
+from p2pfl.app.policy.disclosures import barred
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.disclosures import barred
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob
 from p2pfl.compute.speed import estimate_seconds

@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.app.course.building.script_tables import with_sites
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.topologies.course import ScriptCourse
+from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.compute.around import ComputeDecorator
 from p2pfl.errors import ComputeError
 from p2pfl.journal.journal import Journal

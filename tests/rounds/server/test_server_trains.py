@@ -13,11 +13,11 @@ from p2pfl.algorithms.server.fedavg import FEDAVG
 from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import from_mapping, to_mapping
+from p2pfl.app.policy.readers import who_can_read
+from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.readers import who_can_read
-from p2pfl.app.site.rules import SiteFacts, breaches
-from p2pfl.app.site.terms import Terms
 from p2pfl.app.status.of_setup import facts_of
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.job import FitJob

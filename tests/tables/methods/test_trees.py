@@ -14,8 +14,8 @@ from sklearn.metrics import roc_auc_score
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.policy.rules import SiteFacts, breaches
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.rules import SiteFacts, breaches
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins

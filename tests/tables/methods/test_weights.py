@@ -10,7 +10,7 @@ import p2pfl
 from p2pfl.app.course.config import course_hash, from_mapping, to_mapping
 from p2pfl.app.course.identity import portable
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.site.exposure import method_exposure
+from p2pfl.app.policy.exposure import method_exposure
 from p2pfl.errors import ConfigError, CourseError
 from tests.tables.methods.regressions import SURVIVAL, setup_of
 

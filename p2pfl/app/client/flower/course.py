@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from p2pfl.app.client.flower.project import FlowerProject, Setting, arguments_of
 from p2pfl.app.course.catalogue import FLOWER
-from p2pfl.app.site.rules import Breach
+from p2pfl.app.policy.rules import Breach
 from p2pfl.errors import ConfigError, require
 from p2pfl.privacy.policy import Policy
 

@@ -27,8 +27,8 @@ from p2pfl.app.host.service.network_access import directions, offer
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import appoint_managers, new_run
+from p2pfl.app.policy.rules import Breach
 from p2pfl.app.runs.run_folder import RunFolder, RunMark
-from p2pfl.app.site.rules import Breach
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.exit_codes import at_last
 from p2pfl.compute.daemons import Daemons

@@ -15,8 +15,8 @@ from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.resume import OpenRun, RunFiles, StoredRun, begin, begun, forget_votes, resume_run
 from p2pfl.app.host.joining.seats import Join, SeatAnswer
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
+from p2pfl.app.policy.rules import Breach
 from p2pfl.app.runs.run_folder import RunMark
-from p2pfl.app.site.rules import Breach
 from p2pfl.errors import CourseError, PolicyError, require
 from p2pfl.learn.arrays import Floats
 from p2pfl.learn.first_model import FirstModel

@@ -18,8 +18,8 @@ from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
-from p2pfl.app.site.rules import SiteFacts
-from p2pfl.app.site.terms import Terms
+from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.app.policy.terms import Terms
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal

@@ -17,9 +17,9 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
 from p2pfl.app.host.service.site_access import access_of, appoint_managers, refuse_outdated
+from p2pfl.app.policy.search import AnnouncedTrial
+from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import finished_trials
-from p2pfl.app.site.search import AnnouncedTrial
-from p2pfl.app.site.terms import Terms
 from p2pfl.consensus.founding import Founding
 from p2pfl.crypto.signing import Signer
 from p2pfl.data.schema import DataSchema, is_withheld

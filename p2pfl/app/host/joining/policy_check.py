@@ -15,13 +15,13 @@ from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, r
 from p2pfl.app.host.joining.resume import interrupted
 from p2pfl.app.host.joining.seats import Decline
 from p2pfl.app.host.service.process_options import SiteOptions
+from p2pfl.app.policy.disclosures import barred
+from p2pfl.app.policy.rules import Breach, SiteFacts, breaches, refuse, single_rows
+from p2pfl.app.policy.search import AnnouncedTrial, trial_breaches
+from p2pfl.app.policy.strangers import strangers
+from p2pfl.app.policy.terms import Terms
+from p2pfl.app.policy.terms_page import terms_page
 from p2pfl.app.runs.run_folder import RunMark, finished_trials
-from p2pfl.app.site.disclosures import barred
-from p2pfl.app.site.rules import Breach, SiteFacts, breaches, refuse, single_rows
-from p2pfl.app.site.search import AnnouncedTrial, trial_breaches
-from p2pfl.app.site.strangers import strangers
-from p2pfl.app.site.terms import Terms
-from p2pfl.app.site.terms_page import terms_page
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.questions import can_ask, confirm

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from p2pfl.app.host.joining.offers import CourseServer, CourseText
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
 from p2pfl.app.host.joining.seats import Join, OwnSeat, SeatAnswer, claim_seat
-from p2pfl.app.site.rules import Breach, refuse
+from p2pfl.app.policy.rules import Breach, refuse
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import ConfigError, CourseError, RunReplaced
 from p2pfl.learn.training.per_seat import HostTrain

@@ -44,7 +44,7 @@ from p2pfl.sums.vectors import vector_hash
 
 __all__ = ["COURSE_NODES", "GroupPlan", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
 
-COURSE_NODES = "p2pfl.app.topologies.simulated"
+COURSE_NODES = "p2pfl.app.script_courses.simulated"
 """The plug-in with the nodes of a course. Those are hosts, which are built on the simulator."""
 TreeT = TypeVar("TreeT")
 ResultT = TypeVar("ResultT")

@@ -11,7 +11,7 @@ import pytest
 from p2pfl.app.host.course_text import draft_of
 from p2pfl.app.host.joining.description import DescribeData
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, FetchCourse, FetchDraft, stored_text
-from p2pfl.app.site.search import AnnouncedTrial
+from p2pfl.app.policy.search import AnnouncedTrial
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner, verify_signed
 from p2pfl.data.scaling import Scaling

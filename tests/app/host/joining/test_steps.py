@@ -12,8 +12,8 @@ from p2pfl.app.host.joining.offers import CourseText
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.host.joining.seats import Join, OwnSeat, SeatAnswer
 from p2pfl.app.host.joining.steps import Accepted, Offered, Ready, Seated
+from p2pfl.app.policy.rules import Breach
 from p2pfl.app.runs.run_folder import RunMark
-from p2pfl.app.site.rules import Breach
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.data.schema import DataSchema

@@ -20,9 +20,9 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import privacy_notes
 from p2pfl.app.course.config import Config, from_mapping, load_config, to_mapping
 from p2pfl.app.host.site_data import terms_of
+from p2pfl.app.policy.disclosures import leaving
 from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
-from p2pfl.app.site.disclosures import leaving
 from p2pfl.compute.inline import Inline
 from p2pfl.crypto.ciphertexts import Sealer
 from p2pfl.crypto.paillier import generate

@@ -1,0 +1,93 @@
+"""The model with which a site's course has ended, and the messages for a user whose site lacks the common one."""
+
+from __future__ import annotations
+
+import asyncio
+
+from p2pfl.app.inference.group_model import agreed_members
+from p2pfl.app.runs.script_folders import COURSE_RUN
+from p2pfl.app.script_courses.program import CourseProgram
+from p2pfl.app.script_courses.trainings import SiteModel, Trainings
+from p2pfl.learn.arrays import ArrayLayout, Floats
+from p2pfl.rounds.finish.events import EndedInMinority, is_final
+
+__all__ = ["FinalWeights"]
+
+
+class FinalWeights:
+    """Loads the final model once. The loop recognises it by identity, since its rounds do not show that it is final."""
+
+    def __init__(self, program: CourseProgram, trainings: Trainings, layout: ArrayLayout, count: int) -> None:
+        """`count`: the rounds of the script's loop."""
+        self.model: SiteModel | None = None
+        """None until `load` has returned."""
+        self._program = program
+        self._seat = program.seat
+        self._course = program.seat.course
+        self._trainings = trainings
+        self._layout = layout
+        self._count = count
+        self._concluded: Floats | None = None
+
+    @property
+    def rounds(self) -> int:
+        """The rounds after which the run ends: all of the loop, unless a script has ended it early."""
+        end = self._seat.home.facts.end
+        if end is None:
+            return self._count
+        return min(end, self._count)
+
+    def note_concluded(self, params: Floats) -> None:
+        """Keep the course's own final vector, so that `load` needs no second copy from the disk."""
+        self._concluded = params
+
+    async def load(self) -> SiteModel:
+        """The final model. Call it once the course is over."""
+        if self.model is not None:
+            return self.model
+        if self._concluded is None:  # The course has ended before this start, or without this site.
+            weights = await self._seat.desk.final_model()
+        else:
+            weights = self._layout.views(self._concluded)
+        self.model = await self._trainings.site_model(weights, self.rounds)
+        shape = self._course.shape
+        if self._seat.home.facts.lacks_final_model:
+            self._program.warn(
+                "the run has finished without this site, which keeps its own model and lacks a final model, since no "
+                "site may hand out its own; get one with `p2pfl export` at another site"
+            )
+        elif not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
+            self._tell_of_own_model()
+        elif self._seat.was_finished:
+            await self._tell_of_minority()
+        return self.model
+
+    async def _tell_of_minority(self) -> None:
+        """Repeat the warning of the start that has finished the run. Each later start loads the same model."""
+        members = await asyncio.to_thread(agreed_members, self._seat.home.path / COURSE_RUN)
+        seats = self._course.shape.seats
+        if members and not is_final(members, seats):
+            self._seat.node.emit(EndedInMinority(members, seats))
+
+    def corrected(self, model: SiteModel, made_rounds: int) -> SiteModel:
+        """The same model, unless it is the final one and the server has ended the course by itself before `rounds`.
+
+        `made_rounds`: the rounds that have a mean by the server's record, or 0 if there is no record.
+        """
+        if model is self.model and self._course.has_server and 0 < made_rounds < model.rounds:
+            self.model = model._replace(rounds=made_rounds)
+            return self.model
+        return model
+
+    def _tell_of_own_model(self) -> None:
+        made_rounds = self._seat.means.rounds  # It is 0 if the algorithm keeps no record.
+        if 0 < made_rounds < self.rounds and not self._course.is_asynchronous:
+            self._program.warn(
+                f"this site lacks a final model, since it has missed all rounds after round {made_rounds} and the "
+                "sites agree on no model; get one with `p2pfl export` at another site"
+            )
+            return
+        cause = "course.finish is 'own'"
+        if self._course.is_masked:
+            cause = "agreeing on one would show what the masks hide"
+        self._program.note(f"each site ends with a model of its own, close to the others, since {cause}")

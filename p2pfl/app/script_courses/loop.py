@@ -1,0 +1,512 @@
+"""The `LoopBackend` of a course. The course asks for trainings, and the script's loop takes them as its rounds.
+
+Two tasks take turns. The course runs in the background, and waits in `Trainings.fit` whenever it wants a training. The
+script's task comes here through `GroupRounds`:
+
+1. `open` offers the script's first weights, and starts the course.
+2. `round_after` waits for a training, whose model the script then loads and trains.
+3. `round_mean` answers that training with the update, and waits for the next model. That is usually the start of the
+   next training, so the following `round_after` need not wait.
+4. `close` tells the adder how the script has left the loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+from p2pfl.app.course.own_code import refuse_own_code
+from p2pfl.app.host.joining.driver import OwnCode
+from p2pfl.app.script_courses.exits import company_of_exit
+from p2pfl.app.script_courses.final_weights import FinalWeights
+from p2pfl.app.script_courses.first_weights import OwnFirstWeights
+from p2pfl.app.script_courses.mean_watch import MeanWatch
+from p2pfl.app.script_courses.means import MeanRecord
+from p2pfl.app.script_courses.messages import LoopExit, ScriptPlace, ScriptStage
+from p2pfl.app.script_courses.optimizer_hooks import OptimizerHooks
+from p2pfl.app.script_courses.own_misses import OwnMisses
+from p2pfl.app.script_courses.program import CourseProgram
+from p2pfl.app.script_courses.received import GivenModel
+from p2pfl.app.script_courses.repeats import UnendedRound, ask_if_needed
+from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, SiteModel, Trainings
+from p2pfl.app.script_courses.updates import SentUpdate, TrainedRound, UpdateSender
+from p2pfl.app.script_courses.vector import CourseVector
+from p2pfl.errors import require
+from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.results import LoopTerms
+from p2pfl.group.local.state import LoopPlace
+from p2pfl.group.loop.accidents import OwnSample
+from p2pfl.group.loop.backend import GlobalModel, RoundMean
+from p2pfl.group.loop.models import SharedModel
+from p2pfl.group.loop.outlier_scale import OutlierScale
+from p2pfl.group.loop.program import LastResult
+from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.training_checks import TrainingChecks
+from p2pfl.group.loop.update_checks import VarianceCheck
+from p2pfl.group.status.counts import MeansCounted
+from p2pfl.group.status.notices import MeanLost, RoundsAbandoned, RunFinished
+from p2pfl.journal.journal import Journal
+from p2pfl.offload import offload
+from p2pfl.rounds.messages import MODEL
+from p2pfl.rounds.steering import MadeMean
+from p2pfl.sums.narrow import WIDE_BITS
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.wire.memory import release_idle
+from p2pfl.wire.tensor import TensorSpec
+
+__all__ = ["CourseLoop"]
+
+
+class _RoundOutcome(NamedTuple):
+    """The course's answer to the update of a round."""
+
+    model: SiteModel
+    record: MeanRecord
+    is_lost: bool
+    """Whether the masked sum was lost, so that the course asks for the same round again."""
+    is_void: bool
+    """Whether the round has no mean: it is lost, or an early end leaves it out."""
+
+
+class CourseLoop:
+    """The only loop of a script in a course."""
+
+    def __init__(self, program: CourseProgram, settings: LoopSettings) -> None:
+        self.node = program.seat.node
+        self.noise = program.noise
+        self._program = program
+        self._report = program.report
+        self._seat = program.seat
+        self._course = program.seat.course
+        self._home = program.seat.home
+        self._settings = settings
+        self._misses = OwnMisses(program.seat)
+
+        # These need the script's model, so `opening` and `open` make them.
+        self.form: FlatTree[Any]
+        self.common: SiteModel
+        self._model: SharedModel
+        self._hooks: OptimizerHooks
+        self._vector: CourseVector
+        self._trainings: Trainings
+        self._checks: TrainingChecks
+        self._statistics: tuple[int, ...]
+        self._watch: MeanWatch
+        self._first: OwnFirstWeights
+        self._final: FinalWeights
+        self._unended: UnendedRound
+        self._updates: UpdateSender
+
+        # The script's present round.
+        self._round = -1
+        self._training: AskedTraining | None = None  # It is None if a restart only repeats the round.
+        self._asks: OptimizerAsks | None = None  # A repeated round has them too, since its local state counts.
+        self._seats_in_mean: tuple[int, ...] | None = None  # It is None until `round_mean` has the round's outcome.
+
+        # A lost mean.
+        self._trained: SiteModel | None = None  # The script trains that round further from these weights of its own.
+
+        self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
+        self._has_finished = False  # This script has called `group.finish`.
+
+    @property
+    def place(self) -> LoopPlace:
+        home = self._home
+        return LoopPlace(str(home.path), int(ScriptStage.LOOP), home.facts.run, not self._course.is_in_step)
+
+    @property
+    def _start(self) -> SiteModel:
+        """The global model of the present round. After a lost mean, `common` is the script's own model instead."""
+        if self._training is not None and self.common is self._trained:
+            return self._training.start
+        return self.common
+
+    # -- the start of the loop ---------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def opening(self, model: SharedModel) -> AsyncIterator[None]:
+        refuse_own_code(self._course.config(), hooks=model.module is not None)
+        self._model = model
+        self._hooks = OptimizerHooks(model, self._course, self._seat.steering)
+        with self._program.turn():
+            yield
+
+    async def open(self, form: FlatTree[Any], addend: TreeAddend, terms: LoopTerms, checks: TrainingChecks) -> None:
+        own_rounds = self._course.rounds_for(self._settings.count)
+        self.form = form
+        self.common = SiteModel(form.layout.joined(addend.content), 0)
+        self._vector = await offload(form.layout.numel, CourseVector, form.layout, self.common.content, terms)
+        await self._begin_checks(checks, terms.statistics)
+        self._make_parts()
+        await self._agree_on_rounds(own_rounds)
+        self._start_course()
+        if self._course.ignores_weights and not self._course.scales_changes:
+            self._program.warn(
+                "this course cannot weight its sites, so it ignores the weight in round.average. To accept that, set "
+                "course.weights to 'equal'"
+            )
+
+    async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
+        layout = self.form.layout
+        run = self._home.facts.run
+        # Any algorithm may step beyond the sites' models, as one with momentum at the server does.
+        checking = partial(VarianceCheck, layout, self.common.content, (), WIDE_BITS, overshoots=True)
+        scale = OutlierScale(Journal(self._home.disk, run), run)
+        variances = await offload(layout.numel, checking)
+        checks.begin(statistics, variances, scale)
+        self._checks = checks
+        self._statistics = statistics
+        self._watch = MeanWatch(self._seat, checks)
+
+    def _make_parts(self) -> None:
+        program = self._program
+        layout = self.form.layout
+        self._trainings = Trainings(program, self._vector)
+        self._first = OwnFirstWeights(self._course, self._model, self._vector, self.common.content)
+        self._final = FinalWeights(program, self._trainings, self._vector.layout, self._settings.count)
+        self._unended = UnendedRound(self._home, layout)
+        unended = self._unended if self._settings.local else None
+        self._updates = UpdateSender(program, layout, self._vector, self._hooks, self._checks, unended)
+
+    async def _agree_on_rounds(self, own: int) -> None:
+        """The course needs its number of rounds, which the hub takes from the scripts' reports. Raises ConfigError."""
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
+        rounds = await self._seat.planned()
+        cure = "keep that, or give all sites another name in run="
+        require(rounds == own, f"this script's loop has {own} rounds, but its run has begun with {rounds}; {cure}")
+
+    def _start_course(self) -> None:
+        # The node accepts a large message only if it knows the shape of its tensors.
+        self.node.agree((TensorSpec(MODEL, "f32", (self._vector.layout.numel,)),))
+        code = OwnCode(
+            fit=self._trainings.fit,
+            score=None,
+            check=self._vector.check,
+            entered=lambda *_: None,
+            first=self._first.offer,
+            concluded=self._final.note_concluded,
+            hooks=self._model.module is not None,
+        )
+        self._seat.steering.on_lost = self._note_lost
+        if not self._course.has_server:
+            self._seat.steering.on_mean = self._note_mixed
+        self._seat.start(partial(self._seat.run_course, code, self._vector.layout))
+
+    def _note_lost(self, round: int) -> None:
+        self._program.lost_round = round
+        self.node.emit(MeanLost(round))
+
+    async def _note_mixed(self, mean: MadeMean) -> None:
+        self._mixed = mean
+        await self._seat.means.note(mean)
+
+    # -- the start of a round ----------------------------------------------------------------------------------------
+
+    async def round_after(self, last: int | None) -> int | None:
+        # The last round ends before the wait. The others' calls in it would wait for this script otherwise.
+        if last is not None:
+            self._forget_unended()
+            self._report.end_half()
+        with self._awaiting_model():
+            await self._await_news()
+        number = await self._take_training()
+        await self._misses.catch_up(self.common.rounds)
+        if last is None:
+            number = await self._enter_loop(number)
+        if number is not None:
+            self._begin_round(number)
+        return number
+
+    def _forget_unended(self) -> None:
+        """The local state has just been told that the round has ended, unless the script has left before its mean."""
+        if self._seats_in_mean is not None:
+            self._unended.forget()
+
+    async def _take_training(self) -> int | None:
+        """Make the next model the `common` one. Returns the round that trains it, or None if the loop is over."""
+        self._training = None if self._program.shortage else self._trainings.due
+        self.common = await self._newest_model()
+        self._seats_in_mean = None
+        self._asks = None
+        if self._training is None:
+            return None
+        self._asks = self._training.asks
+        number = self.common.rounds
+        if self._trained is not None and self._trained.rounds == number:
+            self.common = self._trained  # The mean of that round was lost; see `_trains_further`.
+        return number
+
+    async def _enter_loop(self, due: int | None) -> int | None:
+        """Choose the first round of this process: the one that is `due`, or an earlier one after a restart."""
+        # The comparison needs the course's model, which a repeated round may replace.
+        await self._first.replace_by(self.common, self.form.layout, self._statistics, self._checks)
+        first = due
+        repeated = await self._go_back()
+        if repeated is not None:
+            self._training = None  # It stays open, and is the next one after the repeated round.
+            first = repeated
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP), first_round=first, joins=False)
+        return first
+
+    async def _go_back(self) -> int | None:
+        """Prepare to run a round again, if one of the reasons in repeats.py holds. Returns that round."""
+        # The local state comes first, since it needs its round whatever the adder says.
+        unended = self._unended.start_before(self.common.rounds)
+        if unended is not None:
+            self.common = unended
+            self._asks = self._unended.asks_of(unended.rounds) or self._asks
+            return unended.rounds
+        # No call waits for this site before the first mean, or after the run. In a sampled round, it has lost its turn.
+        if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
+            return None
+        last = self.common.rounds - 1
+        is_needed = await ask_if_needed(self._program, last)
+        return last if is_needed else None
+
+    def _begin_round(self, number: int) -> None:
+        self._round = number
+        self._misses.begin_round()
+        self._program.lost_round = None
+        self._report.move_to(ScriptPlace(ScriptStage.LOOP, number))
+        self._program.names.begin_round()
+
+    def note_loaded(self, model: GlobalModel) -> None:
+        """Bind the script's masked pooled calls to the global model that it has now; see received.py."""
+        course = self._course
+        start = self._start
+        # Between two rounds of a hierarchy's root, the sites below each edge server have a model of their own.
+        is_of_edge = start.rounds % course.trainings != 0 and start is not self._final.model
+        is_shared = course.has_server and course.is_masked and not is_of_edge
+        self._program.received.model = self._given(start) if is_shared else None
+
+    def _given(self, model: SiteModel) -> GivenModel:
+        digest = model.given if self._course.shape.ends_with_own_models else None
+
+        async def hashed() -> str:
+            nonlocal digest
+            if digest is None:
+                digest = await offload(self.form.layout.numel, self.form.layout.hash, model.content)
+            return digest
+
+        return GivenModel(model.rounds, hashed)
+
+    def note_training(self, *, is_first: bool) -> None:
+        if is_first:  # The wait for the others is no part of this script's pace.
+            self._report.timer.begin_work()
+        # Idle buffers would lie beside the gradients and activations. One stays, since the update needs it at once,
+        # and in gossip a second one for the mixture. New memory for these would add to the CPU time of each round.
+        release_idle(but=1 if self._course.has_server else 2)
+        self._hooks.remove()
+        if self._asks is not None:
+            self._hooks.begin(self._asks, continues=self.common is self._trained)
+
+    # -- the wait for a model, at the start of a round and after its update ------------------------------------------
+
+    @contextmanager
+    def _awaiting_model(self) -> Iterator[None]:
+        """Tell the user that this script waits, and the adder, which treats it differently from one that trains."""
+        self._report.tell(awaits_model=True)
+        model = "the server's next model" if self._course.has_server else "the model of the run"
+        is_mixing = not self._course.has_server and self._round >= 0
+        try:
+            with ExitStack() as shown:
+                if not is_mixing:  # Gossip itself names the neighbours that it waits for.
+                    shown.enter_context(self.node.waiting(lambda: model + self._seat.advice()))
+                yield
+        finally:
+            self._report.tell(awaits_model=False)
+
+    async def _await_news(self) -> None:
+        # Three writes end this wait: `Trainings.fit` adds a training, `ScriptSeat.run_course` sets `meeting.is_over`,
+        # or `OwnReport._take` stores a verdict of `LoopReferee._end_hopeless_loops`.
+        await self._seat.until(self._look_for_news)
+
+    def _look_for_news(self) -> bool:
+        """Return whether the course has asked for a training or has ended, or the adder has given the loop up.
+
+        The last is noted in `program.shortage` at once, since the report drops a verdict when the script moves on.
+        """
+        verdict = self._report.verdict
+        if verdict is not None and verdict in SHORTAGE_WORDS:
+            self._program.shortage = verdict
+        return bool(self._trainings.due or self._seat.meeting.is_over or self._program.shortage)
+
+    async def _newest_model(self) -> SiteModel:
+        """The model that the news has brought. Call it after `_await_news`."""
+        if self._program.shortage is not None:  # The loop ends with the model that it has, even if a training is due.
+            return self.common
+        due = self._trainings.due
+        if due is not None:
+            return due.start
+        return await self._final.load()
+
+    # -- the mean ----------------------------------------------------------------------------------------------------
+
+    def averaging(self) -> AbstractContextManager[None]:
+        return self._program.turn()
+
+    async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
+        before = self._start
+        with self._misses.averaging(self._round + 1, weight):
+            sent = await self._send_update(before, read, weight)
+            with self._awaiting_model():
+                outcome = await self._await_outcome(sent)
+        self._take_model(before, outcome)
+        if outcome.is_lost and sent.sample is not None and self._trains_further:
+            self._keep_trained(read)
+        self._move_past_mean(outcome)
+        # The course may take an update and still make the mean without it, so only the record can tell.
+        record = outcome.record
+        is_counted = sent.is_taken and sent.sample is not None and self._seat.meeting.seat in record.seats
+        self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
+        await self._check_for_outlier(before, record, sent.sample if is_counted else None)
+        await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
+        return RoundMean(self.common, is_counted)
+
+    async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
+        self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
+        sent = await self._updates.send(TrainedRound(self._round, start.content, self._training), read, weight)
+        # The half ends only now, since the sum of the weights is a pooled call within it.
+        self._report.end_half()
+        self._report.tell(abstains=not weight)
+        return sent
+
+    async def _await_outcome(self, sent: SentUpdate) -> _RoundOutcome:
+        """The model comes before the record, because a later model shows that the round is committed."""
+        model = await self._model_after(sent)
+        is_lost = self._program.lost_round == self._round == model.rounds and model is not self._final.model
+        is_void = is_lost or self._seat.meeting.is_cut(self._round)
+        record = MeanRecord()
+        if not (is_void or self._program.shortage):
+            record = await self._updates.fetch_record(self._round, sent)
+        return _RoundOutcome(model, record, is_lost, is_void)
+
+    async def _model_after(self, sent: SentUpdate) -> SiteModel:
+        """The model that `round.average` loads. In the last round it is the final one, even after an early end."""
+        # The next training of a sampled site may be many rounds away, so such a site fetches its own round's mean.
+        if sent.is_taken and self._course.returns_means:
+            mean = await self._fetch_sampled_mean()
+            if mean is not None:
+                return mean
+        await self._await_news()
+        return await self._newest_model()
+
+    async def _fetch_sampled_mean(self) -> SiteModel | None:
+        """The mean of the present round. It is None if other news comes first, or the server no longer has it."""
+        # The calls after a sampled mean wait only for the sites that are in that half; see `Whereabouts.company`.
+        self._report.move_to(ScriptPlace(ScriptStage.LOOP, self._round, is_after_mean=True))
+        fetching = self._seat.desk.fetch_mean(self._round + 1, self._vector.layout)
+        # The server answers after its `ModelDesk.publish`. The writes that `_await_news` names end this wait too.
+        weights = await self._seat.result_of(fetching, unless=self._look_for_news)
+        if weights is not None:
+            return await self._trainings.site_model(weights, self._round + 1)
+        has_news = self._look_for_news()
+        if not (has_news or self._seat.meeting.is_over_at_hub):
+            # The next model may be far off, so the calls of this half must not wait for this script.
+            self._report.move_to(self._report.place.beyond)
+        return None
+
+    def _take_model(self, before: SiteModel, outcome: _RoundOutcome) -> None:
+        after = self._final.corrected(outcome.model, outcome.record.rounds)
+        # A loop that is given up ends with the last global model, also if the script has trained on from its own.
+        self.common = before if self._program.shortage else after
+        self._trained = None
+
+    @property
+    def _trains_further(self) -> bool:
+        """Whether this site repeats a lost round from its own weights, as peers do. No update then enters two sums."""
+        if self._seat.floors.needs_all_sites:
+            # Both sums then have all sites. A server that called a sum lost to one site would read its second training.
+            return False
+        # An algorithm that measures the steps of a training needs them to begin at the server's model.
+        return self._training is None or self._training.asks.correction is None
+
+    def _keep_trained(self, read: Callable[[], FlatTree[Any]]) -> None:
+        """Copy the script's weights, which `GroupRounds` is about to overwrite. Only a lost round pays for a copy."""
+        own = read()
+        self._trained = SiteModel(own.layout.joined(own.lent or own.content), self._round)
+
+    def _move_past_mean(self, outcome: _RoundOutcome) -> None:
+        """Go to the half after the mean. Its calls describe the loaded model, so that model decides the round."""
+        self._seats_in_mean = outcome.record.seats
+        round = self.common.rounds - 1
+        if self._course.is_in_step:  # A straggler gets its own round's results, and adds nothing to a later one's.
+            round = min(round, self._round)
+        place = ScriptPlace(ScriptStage.LOOP, round, is_after_mean=True)
+        if outcome.is_void:  # The loaded model is that of the round before, and `move_to` would not go back there.
+            self._report.tell(place=place)
+        else:
+            self._report.move_to(place)
+
+    async def _check_for_outlier(self, before: SiteModel, record: MeanRecord, own: OwnSample | None) -> None:
+        after = self.common
+        mixed = self._mixed
+        # The step to the agreed model of gossip is no site's accident, so the last mean before it is judged.
+        if after is self._final.model and mixed is not None:
+            weights = self._vector.layout.views(mixed.params.numpy())
+            after = await self._trainings.site_model(weights, mixed.round + 1)
+        await self._watch.judge(before, after, record, own)
+
+    # -- the end -----------------------------------------------------------------------------------------------------
+
+    async def finish(self, rounds: int | None) -> None:
+        self._has_finished = True
+        # A straggler may have loaded a later model than its round's, and the run cannot end before that one.
+        self._seat.meeting.end_after(max(rounds or 0, self.common.rounds))
+
+    def close(self, *, was_entered: bool) -> None:
+        self._hooks.remove()
+        if not was_entered:  # The loop has failed to open, so there is no round to end and no exit to report.
+            return
+        self._forget_unended()
+        self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
+        leaving = None
+        if self.common is self._final.model:
+            self._tell_if_cut_short()
+        else:
+            leaving = self._leave_early()
+        self._report.tell(place=ScriptPlace(ScriptStage.AFTER), exit=leaving, joins=False)
+
+    def counts(self) -> MeansCounted | None:
+        return self._misses.counts()
+
+    def _tell_if_cut_short(self) -> None:
+        """Warn of a final model with fewer rounds than the loop has, unless this script has asked for that."""
+        rounds = self.common.rounds
+        count = self._settings.count
+        if rounds < count and not self._has_finished:
+            cause = "the course has ended" if self._home.facts.end is None else "other sites have ended the run"
+            self._program.warn(f"this site stops after {rounds} of {count} rounds, as {cause}")
+
+    def _leave_early(self) -> LoopExit:
+        """Make the report of an exit without the final model, and warn if a shortage has forced it."""
+        rounds = self.common.rounds
+        leaving = LoopExit(self._report.place, rounds, company_of_exit(self._program, self._seats_in_mean))
+        shortage = self._program.shortage
+        if shortage is None:
+            return leaving
+        self.node.emit(RoundsAbandoned(rounds, self._settings.count, *SHORTAGE_WORDS[shortage]))
+        # All scripts leave in a shortage. Their exits are settled, or the adder would take them for the end of the run.
+        return replace(leaving, is_settled=True, is_forced=True)
+
+    async def tell_if_behind(self) -> None:
+        """Warn if the script lacks the final model, for which `break` could not wait. Call it after the course."""
+        if self._report.has_left_alone:  # `OwnReport` has warned already.
+            return
+        final = await self._final.load()
+        if not self.form.layout.are_equal(final.content, self.common.content):
+            self._program.warn(
+                "the script has left its loop without the run's final model; call group.finish() in place of break, "
+                "or load that model with p2pfl.load_run"
+            )
+
+    def tell_if_finished(self, *, is_in_place: bool) -> None:
+        if self._program.shortage is not None:  # The run is unfinished, and `close` has said so.
+            return
+        finished = RunFinished("the run", self._final.rounds, self._settings.count, is_in_place, is_final=True)
+        self.node.emit(finished.as_told())

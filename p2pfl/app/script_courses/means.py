@@ -1,0 +1,258 @@
+"""The record of who is in each round's mean. The node that makes a mean writes it, and a site can ask again and again.
+
+Edge servers report to the hub, which alone knows whether their means have reached the global model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import closing, suppress
+from dataclasses import dataclass, field, replace
+
+import msgspec
+
+from p2pfl.app.course.building.seats import build_topology
+from p2pfl.app.script_courses.course import ScriptCourse
+from p2pfl.app.script_courses.meeting import ScriptMeeting
+from p2pfl.app.script_courses.messages import NewsTaken
+from p2pfl.app.script_courses.record import RunHome
+from p2pfl.app.script_courses.results import ScriptResults
+from p2pfl.atomic import sync_descriptor
+from p2pfl.errors import RemoteProtocolError
+from p2pfl.journal.json_lines import Lines
+from p2pfl.node.peer import Peer
+from p2pfl.rounds.durable import NotDurable
+from p2pfl.rounds.steering import MadeMean
+from p2pfl.wire.message import Message, Request
+from p2pfl.wire.reveals import Reveals
+
+__all__ = ["MeanBook", "MeanRecord", "MissTally", "StoredMeans"]
+
+_MEANS = "means.jsonl"
+
+
+@dataclass(frozen=True, slots=True)
+class _Entry:
+    """One mean. Its `round` counts from 0, as the node in the seat `maker` counts."""
+
+    maker: int
+    round: int
+    seats: tuple[int, ...]
+    ids: tuple[str, ...]
+    weight: float
+
+
+@dataclass(frozen=True, slots=True)
+class MissTally:
+    """The means that lack a site, up to some round. It covers the sites whose means one node makes."""
+
+    total: int = 0
+    """The number of all means."""
+    misses: tuple[tuple[int, int], ...] = ()
+    """The seats that any mean lacks, each with the number of those means."""
+    streak: int = 0
+    """The number of the latest means in a row that lack the site which has asked."""
+
+
+@dataclass(slots=True)
+class _Count:
+    """The same for all those sites, as it grows round by round."""
+
+    rounds: int = 0
+    total: int = 0
+    misses: Counter[int] = field(default_factory=Counter)
+    streaks: dict[int, int] = field(default_factory=dict)
+
+
+class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a mean"):
+    """An edge server has made this mean, and passes it on once it is recorded."""
+
+    entry: _Entry
+
+
+class MeanRecord(Message, reveals=Reveals.RANGES):
+    """The sites whose updates of a round have reached a site's model through its own server, or from its neighbours."""
+
+    seats: tuple[int, ...] = ()
+    ids: tuple[str, ...] = ()
+    members: int = 0
+    """The number of sites in that model's mean, also below other edges."""
+    weight: float = 0.0
+    """Their total weight; 0 if it is unknown."""
+    rounds: int = 0
+    """The number of the scripts' rounds that have a mean so far."""
+    tally: MissTally | None = None
+    """Up to this round. None if the course has none; see `ScriptCourse.has_tally`."""
+
+    def without(self, idle: set[int]) -> MeanRecord:
+        """The same without these seats, whose models have been mixed, but not changed."""
+        kept = {seat: peer_id for seat, peer_id in zip(self.seats, self.ids, strict=False) if seat not in idle}
+        return replace(self, seats=tuple(kept), ids=tuple(kept.values()))
+
+
+class AskRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a mean"):
+    """Name the sites in the mean of this round of the sender's script."""
+
+    round: int
+
+
+class StoredMeans:
+    """The record in the folder of a run."""
+
+    def __init__(self, course: ScriptCourse, home: RunHome) -> None:
+        """Raises JournalError."""
+        self.rounds = 0
+        """See MeanRecord."""
+        self._course = course
+        self._home = home
+        self._tree = build_topology(course.config()).union
+        self._edge_rounds = course.shape.settings.edge_rounds or 1
+        self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
+        self._counts: dict[int, _Count] = {}  # by maker; with these, no request has to go through all rounds
+        for line in bytes(home.disk.read(_MEANS) or b"").splitlines():
+            with suppress(ValueError):  # a line that a crash has cut belongs to a round that was not committed
+                self._remember(msgspec.json.decode(line, type=_Entry))
+
+    def server_of(self, seat: int) -> int:
+        """The seat that makes the means of this one."""
+        if not self._course.has_server:
+            return seat
+        if len(self._course.coordinators) <= 1:
+            return 0
+        return self._tree.parent(seat) or 0
+
+    def sites_beside(self, seat: int) -> list[int]:
+        """The sites whose means are made by the same node as those of this seat. In gossip, that is the seat alone."""
+        maker = self.server_of(seat)
+        return [each for each in self._course.sites if self.server_of(each) == maker]
+
+    def record_for(self, seat: int, round: int) -> MeanRecord:
+        return replace(self._mean_of(seat, round), tally=self._tally_for(seat, round + 1))
+
+    def _tally_for(self, seat: int, rounds: int) -> MissTally | None:
+        # Some algorithms of gossip record no mean at all, and their sites have missed nothing.
+        if not self._course.has_tally or not self._entries:
+            return None
+        # The number comes from a peer, which must not keep this node counting.
+        rounds = min(rounds, (self._home.facts.rounds or 0) * self._course.trainings)
+        maker = self.server_of(seat)
+        count = self._counts.setdefault(maker, _Count())
+        if count.rounds > rounds:  # a straggler asks
+            count = _Count()
+        while count.rounds < rounds:
+            self._count_round(count, seat)
+        return MissTally(count.total, tuple(sorted(count.misses.items())), count.streaks.get(seat, 0))
+
+    def _count_round(self, count: _Count, seat: int) -> None:
+        inside = self._mean_of(seat, count.rounds).seats
+        count.rounds += 1
+        # A star that has no site in a round has made no mean. Elsewhere, the other edges or sites have made theirs.
+        if not inside and self._course.has_server and self.server_of(seat) == 0:
+            count.streaks = {}
+            return
+        missing = set(self.sites_beside(seat)).difference(inside)
+        count.total += 1
+        count.misses.update(missing)
+        count.streaks = {each: count.streaks.get(each, 0) + 1 for each in missing}
+
+    def _mean_of(self, seat: int, round: int) -> MeanRecord:
+        empty = MeanRecord(rounds=self.rounds)
+        if (own := self._entries.get((self.server_of(seat), round))) is None:
+            return self._without_entry(round)
+        top = own
+        while self._course.has_server and top.maker and (top.round + 1) % self._edge_rounds == 0:
+            above = self._entries.get((self.server_of(top.maker), top.round // self._edge_rounds))
+            if above is None or top.maker not in above.seats:
+                return empty
+            top = above
+        return MeanRecord(own.seats, own.ids, self._sites_in(top), top.weight, self.rounds)
+
+    def _without_entry(self, round: int) -> MeanRecord:
+        return MeanRecord(rounds=self.rounds)
+
+    def _sites_in(self, entry: _Entry) -> int:
+        last_of_edges = (entry.round + 1) * self._edge_rounds - 1
+        count = 0
+        for seat in entry.seats:
+            if seat in self._course.sites:
+                count += 1
+            elif (below := self._entries.get((seat, last_of_edges))) is not None:
+                count += self._sites_in(below)
+        return count
+
+    def _remember(self, entry: _Entry) -> None:
+        """A round that is made again after a crash replaces its entry."""
+        self._entries[entry.maker, entry.round] = entry
+        # A count that has this round already is outdated. The hub's own entry concerns those of all its edges.
+        if entry.maker == self._home.facts.seat:
+            self.rounds = (entry.round + 1) * self._course.trainings
+            self._counts = {maker: count for maker, count in self._counts.items() if count.rounds < self.rounds}
+        elif entry.maker in self._counts and self._counts[entry.maker].rounds > entry.round:
+            del self._counts[entry.maker]
+
+
+class MeanBook(StoredMeans):
+    """The role that keeps the record: at the hub, and in gossip at each site."""
+
+    def __init__(self, meeting: ScriptMeeting, results: ScriptResults) -> None:
+        """Raises JournalError."""
+        super().__init__(meeting.course, meeting.home)
+        self._meeting = meeting
+        self._results = results
+        self._node = meeting.node
+
+    def is_reachable(self, seat: int) -> bool:
+        """Whether this hub has links to all edge servers above a site."""
+        edge = self.server_of(seat)
+        return edge == 0 or (self._node.at(edge) is not None and self.is_reachable(edge))
+
+    async def note(self, mean: MadeMean) -> None:
+        """Record a mean of this node, before anybody gets its model."""
+        seats = tuple(sorted(mean.seats))
+        weight = mean.weight if self._course.shape.noise.plain else 0.0  # sites get it, and no noise covers it
+        entry = _Entry(self._meeting.seat, mean.round, seats, self._ids_at(seats), weight)
+        if self._course.has_server and entry.maker:
+            await self._meeting.ask_hub(ReportMean(entry))
+        else:
+            await self._write(entry)
+        if seats and entry.maker not in self._course.sites and set(seats) <= set(self._course.sites):
+            self._results.note_mean(mean.round, seats)
+
+    async def fetch(self, round: int) -> MeanRecord:
+        """The record for this site's script. Call it with a later model in hand, so that the round is committed."""
+        if self._course.has_server and self._meeting.seat:
+            return await self._meeting.ask_hub(AskRecord(round))
+        return self.record_for(self._meeting.seat, round)
+
+    def _without_entry(self, round: int) -> MeanRecord:
+        seats = self._results.seats_in_mean(round)  # format 8 has only the history
+        return MeanRecord(seats, self._ids_at(seats), rounds=self.rounds)
+
+    def _ids_at(self, seats: tuple[int, ...]) -> tuple[str, ...]:
+        return tuple(member.id for member in map(self._node.members.last_at, seats) if member is not None)
+
+    async def _write(self, entry: _Entry) -> None:
+        def append() -> None:
+            with closing(Lines(self._meeting.home.path / _MEANS, "a")) as lines:
+                lines.add(msgspec.json.encode(entry).decode())
+                sync_descriptor(lines.fileno())
+
+        try:
+            await asyncio.to_thread(append)
+        except OSError as error:  # like the round itself, it then lives only in memory
+            self._node.emit(NotDurable(f"the record of round {entry.round + 1}", str(error)))
+        self._remember(entry)
+
+    @ReportMean.handler
+    async def take_report(self, report: ReportMean, peer: Peer) -> NewsTaken:
+        entry = report.entry
+        is_edge = entry.maker == self._meeting.seat_of(peer) and entry.maker in self._course.coordinators
+        if self._meeting.seat or not is_edge or not set(entry.seats) <= set(self._tree.children(entry.maker)):
+            raise RemoteProtocolError("only an edge server reports means, and only those of its own clients")
+        await self._write(entry)
+        return NewsTaken()
+
+    @AskRecord.handler
+    async def give_record(self, request: AskRecord, peer: Peer) -> MeanRecord:
+        return self.record_for(self._meeting.site_of(peer), request.round)

@@ -1,0 +1,455 @@
+"""A script's calls of `group.average` and `group.sum` in a course; see adder.py for the other side.
+
+A call sends no request. It appears in the script's report, and waits. The adder then asks for the value, which the
+`CallMember` gives, and sends the result to `take_answer`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from p2pfl.app.script_courses.call_member import CallMember, StageRouter
+from p2pfl.app.script_courses.messages import (
+    AnswerCall,
+    AskOutcome,
+    CallOutcome,
+    KnownOutcome,
+    NewsTaken,
+    PooledCall,
+    RevealedSum,
+    ScriptPlace,
+    ScriptStage,
+)
+from p2pfl.app.script_courses.own_report import OwnReport
+from p2pfl.app.script_courses.received import Received
+from p2pfl.app.script_courses.record import digest_of
+from p2pfl.app.script_courses.results import packed, unpacked
+from p2pfl.app.script_courses.seat import ScriptSeat
+from p2pfl.errors import (
+    ConfigError,
+    ImpossibleValue,
+    InvalidTree,
+    P2pflError,
+    SumLost,
+    SumOverflow,
+    TooFewMembers,
+    UserError,
+    require,
+)
+from p2pfl.group.calls.call import GroupCall, WeightDominates
+from p2pfl.group.calls.comparison import CallsDiffer
+from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.identity import CallId, Position
+from p2pfl.group.calls.step_messages import CallVerdict, Shortage
+from p2pfl.group.loop.noise import GroupNoise
+from p2pfl.group.loop.program import SECOND_CALL, LastResult, TreeCall, copy_tree
+from p2pfl.group.loop.recorder import NumberNames
+from p2pfl.group.status.absences import AbsenceWatch
+from p2pfl.group.status.notices import OldResult, ScriptWarning
+from p2pfl.host.launched import site_name
+from p2pfl.node.events import Note
+from p2pfl.node.peer import Peer
+from p2pfl.sums.exact.messages import bulk
+from p2pfl.sums.minimums import NEARLY_ALL
+from p2pfl.sums.trees.disclosures import DisclosureWatch
+from p2pfl.sums.trees.flat import FlatTree
+from p2pfl.sums.trees.numbers import converted
+from p2pfl.sums.trees.values import TreeAddend
+from p2pfl.text import plain
+
+__all__ = ["CourseProgram"]
+
+TreeT = TypeVar("TreeT")
+
+
+class _CallResult(NamedTuple):
+    """The outcome that a call gives to the script."""
+
+    outcome: CallOutcome
+    is_counted: bool
+    """Whether the value that the script has just passed is in it."""
+
+
+class CourseProgram:
+    """The `MemberProgram` of a site with a seat."""
+
+    resumes_former_loop = False
+
+    def __init__(self, seat: ScriptSeat, noise: GroupNoise) -> None:
+        self.seat = seat
+        self.noise = noise
+        self.report = OwnReport(seat)
+        self.disclosures = DisclosureWatch()
+        self.last: LastResult | None = None
+        self.last_outcome: CallOutcome | None = None
+        """The outcome of the last pooled call that had a result."""
+        self.shortage: Shortage | None = None
+        """The reason why the loop is ending before its last round, if too few sites are left in it."""
+        self.lost_round: int | None = None
+        """The round whose mean is lost. The course names it, and the start of the next training clears it."""
+        self.results = seat.results.history
+        self.names = NumberNames(seat.node)
+        self.received = Received(needs_all_sites=seat.floors.needs_all_sites)
+        seat.steering.claims = self.received.result_claims
+        self._node = seat.node
+        self._member = CallMember(seat.meeting, seat.places, seat.floors, self._note_revealed)
+        self._answer: CallOutcome | None = None  # This is the adder's answer to the open call.
+        self._is_calling = False
+        self._unnamed: Counter[int] = Counter()  # This counts the calls without a name, by round.
+        self._differences: set[tuple[CallVerdict, str]] = set()  # The user has been told of these.
+        self._absences = AbsenceWatch(seat.node)
+        self._has_told_of_own_models = False
+        self._has_dominated = False
+        self._node.add(self, StageRouter(self._member))
+
+    @property
+    def step(self) -> int:
+        return self.seat.results.step
+
+    @property
+    def leader(self) -> str | None:
+        """The first site in the last pooled result."""
+        return None if self.last_outcome is None else self.last_outcome.ids[0]
+
+    def warn(self, sentence: str) -> None:
+        self._node.emit(ScriptWarning(sentence))
+
+    def note(self, sentence: str) -> None:
+        self._node.emit(Note(sentence))
+
+    def _note_revealed(self, held: RevealedSum) -> None:
+        self.received.forget_older()  # The sites of that sum have compared them.
+        self.report.tell(held=held)
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """The block of one call. Calls are matched by their order, so a second one meanwhile raises UserError."""
+        if self._is_calling:
+            raise UserError(SECOND_CALL)
+        self._is_calling = True
+        try:
+            yield
+        finally:
+            self._is_calling = False
+            self.report.timer.begin_work()
+
+    # -- a call of the script ----------------------------------------------------------------------------------------
+
+    async def call(self, asked: TreeCall[Any], read: Callable[[], FlatTree[TreeT]]) -> TreeT:
+        operation = asked.operation
+        if operation not in ("average", "sum"):
+            raise ConfigError("group.start_from works only among peers; leave it to group.rounds, which shares weights")
+        require(
+            self.seat.course.shape.noise.plain,
+            f"group.{operation} would get around the noise of [privacy]; leave the call out, or use RecordNoise",
+        )
+        self.report.confirm_exit()
+        place = self.report.place
+        with self.turn(), self._taking_place():
+            if place.is_in_round:
+                self._count_call(place.round, asked.name)
+                self._tell_of_own_models()
+            form, addend = await copy_tree(read, asked.weight)
+            weight = await self.noise.before_call(operation, asked.tree, asked.weight)
+            addend = addend._replace(weight=weight)
+            call = self._checked_call(asked, place, form, addend)
+            # The adder reads this beside the call, which it is no part of: sites that differ in it must still meet.
+            is_changed = await asked.scores_changed_model(call.curves, weight)
+            if is_changed != self.report.told.is_of_changed_model:  # Each report costs a message.
+                self.report.tell(is_of_changed_model=is_changed)
+            outcome, is_counted = await self._noted_result(call, addend)
+        # The adder may have chosen wider types for single numbers, since the sites' types may differ.
+        content, fractions = converted(np.frombuffer(outcome.content, np.uint8), outcome.call.layout, form.layout)
+        self.last = LastResult(form.with_fractions(fractions), content, outcome.ids, is_counted, fractions)
+        tree: TreeT = self.last.form.rebuilt(content)
+        return tree
+
+    @contextmanager
+    def _taking_place(self) -> Iterator[None]:
+        """Move the script to its next place after the block, even if the call fails: the others have made theirs."""
+        following = replace(self.report.place, calls=self.report.place.calls + 1)
+        try:
+            yield
+        finally:
+            self.report.tell(place=max(following, self.report.place), call=None, held=None)
+
+    def _count_call(self, round: int, name: str) -> None:
+        """A named call makes the round's entry too, so that the report says 0 for that round instead of unknown."""
+        self._unnamed.setdefault(round, 0)
+        if not name:
+            self._unnamed[round] += 1
+
+    def _checked_call(
+        self, asked: TreeCall[Any], place: ScriptPlace, form: FlatTree[Any], addend: TreeAddend
+    ) -> PooledCall:
+        """Describe a call for the adder, and warn if its masks would hide too little. Raises InvalidTree."""
+        identity = CallId(asked.operation, name=asked.name, position=Position(place.stage, place.round))
+        curves = tuple(self.names.names_in(identity, form.layout).items())
+        if self.seat.course.is_masked:
+            self.disclosures.check_numbers(self._node, str(identity), form.layout, addend.content, addend.weight)
+        try:
+            return PooledCall("sum" if asked.operation == "sum" else "average", asked.name, _text(form), curves)
+        except ImpossibleValue as error:
+            raise InvalidTree(f"in this topology, {error}; train a model with group.rounds") from None
+
+    # -- the sum of the weights, which `round.average` makes in some courses of gossip -------------------------------
+
+    async def pool_weights(self, weight: float) -> tuple[float, set[int]]:
+        """The mean of the sites' weights in this round, and the seats that have the weight 0.
+
+        If the sum fails, the mean is 0. No site can scale its change then, so none adds anything.
+        """
+        flat = FlatTree.of(float(weight))
+        call = PooledCall("sum", "the weights of round.average", _text(flat))
+        with self._taking_place():
+            outcome = self.seat.results.at(self.report.place, call)
+            if outcome is None:
+                # A site with the weight 0 only watches the call, so the outcome lists it as idle.
+                outcome, _ = await self._ask_adder(call, TreeAddend(flat.content, float(weight > 0)))
+        if not outcome.seats or outcome.call.name != call.name:
+            self._tell_of_dropped_update(call, outcome)
+            return 0.0, set(self.seat.course.sites)
+        pooled: float = flat.rebuilt(np.frombuffer(outcome.content, np.uint8))
+        if outcome.call.operation == "average":  # A run in format 8 has stored the mean itself.
+            return pooled, set()
+        if self.seat.course.is_masked:
+            self._check_share(weight, pooled)
+        # Gossip also mixes the unchanged models of these seats, so they count in the mean, with the weight 0.
+        idle = {*outcome.idle, *outcome.left}
+        return pooled / (len(outcome.seats) + len(idle)), idle
+
+    def _check_share(self, weight: float, total: float) -> None:
+        """Judge a weight of gossip before it scales the change. Raises PolicyError.
+
+        Each neighbourhood's sum is judged again. But by then the change is in this site's own model, and one that
+        outweighs all others would still show in the sums of the next round.
+        """
+        self.seat.floors.admit_share(weight, cover=total - weight)
+        share = weight / total
+        if share >= NEARLY_ALL and not self._has_dominated:
+            self._has_dominated = True
+            self._node.emit(WeightDominates(share))
+
+    # -- the result of a call ----------------------------------------------------------------------------------------
+
+    async def _noted_result(self, call: PooledCall, addend: TreeAddend) -> _CallResult:
+        """`_result`, with a note of what the script gets in the end. Any field of an answer can decide that."""
+        if not self.seat.course.has_server:  # In gossip, each side of a split has results of its own.
+            return await self._result(call, addend)
+        place = self.report.place
+        try:
+            result = await self._result(call, addend)
+        except P2pflError:
+            self.received.note_result(place, None)
+            raise
+        self.received.note_result(place, result.outcome if result.outcome.seats else None)
+        return result
+
+    async def _result(self, call: PooledCall, addend: TreeAddend) -> _CallResult:
+        """Get a call's result from the folder or from the adder. Raises the call's failure."""
+        place = self.report.place
+        # The folder comes first: a call that a restart repeats must give its old result, whatever has happened since.
+        stored = self.seat.results.at(place, call)
+        if stored is not None and stored.call.widened == call.widened:
+            self._tell_of_stored(stored)
+            self.last_outcome = stored
+            return _CallResult(stored, is_counted=False)
+        if self.shortage is not None and place.stage is ScriptStage.LOOP:
+            cause, cure = SHORTAGE_WORDS[self.shortage]
+            raise TooFewMembers(f"{call} has no result, since this round has no mean: {cause}; {cure}")
+        outcome, was_given = await self._ask_adder(call, addend)
+        if not outcome.seats and self.lost_round is not None and outcome.cause not in ("overflow", "lost"):
+            # Sites that have restarted are training that round again, and will never come to this call.
+            self.warn(f"{call} gives this site's own value, since too few sites make it after the lost mean")
+            return _CallResult(self._with_own_value(call, addend), is_counted=False)
+        if outcome.unnamed_before is not None:
+            self._tell_of_difference("others", call)
+        # A call that the others do not make may have no seats either, but within a round that is no failure.
+        if self._is_other_call(call, outcome):
+            return _CallResult(self._own_value(call, addend, outcome), is_counted=False)
+        if not outcome.seats:
+            return _CallResult(self._result_in_cut_round(call, outcome), is_counted=False)
+        self.last_outcome = outcome
+        self._tell_of_absent(outcome)
+        self._tell_of_leavers(outcome)
+        if not was_given and self.seat.meeting.seat not in outcome.idle:
+            self._tell_of_stored(outcome)
+        # The id alone is no proof: the result may be another call's, or have this site's value from before a restart.
+        is_counted = was_given and outcome.place == place and self._node.id in outcome.ids
+        return _CallResult(outcome, is_counted)
+
+    async def _ask_adder(self, call: PooledCall, addend: TreeAddend) -> tuple[CallOutcome, bool]:
+        """Return the adder's answer, and whether it has asked this process for the value."""
+        place = self.report.place
+        own = GroupCall(call.identity(place), call.layout, addend, is_watching=not addend.weight)
+        leaving = self.report.told.exit
+        model = await self.received.model_claim(has_left_loop=leaving is not None and not leaving.is_forced)
+        self._announce(call, own, model)
+        try:
+            has_ended = await self._await_answer(call, own)
+        finally:
+            self._member.close()
+        if not has_ended:
+            return CallOutcome(place, call, failure="the run has finished, and the others have left"), False
+        if isinstance(own.outcome, P2pflError):
+            raise own.outcome
+        assert self._answer is not None, "the wait has ended"
+        await self.seat.results.keep(self._answer)
+        return self._answer, own.given_at is not None
+
+    def _announce(self, call: PooledCall, own: GroupCall, model: bytes) -> None:
+        """Make the value ready for the adder's requests, and put the call into the report. `model`: a claim."""
+        report = self.report
+        self._answer = None
+        self._member.open(report.place, own, self.received.result_claims() + model)
+        report.end_work(own.id)
+        report.tell(
+            call=call,
+            ticket=report.told.ticket + 1,
+            adds=not own.is_watching,
+            model=model,
+            unnamed_before=self._unnamed.get(report.place.round - 1),
+        )
+
+    async def _await_answer(self, call: PooledCall, own: GroupCall) -> bool:
+        """Wait until the call has an answer or an error. Returns False if nobody is left to answer."""
+        seat = self.seat
+        seconds = None
+        if seat.home.facts.has_left:  # After a run that this site has seen to its end, nobody has a reason to return.
+            seconds = seat.course.shape.settings.rejoin_seconds
+        with self._node.waiting(lambda: f"the result of {call}{seat.advice()}"):
+            while not (self._answer or own.outcome):
+                # `take_answer` writes the answer, and `CallMember._fail` writes an error into `own.outcome`.
+                # `EndWatch` ends this wait when it has taken the results.
+                await seat.until(lambda: self._answer or own.outcome or self._after_the_end(call), seconds)
+                self._answer = self._answer or self._after_the_end(call)
+                if not (self._answer or self._node.peers):
+                    return False
+        return True
+
+    def _after_the_end(self, call: PooledCall) -> CallOutcome | None:
+        """The outcome of a call in a run that the others have finished; None while it may still get one from them."""
+        seat = self.seat
+        if not seat.missed.has_results:
+            return None
+        place = self.report.place
+        stored = seat.results.for_straggler(place, call)
+        # In gossip, the script that has finished may only have had fewer calls than those that are still at work.
+        is_final = seat.course.has_server or place.is_in_round or seat.missed.is_alone
+        if stored is None and is_final:
+            return CallOutcome(place, call, failure="the run has finished without it")
+        return stored
+
+    def _is_other_call(self, call: PooledCall, outcome: CallOutcome) -> bool:
+        """Whether too few other scripts make this call at all; see group/calls/comparison.py."""
+        if outcome.unnamed_before is not None and outcome.unnamed_before != self.report.told.unnamed_before:
+            return True
+        return outcome.call.widened != call.widened or outcome.cause == "calls differ"
+
+    def _own_value(self, call: PooledCall, addend: TreeAddend, outcome: CallOutcome) -> CallOutcome:
+        """The site's own value as the result. As among peers, a metric that the others lack must not end a training.
+
+        Outside of rounds, this raises InvalidTree instead.
+        """
+        place = self.report.place
+        if not place.is_in_round:
+            difference = call.layout.difference(outcome.call.layout)
+            if not difference:
+                difference = "they call another function, or use another name"
+            raise InvalidTree(f"{call} differs from that of the others: {difference}; make the same calls")
+        self._tell_of_difference("own", call)
+        return self._with_own_value(call, addend)
+
+    def _with_own_value(self, call: PooledCall, addend: TreeAddend) -> CallOutcome:
+        content = call.layout.joined(addend.content).tobytes()
+        return CallOutcome(self.report.place, call, ids=(self._node.id,), content=content)
+
+    def _result_in_cut_round(self, call: PooledCall, failed: CallOutcome) -> CallOutcome:
+        """As among peers, a round after `finish` gets the results of the last one. Any other failure is raised."""
+        if self.seat.meeting.is_cut(failed.place.round):
+            last = self.seat.results.latest(failed.place, call)
+            if last is not None and last.call.widened == call.widened:
+                self._node.emit(OldResult(str(call)))
+                return last
+        failure = plain(failed.failure)
+        if failed.cause == "overflow":
+            raise SumOverflow(failure)
+        if failed.cause == "lost":
+            raise SumLost(f"{call} is lost while its masks came off ({failure}); do not pass the same values again")
+        raise TooFewMembers(f"{call} has no result, since {failure}; let enough sites make it, each with a weight")
+
+    # -- warnings ----------------------------------------------------------------------------------------------------
+
+    def _tell_of_dropped_update(self, call: PooledCall, failed: CallOutcome) -> None:
+        if self.seat.meeting.is_cut(failed.place.round):  # The update of such a round is not sent anyway.
+            return
+        cause = plain(failed.failure) or "the sites make other calls"
+        self.warn(f"round {failed.place.round + 1} drops this site's update, as {call} has failed: {cause}")
+
+    def _tell_of_difference(self, verdict: CallVerdict, call: PooledCall) -> None:
+        """Warn once of each call that gives this site's own value, and once in all that the scripts differ."""
+        subject = str(call) if verdict == "own" else ""
+        finding = (verdict, subject)
+        if finding not in self._differences:
+            self._differences.add(finding)
+            self._node.emit(CallsDiffer(verdict, str(call), self.report.place.round + 1))
+
+    def _tell_of_stored(self, outcome: CallOutcome) -> None:
+        if outcome.place.stage is not ScriptStage.BEFORE:  # Every restart repeats the calls before the loop.
+            self._node.emit(OldResult(str(outcome.call)))
+
+    def _tell_of_leavers(self, outcome: CallOutcome) -> None:
+        """Warn of a result with the value of a site that has left the loop, and so has an older model."""
+        leavers = set(outcome.left).intersection(outcome.seats)
+        # If most sites have left the loop, they have ended the run, and have its last model.
+        if leavers and 2 * len(outcome.left) <= len(outcome.callers):
+            self.warn(
+                f"the result of {outcome.call} includes {self.seat.places.names(leavers)}, which has left the loop "
+                "with an older model; for a score of the final model, pass weight=0 at such a site"
+            )
+
+    def _tell_of_absent(self, outcome: CallOutcome) -> None:
+        if self.seat.course.is_masked:
+            self.disclosures.note_sites(self._node, digest_of(outcome.call.widened), outcome.ids)
+        absent = outcome.absent
+        missing = [site_name(index) for index, seat in enumerate(self.seat.course.sites) if seat in absent]
+        self._absences.note(str(outcome.call), missing)
+
+    def _tell_of_own_models(self) -> None:
+        if not (self.seat.course.has_server or self._has_told_of_own_models):
+            self._has_told_of_own_models = True
+            self.note(
+                "in gossip, a number that is pooled within a round describes the sites' own models, and the agreed "
+                "model can score far worse; to score that one, evaluate and pool after the loop"
+            )
+
+    # -- the adder's requests ----------------------------------------------------------------------------------------
+
+    @AnswerCall.handler
+    async def take_answer(self, request: AnswerCall, peer: Peer) -> NewsTaken:
+        await self._member.obey(peer)  # Otherwise any linked node could forge a result.
+        # The adder sends an answer again if its receipt was lost, and by then the script may be in its next call.
+        if request.place == self.report.place and self._answer is None:
+            self._answer = unpacked(request.outcome, request.content)
+            self._node.notify_change()
+        return NewsTaken()
+
+    @AskOutcome.handler
+    async def pass_on(self, request: AskOutcome, peer: Peer) -> KnownOutcome:
+        """Give a new adder of gossip a result of the one before; see `ScriptAdder._ask_those_ahead`."""
+        await self._member.obey(peer)
+        known = self.seat.results.for_straggler(request.place, request.call)
+        if known is None:
+            return KnownOutcome(None, bulk(b""))
+        return KnownOutcome(*packed(known))
+
+
+def _text(flat: FlatTree[Any]) -> str:
+    """The layout of a tree, for `PooledCall.leaves`."""
+    return flat.layout.encoded.tobytes().decode()

@@ -1,4 +1,4 @@
-"""Types what the README shows, with the p2pfl that is installed: the demo, and its uses.
+"""Types what the README shows, with the p2pfl that is installed: the demo, its uses, and those that it leads to.
 
 `make test-lowest` runs it with only the wheel and what that needs. So it imports nothing of the tests.
 """
@@ -22,7 +22,14 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
 SCRIPT = "Bring your script"
-COURSES = "p2pfl trains for you"
+HOSTS = "Run it on hosts"
+JOB = 'model.name = "script"\ntopology = {family = "star", n = 5}\n'
+NODE = "python -m p2pfl.node"
+SIMULATIONS = (
+    "p2pfl simulate peers",
+    "p2pfl simulate gossip --topology.n 64",
+    "p2pfl simulate digits --topology.n 1001 --partition.scheme bootstrap --course.name scaffold --course.fraction 0.1",
+)
 SECONDS = 300  # a busy host needs some
 
 
@@ -32,6 +39,10 @@ def section(title: str) -> str:
 
 def commands(text: str) -> list[str]:
     return re.findall(r"^    ((?:python -m )?p2pfl.*?)(?: +#.*)?$", text, re.MULTILINE)
+
+
+KEY, SITE, EXPORT, BASELINES, LAUNCH = commands(section(HOSTS))
+HOST_LIST = SITE[SITE.index(" --peers") :]
 
 
 def block(text: str, language: str) -> str:
@@ -136,7 +147,7 @@ def demo(home: Path) -> None:
 
 def comparison(home: Path) -> None:
     shutil.copy(ROOT / "examples/train.py", home)
-    *simulations, report = commands(section(SCRIPT))[:4]
+    *simulations, report = commands(section(SCRIPT))
     for line in simulations:
         print(Terminal(home).type(f"{line} -- --rounds 2"))
     Terminal(home).type(report)
@@ -146,12 +157,12 @@ def comparison(home: Path) -> None:
 
 def four_sites(home: Path, site: str, *servers: str) -> None:
     """Run the script on hosts, until all have one model and can export it. A second start gives that model again."""
-    Terminal(home).type(commands(section(SCRIPT))[4], by_name=True)
+    Terminal(home).type(KEY, by_name=True)
     lines = [f"{site} -- --rounds 2"] * 4 + [*servers]
     terminals = [Terminal(home / str(number)) for number in range(len(lines))]
     for terminal in terminals:
         shutil.copy(home / "network.key", terminal.folder)
-        (terminal.folder / "job.toml").write_text(block(section(SCRIPT), "toml"), "utf-8")
+        (terminal.folder / "job.toml").write_text(JOB, "utf-8")
     for terminal in terminals[:4]:
         shutil.copy(ROOT / "examples/train.py", terminal.folder)
     if servers:
@@ -168,53 +179,51 @@ def four_sites(home: Path, site: str, *servers: str) -> None:
     assert len(ends) == 1, ends
     print(end := ends.pop())
     assert float(end.split()[-1]) > 0.7
-    assert ".safetensors" in terminals[0].type(*commands(section("Get the model")))
+    assert ".safetensors" in terminals[0].type(EXPORT)
 
 
 def exchange_ids(sites: list[Terminal], server: Terminal) -> None:
     """Give each site the list, and the policy that would warn without it."""
-    of_site, of_server = commands(section(SCRIPT))[9:]
-    ids = [*(site.type(of_site) for site in sites), server.type(of_server)]
+    ids = [*(site.type("p2pfl id train.py") for site in sites), server.type("p2pfl id")]
     for site in sites:
         (site.folder / "ids.txt").write_text("".join(ids), "utf-8")
         (site.folder / "policy.toml").write_text('require = "secure-sum"', "utf-8")
 
 
 def peers(home: Path) -> None:
-    four_sites(home, on_this_host(commands(section(SCRIPT))[5], free_addresses(4)))
+    four_sites(home, on_this_host(SITE, free_addresses(4)))
 
 
 def ring(home: Path) -> None:
-    four_sites(home, on_this_host(commands(section(SCRIPT))[6], free_addresses(4)))
+    four_sites(home, on_this_host(f"{SITE} --topology.family ring --unmasked", free_addresses(4)))
 
 
 def star(home: Path) -> None:
-    hub = free_addresses(1)
-    four_sites(home, *(on_this_host(line, hub) for line in commands(section(SCRIPT))[7:9]))
+    (hub,) = free_addresses(1)
+    site = f"{SITE.removesuffix(HOST_LIST)} --peers {hub} --course job.toml --allow-file ids.txt"
+    four_sites(home, site, f"{NODE} --network-key network.key --listen {hub} --course job.toml")
 
 
 def script(home: Path) -> None:
     """The demo has run the same script on hosts. Here, the model comes from the folder of a launched member."""
     terminal = Terminal(home)
     shutil.copy(ROOT / "examples/train.py", home)
-    simulate, launch = commands(section("Install and try"))
-    (export,) = commands(section("Get the model"))
-    print(shown := terminal.type(f"{simulate} -- --rounds 3"))
+    print(shown := terminal.type(f"{BASELINES} -- --rounds 3"))
     assert re.search(r"together +alone +pooled\n +accuracy( +0\.\d+){3}\n", shown)
     (run,) = home.glob("runs/train-2*")
     terminal.type(f"p2pfl report {run} --html")
     assert "pooled" in (home / "report.html").read_text("utf-8")
-    models = re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
-    models += re.findall(r"model (\w{16})", terminal.type(f"{launch} --rounds 3"))
+    models = re.findall(r"model (\w{16})", terminal.type(f"{LAUNCH} --rounds 3"))
+    models += re.findall(r"model (\w{16})", terminal.type(f"{LAUNCH} --rounds 3"))
     assert len(models) == 8 and len(set(models)) == 1, models
     member = Terminal(home / "runs/train-launch-4/site-0")
-    assert (member.folder / re.findall(r"\S+\.safetensors", member.type(export))[0]).is_file()
+    assert (member.folder / re.findall(r"\S+\.safetensors", member.type(EXPORT))[0]).is_file()
 
 
 def course_on_hosts() -> tuple[str, str, str]:
     """The commands that write a course, make the network key, and start a host."""
-    init, node = commands(section(COURSES))[:2]
-    return init, commands(section(SCRIPT))[4], node
+    node = f"{NODE} --course course.toml --network-key network.key --data patients.csv{HOST_LIST}"
+    return "p2pfl init --peers --data patients.csv --nodes 4", KEY, node
 
 
 def hosts(home: Path) -> None:
@@ -238,10 +247,8 @@ def hosts(home: Path) -> None:
 
 
 def simulations(home: Path) -> None:
-    lines = commands(section(COURSES))[2:]
-    assert lines
-    for line in lines:
-        shown = Terminal(home).type(line, by_name=line == lines[0])
+    for line in SIMULATIONS:
+        shown = Terminal(home).type(line, by_name=line == SIMULATIONS[0])
         assert "final model" in shown, shown
         print(line, shown, sep="\n")
 

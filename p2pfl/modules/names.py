@@ -53,8 +53,9 @@ def named_tensors(module: nn.Module) -> list[NamedTensor]:
     for layer in module.modules():
         for key, tensor in chain(layer._parameters.items(), layer._buffers.items()):
             places.setdefault(id(tensor), (layer, key))
+    names = _PlainNames(module, is_former=False)
     found = [
-        NamedTensor(plain_name(module, name), tensor, *places[id(tensor)], is_parameter=True, is_saved=True)
+        NamedTensor(names.of(name), tensor, *places[id(tensor)], is_parameter=True, is_saved=True)
         for name, tensor in module.named_parameters()
     ]
     buffers = list(module.named_buffers())
@@ -62,7 +63,7 @@ def named_tensors(module: nn.Module) -> list[NamedTensor]:
     saved = {id(value) for value in state.values()}
     for name, tensor in buffers:
         is_saved = id(tensor) in saved or name in state  # a hook may save a copy
-        found.append(NamedTensor(plain_name(module, name), tensor, *places[id(tensor)], False, is_saved))
+        found.append(NamedTensor(names.of(name), tensor, *places[id(tensor)], False, is_saved))
     return found
 
 

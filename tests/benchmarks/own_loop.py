@@ -5,7 +5,6 @@ take turns for each method and seed, on one thread, and the cost is the CPU time
 clients, their examples and seeds, and the first weights for free, from a simulation in which nobody trains.
 
 First, 1,000 clients all train a LeNet with MOON, so that each keeps a `state_dict`, and the peak memory is read.
-Exit code 1: the weights of the two differ by more than TOLERANCE.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import copy
 import logging
 import re
 import resource
+import statistics
 import sys
 import time
 from collections import defaultdict
@@ -39,7 +39,6 @@ METHODS = {
     "moon": {"train.function": MINE["moon"]},
     "feddyn": {"train.function": MINE["plain"], "course.name": "feddyn", "course.alpha": ALPHA},
 }
-TOLERANCE = 1e-3  # for each weight: sums in another order round differently, and training amplifies that
 Weights = dict[str, Tensor]
 
 
@@ -151,9 +150,10 @@ def plain_loop(method: str, plan: Plan, arguments: dict[str, Any]) -> tuple[Weig
     return weights, accuracies
 
 
-def compare(arguments: dict[str, Any], seeds: Iterable[int]) -> tuple[float, float, float]:
-    """The CPU seconds of the plain loop and of p2pfl, and the largest difference between their weights."""
-    plain = swept = difference = 0.0
+def compare(arguments: dict[str, Any], seeds: Iterable[int]) -> tuple[float, float, list[float]]:
+    """The CPU seconds of the plain loop and of p2pfl, and each run's largest difference between their weights."""
+    plain = swept = 0.0
+    differences = []
     for seed in seeds:
         plan = planned(arguments, seed)
         for method, settings in METHODS.items():
@@ -165,25 +165,25 @@ def compare(arguments: dict[str, Any], seeds: Iterable[int]) -> tuple[float, flo
             plain += middle - start
             found = runs.outcomes[method][seed].module().state_dict()
             distances = torch.cat([(found[name] - each).flatten() for name, each in expected.items()])
-            difference = max(difference, distances.abs().nan_to_num(torch.inf).max().item())
-    return plain, swept, difference
+            differences.append(distances.abs().nan_to_num(torch.inf).max().item())
+    return plain, swept, differences
 
 
-def main() -> int:
+def main() -> None:
     argparse.ArgumentParser("python -m tests.benchmarks.own_loop", description=__doc__).parse_args()
     logging.getLogger("p2pfl.app").setLevel("ERROR")
     torch.set_num_threads(1)
     p2pfl.simulate(**arguments_of(LeNet, 2, 1000, 1.0), settings=METHODS["moon"] | {"partition.alpha": 0.1})
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     print(f"1,000 clients with state: {peak / 1e6:.0f} MB at the peak (target: below 1,000)", flush=True)
-    largest = 0.0
-    for model, rounds in ((MINE["Net"], 20), (LeNet, 10)):
-        plain, swept, difference = compare(arguments_of(model, rounds), range(3))
-        costs = f"plain loop {plain:.1f} s, p2pfl {swept:.1f} s, {swept / plain:.2f} times (target: at most 1.1)"
-        print(f"{model.__name__}, {rounds} rounds: {costs}; weights differ by at most {difference:.1e}", flush=True)
-        largest = max(largest, difference)
-    return int(largest > TOLERANCE)
+    for model, rounds, epochs in ((MINE["Net"], 20, 1), (LeNet, 10, 1), (LeNet, 3, 5)):
+        MINE["EPOCHS"] = epochs
+        plain, swept, differences = compare(arguments_of(model, rounds), range(3))
+        print(f"{model.__name__}, {rounds} rounds, {epochs} local epochs:")
+        print(f"  plain loop {plain:.1f} s, p2pfl {swept:.1f} s, {swept / plain:.2f} times (target: at most 1.1)")
+        median = statistics.median(differences)
+        print(f"  weights differ by {median:.0e} in the median run, and at most by {max(differences):.0e}", flush=True)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -42,6 +42,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def test_the_page_gives_a_table_and_a_plot_with_bands(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
+    course = Path("course.toml")  # MOON equals FedAvg until a client trains a second time
+    course.write_text(course.read_text().replace("fraction = 0.1", "fraction = 0.6"))
     runs = runpy.run_path("table.py")["runs"]
     printed = re.findall(r"^(\w+): accuracy 0\.\d+ ± 0\.\d+$", capsys.readouterr().out, re.MULTILINE)
     assert printed == ["fedavg", "moon", "feddyn"]

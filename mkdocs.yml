@@ -72,27 +72,19 @@ nav:
       - Flower apps: how-to/flower.md
   - In your own program:
       - A group or a node in your program: how-to/embedding.md
-      - Average any tensors: how-to/group.md
-      - Run a group as a service: how-to/group-service.md
+      - Average tensors, in a script or a service: how-to/group.md
       - Messages and handlers: tutorials/messages.md
       - Simulate your own protocol: how-to/simulate-a-protocol.md
   - Studies and tables:
       - A first study: tutorials/studies.md
       - Standing sites: how-to/sites.md
       - Run a script at standing sites: how-to/script-jobs.md
-      - Choose a method for tables: how-to/tables.md
-      - Statistics: how-to/statistics.md
-      - Regression: how-to/regression.md
-      - Survival: how-to/survival.md
-      - Trees: how-to/trees.md
-      - Clusters: how-to/clusters.md
-      - Weighted rows: how-to/weights.md
-      - Small cells: how-to/small-cells.md
-      - Differential privacy on tables: how-to/noise-on-tables.md
+      - Statistics, trees and clusters: how-to/tables.md
+      - Regression and survival: how-to/regression.md
+      - Protect the rows of tables: how-to/table-privacy.md
       - Vertical federated learning: how-to/vertical.md
   - Measurements and design:
       - Results: explanation/results.md
-      - Benchmarks: explanation/benchmarks.md
       - Design: explanation/design.md
       - Architecture: explanation/architecture.md
       - One round: explanation/round.md

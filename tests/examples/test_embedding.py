@@ -127,5 +127,5 @@ async def test_the_groups_on_the_page_of_topologies_train(topology: str, monkeyp
 async def test_the_server_on_the_page_of_services_serves() -> None:
     async with places("memory") as where:
         groups = [where.group("star", number) for number in range(SITES)]
-        serving = function_on("group-service", "coordinate")(where.nodes[SERVER])
+        serving = function_on("group", "coordinate")(where.nodes[SERVER])
         assert await final_models(groups, [serving]) == ALL_FINAL

@@ -29,7 +29,7 @@ def test_methods_learn_and_their_traffic_is_counted(tmp_path):
 
 def test_the_page_shows_the_stored_runs_and_they_have_the_rates_of_the_command():
     runs = stored(FOLDER / "runs.jsonl")
-    page = (FOLDER.parents[2] / "docs/explanation/benchmarks.md").read_text("utf-8")
+    page = (FOLDER.parents[2] / "tests/benchmarks/README.md").read_text("utf-8")
     assert table(runs) in page
     tried = {name: len(method.rates) for name, method in METHODS.items() if len(method.rates) != 2}
     assert tried == {"one-node": 4, "gossip-1000": 3, "gossip-10": 1, "gossip-1000-signs": 1}  # as its docstring says

@@ -37,10 +37,11 @@ from tests.reference.pages import described, written
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "topologies")
+FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "tests/benchmarks", "topologies")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md")), *DOCS]
-MANUAL = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "topologies" / "README.md", *DOCS]
+CHANGELOGS = [ROOT / "CHANGELOG.md", ROOT / "CHANGELOG-earlier.md"]
+MANUAL = [*(ROOT / folder / "README.md" for folder in (".", "tests/benchmarks", "topologies")), *CHANGELOGS, *DOCS]
 
 
 def commands() -> list[str]:
@@ -198,7 +199,9 @@ def test_pages_use_the_words_of_the_glossary() -> None:
 
 def test_no_page_sends_a_user_to_a_source_file() -> None:
     """Only the pages for those who change p2pfl name files of the package. "p2pfl/own" is a field on the wire."""
-    source = re.compile(r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE|own\b)[\w/.]+|\]\((\.\./)*tests/[\w/.]+")
+    package = r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE|own\b)[\w/.]+"
+    tests = r"\]\((\.\./)*tests/(?!benchmarks/README\.md)[\w/.]+"
+    source = re.compile(f"{package}|{tests}")
     none_of(
         f"{page.relative_to(ROOT)}: {found[0]}"
         for page in MANUAL
@@ -208,7 +211,7 @@ def test_no_page_sends_a_user_to_a_source_file() -> None:
 
 
 def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() -> None:
-    text = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    text = "\n".join(page.read_text("utf-8") for page in CHANGELOGS)
     releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)\n\n(.*)", text, re.MULTILINE)
     assert len(releases) == text.count("\n## ") - text.partition("\n## ")[2].startswith("Unreleased\n")
     versions = [tuple(map(int, version.split("."))) for version, _ in releases]

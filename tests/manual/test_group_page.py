@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 @cache
 def page(rounds: int = 100) -> dict[str, Any]:
     names: dict[str, Any] = {}
-    pages = ("rounds", "group-service", "quantization", "local-state")
+    pages = ("rounds", "quantization", "local-state")
     others = [block for name in pages for block in blocks(f"docs/how-to/{name}.md", "python")]
     program = "\n".join([*DEFINITIONS, *others]).replace("rounds(model, 100", f"rounds(model, {rounds}")
     exec(compile(program, "group.md", "exec", dont_inherit=True), names)

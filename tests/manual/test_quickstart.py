@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 SERVER = (ROOT / "docs/tutorials/course.md").read_text("utf-8").partition("## Among peers")[0]
-TREES = (ROOT / "docs/how-to/trees.md").read_text("utf-8").partition("## An example on three hosts")[2]
+TREES = (ROOT / "docs/how-to/tables.md").read_text("utf-8").partition("## An example on three hosts")[2]
 _SECONDS = 200.0  # a busy host needs some
 
 

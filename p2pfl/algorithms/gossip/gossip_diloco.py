@@ -18,7 +18,7 @@ latter is the topology family `random-matching`. If a message is lost at only on
 moves a little. A node that continues with a neighbour's model starts with new optimizers.
 
 With [compress.up] or course.fragments, nodes stream changes of one common model instead. Its parts are in
-rounds/streaming/, and docs/explanation/benchmarks.md has the formulas, their sources and the deviations.
+rounds/streaming/, and tests/benchmarks/README.md has the formulas, their sources and the deviations.
 """
 
 from __future__ import annotations

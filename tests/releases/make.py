@@ -721,6 +721,36 @@ def results(release: Release) -> None:
     release.output("tune", "course.toml", *over, "--trials", "2", "--run", "search")
 
 
+COUNTING = """\
+import torch
+
+
+def train(module, x, y, state):
+    state["calls"] = state.get("calls", 0) + 1
+    state["first"] = state.get("first", module.state_dict())
+    optimizer = torch.optim.SGD(module.parameters(), lr=0.5 / state["calls"])
+    torch.nn.functional.cross_entropy(module(x), y).backward()
+    optimizer.step()
+"""
+WITH_FUNCTION = """\
+course = { name = "fedavg", rounds = 5 }
+topology = { n = 3 }
+data = { source = "digits", subsample = 0.1 }
+model = { name = "logistic" }
+train = { function = "./mine.py:train" }
+"""
+
+
+def functions(release: Release) -> None:
+    """A checkpoint whose clients have a state that decides their rate, and a sweep with the table that it printed."""
+    (release.home / "mine.py").write_text(COUNTING)
+    (release.home / "course.toml").write_text(WITH_FUNCTION)
+    release.play(("simulate", "course.toml", "--run", "killed", *STOPPED))
+    rewind(release.home / "runs/killed")
+    sweep = "p2pfl.sweep('course.toml', algorithms=['fedavg'], seeds=range(2), folder='runs/table')"
+    (release.home / "table.txt").write_bytes(release.printed(f"import p2pfl; print({sweep})"))
+
+
 def examples(release: Release) -> None:
     """The programs and course files in the release's own folder `examples/`."""
     others = shutil.ignore_patterns("*.md", "*.png", "*.jsonl", "deploy")
@@ -735,7 +765,7 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, script_jobs, results, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, script_jobs, results, functions, examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

@@ -132,11 +132,13 @@ class Soundness:
         is_unchanged = await offload(count, result.params[:count].equal, job.params[:count])
         if is_unchanged and not self._has_warned:
             self._has_warned = True
-            log.warning(
-                "the update of seat %d in round %d is exactly zero; check that the learning rate (%g) is large enough, "
-                "and that the model computes with its own parameters, not with copies of them",
-                seat, job.round + 1, job.spec.rate(job.round),
-            )  # fmt: skip
+            cure = (
+                f"check that the learning rate ({job.spec.rate(job.round):g}) is large enough, and that the model "
+                "computes with its own parameters, not with copies of them"
+            )
+            if job.spec.function:  # it may have a rate of its own
+                cure = "check that train.function trains `module` in place, and not a copy, with a rate above 0"
+            log.warning("the update of seat %d in round %d is exactly zero; %s", seat, job.round + 1, cure)
 
     def _offer(self, seat: int, job: FitJob, loss: float) -> None:
         """Offer the model from which a training has started to the watches that it fits."""

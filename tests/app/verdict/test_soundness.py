@@ -212,6 +212,17 @@ def test_an_update_of_exactly_zero_is_warned_of_once(
     assert caplog.text.count("exactly zero") == warnings
 
 
+def trains_a_copy(module: object) -> None:
+    pass
+
+
+def test_a_training_function_that_changes_nothing_is_told_to_train_in_place(caplog: pytest.LogCaptureFixture) -> None:
+    tables = {"course": {"name": "fedavg", "rounds": 1}, "topology": {"n": 3}}
+    played(from_mapping(tables | {"train": {"function": f"{__name__}:trains_a_copy"}}))
+    assert "in place" in caplog.text
+    assert "learning rate (" not in caplog.text
+
+
 def test_a_gossip_node_that_has_diverged_is_found_although_the_mean_is_sound() -> None:
     setup = prepare(course("gossip", model={"name": "tests.rounds.kit:Normalised"}))
     models = {seat: setup.model.initial.clone() for seat in range(4)}

@@ -411,6 +411,10 @@ class Bystander:
     """Once this is set, the node drops it."""
 
 
+_OF_LINKS = (PeerJoined, PeerNamed, PeerLost, PeerUnreached, PeerRefused, PeerMisbehaved)
+"""These are emitted in the middle of a change of links. An observer's error would leave it half done."""
+
+
 class Observers:
     """The observers of one node. If there are none, events are logged, so that no problem stays unseen."""
 
@@ -449,6 +453,11 @@ class Observers:
         for observer in observers:
             if isinstance(observer, Bystander) and observer.has_left:
                 self.discard(observer)
+            elif isinstance(event, _OF_LINKS):
+                try:
+                    observer.push(event)
+                except Exception:
+                    log.exception("an observer has failed at %s", type(event).__name__)
             else:
                 observer.push(event)
 

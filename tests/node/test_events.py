@@ -187,3 +187,21 @@ async def test_a_second_reader_of_a_stream_is_told_to_have_its_own() -> None:
 def test_a_missing_peer_is_named_once(reason: str, shown: str) -> None:
     for event in (events.UpdateMissing(3, "a", reason, "lost"), ClientExcluded(3, "a", 1, reason)):
         assert str(event).endswith(f": {shown}") and event.reason == reason
+
+
+async def test_an_observer_that_raises_keeps_no_link_from_being_made(caplog):
+    class Broken(events.Observer):
+        def push(self, event):
+            if isinstance(event, PeerJoined | events.PeerLost):
+                raise ValueError("closed file")
+
+    network = MemoryNetwork()
+    hub = make(network, "hub", listen="hub")
+    hub.observe(Broken())
+    async with hub:
+        for name in ("first", "second"):
+            async with make(network, name, peers=["hub"]) as site:
+                await site.linked()
+                await asyncio.sleep(1)
+                assert [peer.id for peer in hub.peers] == [site.id]
+    assert "failed at PeerJoined" in caplog.text and "failed at PeerLost" in caplog.text

@@ -319,6 +319,8 @@ class RunFolder:
 
     def log(self, line: str, moment: float | None = None) -> None:
         """Add a line to log.txt, with the local date and time of `moment`, by default now."""
+        if self._log.closed:  # a node goes on reporting while it leaves its run
+            return
         self._log.add(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z', time.localtime(moment))} {one_line(line)}")
 
     def sent(self) -> SentFile:

@@ -227,3 +227,10 @@ def test_a_run_is_its_owners_and_so_is_one_of_an_earlier_version(tmp_path: Path)
         assert modes() == {"mine": 0o700, **made}
     finally:
         os.umask(before)
+
+
+def test_a_line_that_comes_after_the_end_is_dropped(tmp_path):
+    with RunFolder(tmp_path, COURSE) as folder:
+        folder.log("early")
+    folder.log("late")
+    assert (folder.path / "log.txt").read_text().endswith(" early\n")

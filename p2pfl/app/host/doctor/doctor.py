@@ -8,11 +8,13 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+from p2pfl.app.course.shape import SCRIPT_MODEL, CourseShape
 from p2pfl.app.host.doctor.advice import Advice, Here, advise, megabits, usual_course
 from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoroughness
 from p2pfl.app.host.doctor.finding import Finding
 from p2pfl.app.host.doctor.reach import Knock, knock
 from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments
+from p2pfl.app.host.service.site_access import REVISIONS
 from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Flat
@@ -80,12 +82,19 @@ def doctor_command(arguments: list[str]) -> int:
     options = parse(DoctorOptions, arguments, "p2pfl doctor")
     course = "" if options.course is None else _hash_of(options.course, options.code)
     with Display(as_json=options.json, total=len(options.peers)) as display:
+        if options.course is not None and not course:
+            display.line(f"{options.course} is valid; scripts complete it, so the nodes are compared with each other")
         return asyncio.run(check_links(options, course, display))  # not uvloop: its clock has no microseconds
 
 
 def _hash_of(file: Path, code: Sequence[str]) -> str:
-    from p2pfl.app.course.config import course_hash, load_config  # noqa: PLC0415 - loads torch
+    """Empty for the course of a script, whose hash also covers what only the script knows, such as its rounds."""
+    from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - loads torch
+    from p2pfl.app.course.config import course_hash, load_config, written_tables  # noqa: PLC0415
 
+    if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
+        check_file(file, {})
+        return ""
     return course_hash(load_config(file, code=code))
 
 
@@ -106,7 +115,8 @@ def _as_invited(links: IdentityOptions) -> IdentityOptions:
 
 async def check_links(options: DoctorOptions, course: str, display: Display) -> int:
     """Run the command in a running loop. `course`: the hash that all nodes should have; empty: that of most nodes."""
-    transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN)
+    # A node in a run takes a visitor without the revisions for an outdated one, and turns it away.
+    transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN | REVISIONS)
 
     async def knock_at(address: str) -> Sequence[Knock] | None:
         target = parse_address(address, tls=options.links.tls is not None)
@@ -117,6 +127,7 @@ async def check_links(options: DoctorOptions, course: str, display: Display) -> 
         members, settings = Hearsay(Member(transport.peer_id)), NodeSettings(relay=False)
         node = await opened.enter_async_context(Node(transport=transport, members=members, settings=settings))
         node.runs.visit_all()
+        node.dispatch.expecting = True  # nodes tell every peer the news of their run, which a visitor ignores
         port = None
 
         def hang_up(link: Link) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import socket
 import sys
@@ -12,10 +13,12 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import orjson
 import pytest
 from aiohttp import web
 
+import p2pfl
 from p2pfl.app.course.config import course_hash, load_config, with_topology
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
 from p2pfl.app.host.service.network_access import accept
@@ -33,6 +36,8 @@ from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.credentials.invitation import Invitation
 from p2pfl.node.diagnostics.probe import Probed, Software
 from p2pfl.node.node import Node
+from tests.end_to_end.process import free_port
+from tests.group.members import all_of
 from tests.link import certificates
 
 DIGITS = Path(__file__).parents[4] / "examples" / "digits.toml"
@@ -415,3 +420,47 @@ async def test_interrupted_it_ends_at_once_and_quietly(home: Path) -> None:
         process.send_signal(signal.SIGINT)
         out, err = await process.communicate()
     assert (process.returncode, out, err) == (130, b"", b"")
+
+
+async def test_the_course_file_of_a_script_is_checked(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    job = home / "job.toml"
+    job.write_text('model.name = "script"\ntopology = {family = "star", n = 5}\n')
+    async with patient(course="b" * 32) as node:
+        arguments = ["--peers", node.addresses[0], "--megabytes", "0.1", "--course", "job.toml"]
+        assert await asyncio.to_thread(doctor_command, arguments) == 0
+    assert "compared with each other" in capsys.readouterr().out
+    job.write_text(job.read_text().replace("star", "stra"))
+    with pytest.raises(ConfigError, match=r"topology\.family"):
+        doctor_command(arguments)
+
+
+@pytest.mark.costly(but=["star"])
+@pytest.mark.parametrize("topology", ["peers", "star", "ring"])
+async def test_a_visit_disturbs_no_run(
+    topology: str, doctor: Any, home: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    key = home / "network.key"
+    NetworkKey.generate().save(key)
+    hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    shared: dict[str, Any] = {"topology": topology, "network_key": key, "masked": topology != "ring"}
+    if topology == "star":
+        shared["sites"] = len(hosts)
+    server = f"127.0.0.1:{free_port()}"
+    visits = []
+
+    async def site(number: int) -> float:
+        peers = [server] if topology == "star" else hosts
+        async with p2pfl.Group(peers=peers, listen=hosts[number], folder=f"state-{number}", **shared) as group:
+            async for round in group.rounds(weights := np.zeros(1), 2):
+                if (number, round.number) == (0, 1):
+                    caplog.clear()
+                    visits.extend([await doctor(host, network_key=key) for host in {peers[0], hosts[1]}])
+                    assert not [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+                weights += number
+                await round.average()
+        return weights.item()
+
+    serving = [p2pfl.Group(listen=server, folder="server", **shared).serve()] if topology == "star" else []
+    models = await all_of(*map(site, range(3)), *serving)
+    assert [(visit.code, visit.only["link"]) for visit in visits] == [(0, "direct")] * 2
+    assert models[:3] == pytest.approx([2] * 3, abs=0.01)

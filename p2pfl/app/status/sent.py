@@ -108,6 +108,8 @@ class SentRecord(SentLog):
         names = self._recipients or {name for item in self.latest for name in item.to}
         whom = listed(sorted(names)) if len(names) <= _NAMED else counted(len(names), "node")
         detail = f"To {'at least ' * (len(names) >= MAX_RECIPIENTS)}{whom}, {size(self._bytes)}"
+        if not self._simulated:  # the record cannot know how much of a message a broken link has carried
+            detail += " if each repeated attempt counts in full"
         if may_show_rows:
             return PrivacyAnswer(counted(self.count, "message"), f"{detail}. They may tell of single examples.")
         if not self._rounds:

@@ -29,3 +29,8 @@ def test_the_kinds_are_a_list_with_commas(tmp_path):
     kinds = (Reveals.DESCRIPTION, Reveals.FIRST_MODEL, Reveals.MASKED_UPDATE, Reveals.MASKED_SUMS)
     answer = answer_to(tmp_path, *((kind, "seat 0") for kind in kinds)).answer
     assert answer == "1 description, 1 first model, 1 masked update and masked sums"
+
+
+def test_the_size_says_that_it_counts_repetitions(tmp_path):
+    detail = answer_to(tmp_path, *[(Reveals.OWN_MODEL, "seat 0")] * 3).detail
+    assert detail.startswith("To seat 0, 3 ") and "repeated attempt" in detail

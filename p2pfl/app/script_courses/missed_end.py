@@ -96,9 +96,7 @@ class EndWatch:
         """Ask until this site has left the run. Raises ConfigError if the hub has lost the run."""
         while not self._meeting.home.facts.has_left:
             looked = self._node.changes
-            for peer in self._due():
-                with self._surviving(peer):
-                    await self._ask(peer)
+            await self._ask_due()
             # The results come only now, since those of later rounds would pass for this site's own before.
             if self._ends and not self.has_results and (self.is_over or self._meeting.is_over):
                 await self._take_results()
@@ -109,6 +107,11 @@ class EndWatch:
         """Let the nodes that stay for this site go."""
         holders = [peer for peer in self._ends if peer.connected]
         await self._node.tell_all(holders, EndTaken(self._meeting.home.facts.run))
+
+    async def _ask_due(self) -> None:
+        for peer in self._due():
+            with self._surviving(peer):
+                await self._ask(peer)
 
     def _due(self) -> list[Peer]:
         """The peers that may have finished, and have not answered since they have changed."""
@@ -185,6 +188,7 @@ class EndWatch:
                 if peer.connected:
                     with self._surviving(peer):
                         return peer, await peer.ask(request)
+            await self._ask_due()  # Those may be gone for good, and `watch` looks for no others while it waits here.
             await change_by(self._node, looked, self._clock() + _RETRY_SECONDS)  # `Node.linked_to` ends it early.
 
     @contextmanager

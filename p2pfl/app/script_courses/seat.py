@@ -37,7 +37,7 @@ from p2pfl.app.script_courses.means import MeanBook
 from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import ScriptPlace
 from p2pfl.app.script_courses.missed_end import EndWatch
-from p2pfl.app.script_courses.model_desk import NO_FINAL_MODEL, ModelDesk
+from p2pfl.app.script_courses.model_desk import NO_FINAL_MODEL, FetchedModel, ModelDesk
 from p2pfl.app.script_courses.record import RunHome
 from p2pfl.app.script_courses.referee import LoopReferee
 from p2pfl.app.script_courses.results import ScriptResults
@@ -72,6 +72,9 @@ _MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM
 
 class _EndMissed(CourseError):
     """The others have finished while this node, or its edge server, was away."""
+
+    fetched: FetchedModel | None = None
+    """In gossip, their final model, if they offer one."""
 
 
 def _own_kinds(course: ScriptCourse) -> frozenset[Reveals]:
@@ -383,6 +386,7 @@ class ScriptSeat:
         self._own_records.close()  # The course records what is sent in its own folder.
         # A stored run is looked up without the hub's address, since that may change, as with each `p2pfl launch`.
         anywhere = replace(options, peers=())
+        missed = None
         try:
             finished = print_saved_report(anywhere, self.node.id, self.process.display)
             if finished is None:
@@ -390,11 +394,12 @@ class ScriptSeat:
                 async with interrupted_by(self._missed_end):
                     await self._meet_server()
                     await self._run_unless_replaced(host)
-        except _EndMissed:
-            if code is not None and layout is not None:  # An edge server has no script that needs the model.
-                await self._end_late(code, layout, anywhere)
+        except _EndMissed as end:
+            missed = end
         finally:
-            self._keep_own_records()
+            self._keep_own_records()  # This comes before any further wait, since the course has closed its files.
+        if missed and code is not None and layout is not None:  # An edge server has no script that needs the model.
+            await self._end_late(missed.fetched, code, layout, anywhere)
         self.meeting.is_over = True
         self.node.notify_change()
 
@@ -407,15 +412,20 @@ class ScriptSeat:
             await self._meet_server()
             raise
 
-    async def _end_late(self, code: OwnCode, layout: ArrayLayout, options: NodeOptions) -> None:
+    async def _end_late(
+        self, fetched: FetchedModel | None, code: OwnCode, layout: ArrayLayout, options: NodeOptions
+    ) -> None:
         """End the course with the final model of the others. Raises CourseError if they can give it none."""
-        has_own_model = self.course.shape.ends_with_own_models
-        if has_own_model and self.course.has_server:  # Only the course could join its layers to the server's.
-            raise CourseError(NO_FINAL_MODEL)
-        with self.node.waiting(lambda: f"the final model{self.advice()}"):
-            fetched = None if has_own_model else await self.missed.fetch_model()
+        if self.course.has_server:
+            if self.course.shape.ends_with_own_models:  # Only the course could join its layers to the server's.
+                raise CourseError(NO_FINAL_MODEL)
+            fetched = await self._fetch_final_model()
         self.home.update(lacks_final_model=fetched is None)
         await self._save_at_last(partial(self.desk.end_with, fetched, code, layout, options, self.process.display))
+
+    async def _fetch_final_model(self) -> FetchedModel | None:
+        with self.node.waiting(lambda: f"the final model{self.advice()}"):
+            return await self.missed.fetch_model()
 
     def _course_options(self) -> NodeOptions:
         """The options with which this seat joins the course. They have no trackers, since the whole run has those."""
@@ -442,12 +452,17 @@ class ScriptSeat:
         # `ScriptMeeting._take` sets `is_over_at_hub`, and `EndWatch` notifies of each answer.
         await wait_while(self.node, lambda: not has_ended(), None)
         await asyncio.sleep(_ENDING_SECONDS)
-        stored = await asyncio.to_thread(concluded, replace(self._options, peers=()), self.node.id)
-        # In gossip, the agreement follows the last round, and may never come.
-        if stored is not None and self.course.has_server:
-            # The course has its last round. It ends by itself, perhaps after a personal training, and cancels this.
-            await asyncio.Future()
-        return _EndMissed()
+        missed = _EndMissed()
+        if self.course.has_server:
+            stored = await asyncio.to_thread(concluded, replace(self._options, peers=()), self.node.id)
+            if stored is not None:
+                # The course has its last round. It ends by itself, perhaps after a personal training, and cancels this.
+                await asyncio.Future()
+        elif not self.course.shape.ends_with_own_models:
+            # The course is given up only once the model is here. A site that has finished may stop at any time, and
+            # those that have not may wait for this one. The course's own agreement is then the only way to end.
+            missed.fetched = await self._fetch_final_model()
+        return missed
 
     def _keep_own_records(self) -> None:
         """Record what is sent in the outer folder, since the files of the course are open only while it runs."""

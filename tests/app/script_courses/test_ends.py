@@ -13,6 +13,7 @@ import torch
 import p2pfl
 from p2pfl.app.script_courses.finished_runs import AskRunEnd, FetchFinal, FetchRecord, FetchResults, FinishedRuns
 from p2pfl.app.script_courses.record import RunHome
+from p2pfl.app.script_courses.seat import ScriptSeat
 from p2pfl.app.simulation.scripts.member import ScriptStart
 from p2pfl.errors import AggregationAborted, ConfigError, JournalError, RemoteError
 from p2pfl.group.places.simulated import simulated_host
@@ -359,3 +360,39 @@ def test_a_repeated_training_has_the_terms_of_its_algorithm(course, tmp_path):
     whole = p2pfl.simulate(site, settings=settings).results
     resumed = p2pfl.simulate(site, settings=settings | outage(tmp_path, "1,65,0", "1,100,1"))
     assert resumed.sites[1].restarts == 1 and resumed.results == pytest.approx(whole, abs=1e-6)
+
+
+@BOTH
+def test_a_site_that_takes_a_missed_end_still_records_what_it_sends(topology, tmp_path, monkeypatch):
+    end_late = ScriptSeat._end_late
+    records = []
+
+    async def noting(seat, *arguments):
+        records.append("closed" if seat.process.board.sent._file.closed else "open")
+        await end_late(seat, *arguments)
+
+    monkeypatch.setattr(ScriptSeat, "_end_late", noting)
+    Folds().run(topology | outage(tmp_path, f"{LATE},15,0", f"{LATE},200,1"), folder=tmp_path / "run")
+    assert set(records) == {"open"}
+
+
+def test_a_late_site_turns_to_another_one_if_the_first_gives_nothing(tmp_path, monkeypatch):
+    finished_for = FinishedRuns._finished_for
+
+    def failing_at_first_site(self, peer, run):
+        if self._present.facts.seat == 0:
+            raise JournalError("the disk has failed")
+        return finished_for(self, peer, run)
+
+    class Again(Folds):
+        async def site(self):
+            index = simulated_host().plan.index
+            async with asyncio.timeout_at(1400):
+                await super().site()
+            if index != LATE:
+                await asyncio.sleep(1200 + 30 * index - now())
+            if index in (0, 1):
+                await super().site()
+
+    monkeypatch.setattr(FinishedRuns, "_finished_for", failing_at_first_site)
+    Again(1).run(RING | outage(tmp_path, f"{LATE},15,0", f"{LATE},500,1")).check(0, SITES - 1)

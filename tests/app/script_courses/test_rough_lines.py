@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.app.script_courses.missed_end import EndWatch
 from p2pfl.node.settings import OF_HOSTS
 from p2pfl.studies.training.plan import TrainingOutcome
 from p2pfl.studies.training.published import FetchPart, FilePart, download, fingerprint, read_part
@@ -153,3 +154,17 @@ async def test_the_result_of_a_job_arrives(tmp_path, monkeypatch):
     assert (tmp_path / "fetched" / published.name).read_bytes() == published.read_bytes()
     assert lines.breaks > 3
     assert MODEL_BYTES < lines.sent[FilePart.tag] <= 1.5 * MODEL_BYTES
+
+
+async def test_a_ring_ends_although_the_site_that_has_finished_first_is_gone(tmp_path, monkeypatch):
+    """Site 2 says that it has finished and stops, while its neighbours still hand the final model to the slow site."""
+    tell_taken = EndWatch.tell_taken
+
+    async def stay_for_a_question(self):
+        await tell_taken(self)
+        await asyncio.sleep(2)
+
+    monkeypatch.setattr(EndWatch, "tell_taken", stay_for_a_question)
+    run = await Run("ring", RoughLines("site0", LASTS_SECONDS, monkeypatch), tmp_path, rounds=1).play()
+    for name in NAMES:
+        np.testing.assert_array_equal(run.models[name], run.models["site2"])

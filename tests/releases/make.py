@@ -765,7 +765,8 @@ def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 ARCHIVES = (
     server, gossip, elected, masked_peers, open_peers, private, secure, tables, trees, own_code, invitations,
-    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, script_jobs, results, functions, examples,
+    predictions, adapter, simulations, readings, ids, groups, loops, topologies, noise, script_jobs, results, functions,
+    examples,
 )  # fmt: skip
 LISTS = {
     "defaults": DEFAULTS,

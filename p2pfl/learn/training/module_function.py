@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection
 from dataclasses import fields
 from functools import partial
@@ -91,7 +92,7 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
 
 def _ordinary_copy(module: nn.Module) -> nn.Module:
     """A copy in which each tensor of the vector has contiguous memory of its own, and is no channels-last view."""
-    copies = computed(module)
+    copies = computed(module) | _empty_tables(module)
     for each in tensors_of(module):
         tensor = each.tensor
         is_shared = each.is_parameter and each.kind == "constant" and tensor.numel() >= _SHARED
@@ -106,6 +107,12 @@ def _ordinary_copy(module: nn.Module) -> nn.Module:
     carry_hooks(module, twin, copies)
     carry_kinds(module, twin)
     return twin
+
+
+def _empty_tables(module: nn.Module) -> dict[int, Any]:
+    """New tables in place of the empty ones, by id. A layer has a dozen for hooks, which `deepcopy` is slow to copy."""
+    values = (value for layer in module.modules() for value in vars(layer).values())
+    return {id(value): OrderedDict() for value in values if type(value) is OrderedDict and not value}
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:

@@ -11,10 +11,10 @@ import pytest
 import p2pfl
 from p2pfl.app.inference.group_model import stored_model
 from p2pfl.errors import ImpossibleValue
-from p2pfl.node.node import Node
 from p2pfl.node.waits.pace import hang_up
 from p2pfl.rounds.finish.agreeing import MeanOfModels
 from p2pfl.rounds.gossip import node as gossip_node
+from p2pfl.rounds.gossip.outbox import RoundOutbox
 from p2pfl.rounds.gossip.round_weights import ModelWeight, RoundWeight
 from p2pfl.rounds.gossip.row_counts import SiteWeight
 from p2pfl.rounds.gossip.synchronous import Mixer, Model
@@ -77,23 +77,24 @@ def pool(group, round):
 
 @pytest.mark.parametrize("fault", ["lost", "overtaken"])
 def test_a_model_is_mixed_although_its_sender_has_ended_the_round(fault, means, monkeypatch):
-    tell_all = Node.tell_all
+    tell = RoundOutbox._tell
     held = []
 
-    async def later(node, peers, message):
+    async def later(peer, message):
         await asyncio.sleep(1)
         if fault == "lost":
-            hang_up(peers)
+            hang_up([peer])
         else:
-            await tell_all(node, peers, message)
+            await peer.tell(message)
 
-    async def faulty(node, peers, message):
-        if isinstance(message, Model) and node.seat == 2 and not held:
-            held.append(node.spawn(later(node, peers, message)))
-            return []
-        return await tell_all(node, peers, message)
+    async def faulty(outbox, peer, delivery):
+        message = delivery.unsent[0]
+        if isinstance(message, Model) and peer.node.seat == 2 and not held:
+            held.append(peer.node.spawn(later(peer, message)))
+        else:
+            await tell(outbox, peer, delivery)
 
-    monkeypatch.setattr(Node, "tell_all", faulty)
+    monkeypatch.setattr(RoundOutbox, "_tell", faulty)
     outcome = run(RING, np.ones((2, 4)), after=pool)
     assert held and all(len(mean.seats) == 3 for mean in means.values()) and outcome.virtual_seconds < 30
 

@@ -48,6 +48,7 @@ nav:
       - Gossip: how-to/gossip.md
       - Quantization and slow links: how-to/quantization.md
       - Monitor and operate: how-to/operation.md
+      - Upgrade p2pfl: how-to/upgrading.md
       - How long a run waits: explanation/waiting.md
       - Faults: explanation/faults.md
   - More for scripts:

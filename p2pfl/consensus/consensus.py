@@ -19,7 +19,7 @@ A member is always a voter, which answers requests. Besides, it is in one of thr
 2. `_canvass` asks the voters. Each saves the state and its endorsement, and then signs (`_endorse`).
 3. `_commit` saves the certificate with a quorum's signatures, and announces it. The others then `_learn` it.
 
-"Votes" in docs/reference/protocol.md states the rules, and why they are safe. They come from:
+"Votes" in PROTOCOL.md states the rules, and why they are safe. They come from:
 
 L. Lamport: "The Part-Time Parliament", ACM Transactions on Computer Systems 16(2), 1998,
 https://doi.org/10.1145/279227.279229. Each round is one instance, and terms are the ballots.

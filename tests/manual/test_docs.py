@@ -41,7 +41,8 @@ FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "tests/benchm
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md")), *DOCS]
 CHANGELOGS = [ROOT / "CHANGELOG.md", ROOT / "CHANGELOG-earlier.md"]
-MANUAL = [*(ROOT / folder / "README.md" for folder in (".", "tests/benchmarks", "topologies")), *CHANGELOGS, *DOCS]
+BESIDE_DOCS = ("README.md", "PROTOCOL.md", "tests/benchmarks/README.md", "topologies/README.md")
+MANUAL = [*(ROOT / name for name in BESIDE_DOCS), *CHANGELOGS, *DOCS]
 
 
 def commands() -> list[str]:

@@ -13,7 +13,7 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.dispatch import Dispatch
 from tests.chaos.proxy import proxy
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts
+from tests.group.members import Hosts, until
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -60,6 +60,32 @@ async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, r
     assert await step_with_cut(sent, ms / 1000, ranks) == ([4] * 4, [])
     assert sent.keys() == {"MaskedSlice"}
     assert sent["MaskedSlice"] <= SLICES + 3
+
+
+async def test_a_site_that_has_missed_a_sum_has_the_time_to_link_again():
+    hosts = Hosts(4, latency=0.01)
+    callers = set()
+    ended = set()
+
+    async def program(group, number):
+        counted = []
+        async for round in group.rounds(np.zeros(1, np.float32), 3):
+            if round.number == 0 or number != (hosts.leader + 1) % 4:
+                await asyncio.sleep(5)
+                callers.add((round.number, number))
+            elif round.number == 1:
+                await until(lambda: 1 in ended, 3000)
+            else:
+                await until(lambda: len(callers) == 4 + 3 + 3)
+                await asyncio.sleep(0.2)  # the leader has the others' calls, and waits only for this site
+                hosts.network.cut(group.node.id, hosts.nodes[hosts.leader].id)
+                await asyncio.sleep(0.5)
+            await round.average()
+            ended.add(round.number)
+            counted.append(round.counted)
+        return counted
+
+    assert sorted(await hosts.run(program, 3000)) == [[True, False, True], *[[True] * 3] * 3]
 
 
 @pytest.mark.costly

@@ -18,7 +18,8 @@ from p2pfl.node.waits.relinking import ask_across_links
 from p2pfl.sim.loop import run_virtual
 from p2pfl.wire.codec import encode
 from p2pfl.wire.message import Message, Request
-from tests.node.kit import QUIET, SETTLED, Echo, Gated, Log, Note, Ping, Stranger, linked, make, steps, until
+from p2pfl.wire.tensor import Tensors, TensorSpec
+from tests.node.kit import QUIET, SETTLED, Echo, Gated, Lift, Log, Note, Ping, Stranger, linked, make, steps, until
 from tests.sweeps import full
 
 
@@ -386,6 +387,21 @@ async def test_a_retired_link_stays_until_its_asks_are_answered() -> None:
         assert (await asking).n == 2
         await asyncio.sleep(7)
         assert len(b.peer("a").connections) == 1
+
+
+async def test_a_retired_link_stays_while_a_transfer_holds_up_the_goodbye_of_the_peer() -> None:
+    network = MemoryNetwork(bandwidth_mbps=1)
+    far = Gated()
+    far.gate.set()
+    size = 3_000_000  # 24 seconds on this line
+    params = Tensors((TensorSpec("w", "u8", (size,)),), (memoryview(bytes(size)),))
+    async with make(network, "a", far, settings=QUIET) as a, make(network, "b", peers=["a"], settings=QUIET) as b:
+        await until(lambda: b.peer("a").connected)
+        await asyncio.sleep(1)
+        asking = asyncio.create_task(b.peer("a").ask(Lift(1, params)))
+        await asyncio.sleep(1)
+        a.peer("b").connection().retire()
+        assert (await asking).n == 2
 
 
 async def _dialled(network: MemoryNetwork, near: Node, far: Node) -> Link:

@@ -1,6 +1,6 @@
 import pytest
 
-from p2pfl.errors import AggregationAborted, ConfigError
+from p2pfl.errors import AggregationAborted, ConfigError, PolicyError
 from p2pfl.sums.minimums import SiteMinimums
 
 
@@ -23,3 +23,12 @@ def test_a_reader_is_subtracted_whoever_is_left_if_all_members_get_the_sum() -> 
     with pytest.raises(AggregationAborted):
         strict.admit("abc")
     SiteMinimums(all_read=True).admit("abc")
+
+
+def test_with_all_sites_a_site_sends_no_update_of_the_weight_0() -> None:
+    strict = SiteMinimums(needs_all_sites=True)
+    strict.admit_weight(1e-9)
+    with pytest.raises(PolicyError) as refusal:
+        strict.admit_weight(0)
+    assert refusal.value.rules == ("require",)
+    SiteMinimums().admit_weight(0)

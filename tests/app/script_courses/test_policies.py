@@ -245,6 +245,13 @@ def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypa
     assert len(tap.sums_with_guarded) == 2
 
 
+def test_with_all_sites_a_site_of_the_weight_0_is_refused(monkeypatch):
+    weights = tuple(0 if index == GUARDED else 100 for index in range(5))
+    tap = tapped("star", "update", Case({"require": "all-sites"}, weights), monkeypatch)
+    assert isinstance(tap.error, PolicyError) and tap.error.rules == ("require",)
+    assert not tap.sums_with_guarded
+
+
 def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(monkeypatch):
     dropped = []
 

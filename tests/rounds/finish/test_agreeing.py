@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,7 +12,8 @@ import torch
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.node.events import CourseEnded
-from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, _Mean
+from p2pfl.node.waits.relinking import relink_due
+from p2pfl.rounds.finish.agreeing import Agreeing, GatherMean, MeanOfModels, _holds, _Mean
 from p2pfl.rounds.finish.events import ModelAgreed, ModelRefused, NotAgreed
 from p2pfl.rounds.finish.plausibility import Plausibility
 from p2pfl.rounds.finish.wave import Rank, Wave
@@ -104,6 +106,31 @@ def test_the_root_may_be_killed(returns):
     run = Finishing(agreeing()).play(weather)
     assert len(run.finals) == 5 + returns and run.distinct() == 1 and not run.told(NotAgreed)
     torch.testing.assert_close(run.finals[min(run.finals)], run.mean())
+
+
+def test_a_short_break_of_a_link_begins_no_new_tree(monkeypatch):
+    waves, gather = set(), Agreeing._gather
+
+    async def with_a_break(self, node, depth=0):
+        if depth and not waves:
+            run.world.memory.cut(node.id, self._tree.parent)
+        if depth:
+            waves.add(self._tree.wave)
+        return await gather(self, node, depth)
+
+    monkeypatch.setattr(Agreeing, "_gather", with_a_break)
+    run = Finishing(agreeing({"family": "ring", "n": 4}))
+    run.play()
+    assert len(waves) == 1 and len(run.finals) == 4 and run.distinct() == 1
+    torch.testing.assert_close(run.finals[0], run.mean())
+
+
+def test_a_stance_outlasts_its_link_only_for_a_moment():
+    old, new = object(), object()
+    peer = SimpleNamespace(active=new, lost_at=100.0)
+    due = relink_due(peer)
+    assert [_holds(peer, old, now) for now in (due - 0.1, due)] == [True, False]
+    assert _holds(peer, new, due)
 
 
 def test_a_restarted_node_keeps_the_result_that_it_has_stored():

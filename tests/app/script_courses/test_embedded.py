@@ -236,6 +236,30 @@ async def test_two_groups_cannot_share_a_folder_or_a_node(topology):
                 pytest.fail("it was entered")
 
 
+class Greet(p2pfl.Request[Hello]):
+    pass
+
+
+class Failing:
+    @Greet.handler
+    async def greet(self, request, peer):
+        raise ValueError("patient 4711 has no age")
+
+
+async def test_the_text_of_an_error_in_a_handler_stays_at_its_node(caplog):
+    async def program(group):
+        [server] = group.neighbours
+        with pytest.raises(p2pfl.RemoteError) as failure:
+            await server.ask(Greet())
+        await train(group)
+        return str(failure.value)
+
+    async with places("memory") as where:
+        told = await whole_run(where, "star", program, lambda number: {"roles": [Failing()], "folder": f"{number}"})
+    assert all("ValueError" in each and "4711" not in each for each in told)
+    assert "4711" in caplog.text
+
+
 @in_courses
 async def test_a_folder_belongs_to_the_node_that_has_begun_its_run(topology):
     async with places("memory") as where:

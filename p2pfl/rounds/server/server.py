@@ -1,4 +1,8 @@
-"""The server's rounds: draw a cohort, collect its updates, make the next model, evaluate it."""
+"""The server's rounds: draw a cohort, collect its updates, make the next model, evaluate it.
+
+`Leader._run_round` has the stages of a round. `Server` is the fixed leader, and election/term_leader.py has the elected
+one. Rounds count from 0 here, and from 1 in events.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ from p2pfl.wire.tensor import Tensors
 
 __all__ = ["CENTRAL", "Best", "Leader", "Server"]
 
-_FIRST_TERM = 1
+_FIRST_TERM = 1  # a certificate names its leader's term, and a fixed server has only one
 CENTRAL = "central."  # prefix for the state of the server's half
 _CHAIN = "best_chain."  # prefix for the state of a MeritChain
 _SAMPLER = "sampler."  # prefix for the state of the sampler
@@ -62,7 +66,7 @@ class Best:
         self.params: Tensor | None = None
         self._goal = goal
         self.value: float | None = None
-        self._since = 0
+        self._since = 0  # evaluations since the best one
         self._chain = MeritChain()
 
     def note(self, params: Tensor, metrics: Mapping[str, float], basis: int = 0) -> bool:
@@ -76,10 +80,12 @@ class Best:
         if value is None:
             return False
         if self.value is None or value > self.value:
-            self.params, self.value, self._since = params, value, 0
-        else:
-            self._since += 1
-        return not self._since
+            self.params = params
+            self.value = value
+            self._since = 0
+            return True
+        self._since += 1
+        return False
 
     def state(self) -> RoleState:
         value = {} if self.value is None else {"best_value": self.value}
@@ -89,12 +95,13 @@ class Best:
 
     def resume(self, state: RoleState) -> None:
         if "best" in state:
-            self.params, self._since = as_tensor(state["best"]), int(state["since_best"])
+            self.params = as_tensor(state["best"])
+            self._since = int(state["since_best"])
             self.value = float(state["best_value"]) if "best_value" in state else None
             self._chain.resume(below(_CHAIN, state))
 
     def ended(self, metrics: Mapping[str, float]) -> str | None:
-        """Why the course stops early, or None if it goes on."""
+        """The reason to stop the course early, or None if it goes on."""
         if reached := self._goal.reached(metrics):
             return reached
         if self._goal.patience and self._since >= self._goal.patience:
@@ -116,9 +123,11 @@ class Leader(ABC):
         stop: int | None = None,
     ) -> None:
         """`clients` have the strategy and the leader's own learner. `stop`: pause before this round (from 0)."""
-        self._clients, self._aggregation = clients, aggregation(clients)
+        self._clients = clients
+        self._aggregation = aggregation(clients)
         self._attempts = RoundAttempts(clients, self._aggregation.fewest)
-        self._learner, self._strategy = clients.learner, clients.strategy
+        self._learner = clients.learner
+        self._strategy = clients.strategy
         self.params: Tensor = self._learner.model.initial
         self._served = self._strategy.served or self._learner.parts
         self._central = self._strategy.central()
@@ -174,9 +183,12 @@ class Leader(ABC):
         while await self._tries_again(node, round, self._clients.seats_in(cohort), collected):
             cohort = await self._attempts.cohort(node, round)  # those that have trained send the same update again
             collected = await self._aggregation.collect(node, cohort, request, self._diagnosis(request))
-        if (contributors := self._clients.contributors) is None or collected.mean is None:
+        contributors = self._clients.contributors
+        if contributors is None or collected.mean is None:
             await self._absorb(collected, round)
             return collected
+        # The server's half has a sum of the clients' states; see summed_state.py. That is resized first, since
+        # `_absorb` weighs this round's updates by the new number of clients.
         if not self._strategy.needs_fixed_total:
             able = set(self._clients.present(node)) - self._clients.abstained
             await self._resize(contributors.members(able, collected.senders))
@@ -187,6 +199,7 @@ class Leader(ABC):
         return collected
 
     async def _tries_again(self, node: Node, round: int, asked: Set[int], collected: Collected) -> bool:
+        """Whether an attempt is followed by another. Ends the course if no further attempt could bring an update."""
         self._attempts.note_spent(collected)
         self._attempts.demanded = self._aggregation.demanded
         needed = max(self._aggregation.fewest, self._aggregation.demanded)
@@ -206,20 +219,27 @@ class Leader(ABC):
     async def _resize(self, members: int) -> None:
         """Let the sum of states be a mean over so many clients."""
         self._members = members
-        if (contributors := self._clients.contributors) is not None and (factor := contributors.resize(members)) != 1:
+        contributors = self._clients.contributors
+        if contributors is None:
+            return
+        factor = contributors.resize(members)
+        if factor != 1:
             await offload(len(self.params), rescale, self._central, factor)
 
     async def _absorb(self, collected: Collected, round: int) -> None:
-        if collected.mean is not None:
-            share = await self._share(collected)
-            before = self.params
-            self.params = await offload(len(before), self._central.absorb, before, collected.mean, share, round)
-            if before is self._learner.model.initial:
-                await offload(len(before), page_out, before)
+        """Make the next model from a round's mean, if it has one."""
+        if collected.mean is None:
+            return
+        share = await self._share(collected)
+        before = self.params
+        self.params = await offload(len(before), self._central.absorb, before, collected.mean, share, round)
+        if before is self._learner.model.initial:  # the learner keeps that model, so its memory would stay in use
+            await offload(len(before), page_out, before)
 
     async def _share(self, collected: Collected) -> float:
         """The weight of a round's updates, as a share of the weight of all clients."""
-        count, clients = collected.count, self._members or self._clients.total
+        count = collected.count
+        clients = self._members or self._clients.total
         if not self._clients.rules.by_examples:
             return count / clients
         share = self._totals.take(count, collected.num_examples, clients=clients)
@@ -228,11 +248,15 @@ class Leader(ABC):
         return share.part
 
     async def _serve(self) -> Tensors:
+        """The model that clients evaluate, and that they get at the end."""
         served = await offload(len(self.params), self._central.serve, self.params)
         return await offload(len(served), self._served.tensors, served)
 
     async def _ask(self, round: int) -> Train:
-        if (contributors := self._clients.contributors) is not None and 0 < round == contributors.first_round:
+        """The request to train in this round."""
+        contributors = self._clients.contributors
+        if contributors is not None and 0 < round == contributors.first_round:
+            # Clients have been forgotten, so the sum of states begins again; see summed_state.py.
             restore_summed(self._strategy, self._central, self._strategy.central().state())
             self._totals = Totals()
         sent = await offload(len(self.params), self._central.broadcast, self.params, round)
@@ -243,40 +267,62 @@ class Leader(ABC):
         return self._strategy.diagnosis(request.params) if self._settings.diagnose else None
 
     async def _run_round(self, node: Node, round: int) -> None:
+        """Train, evaluate, decide whether the course ends, and commit.
+
+        The commit saves `state`, so the best model, the next round and the end are all settled before it. The round is
+        reported last, when a restart can no longer take it back.
+        """
         try:
             collected = await self._collect(node, round)
-        except PlanUsed:  # it adds the noise itself, and a restart has cost it a round
+        except PlanUsed:  # the server adds the noise itself, and a restart has cost it a round
             collected = Collected(None, 0, 0, None)
             self._end = EndReason.spent(round, "the server")
         await self._round_model()
         self._updates += collected.count
-        self._idle += not (collected.count or self._reason)
+        if not collected.count and not self._reason:
+            self._idle += 1
+
         evaluated = await self._evaluate(node, round)
-        loss = None if self._learner.tables.other_tasks else collected.loss  # a mean over tasks says nothing
-        found = {"train_loss": loss, **collected.metrics, **self._central.figures(), **evaluated}
-        metrics = {name: value for name, value in found.items() if value is not None and number(value) is not None}
+        metrics = self._metrics(collected, evaluated)
         if evaluated:
             self._goal.check(metrics, self._learner.metrics.own)
         if self._settings.keep == "best" or self._settings.patience:  # otherwise it would hold a model for nothing
             is_best = self._best.note(self.params, metrics, self._basis(metrics, collected))
             if is_best and self.announcer is not None:
                 await self.announcer.announce(node, self._clients, round, await self._serve())
+
         self._round = round + 1
-        if self._end is None and (early := self._best.ended(metrics)):
-            self._end = EndReason("early", early)
-        self._end = self._end or self._ended()
+        if self._end is None:
+            self._end = self._end_after(metrics)
+
         await note_mean(node, MadeMean(round, collected.senders, float(collected.num_examples), self.params))
         await self._commit(node, collected, metrics)
         node.emit(RoundEnded(self._round, collected.count, metrics))
 
+    def _metrics(self, collected: Collected, evaluated: Mapping[str, float]) -> dict[str, float]:
+        """All metrics of a round, without those that have no usable value."""
+        loss = None if self._learner.tables.other_tasks else collected.loss  # a mean over tasks says nothing
+        found = {"train_loss": loss, **collected.metrics, **self._central.figures(), **evaluated}
+        return {name: value for name, value in found.items() if value is not None and number(value) is not None}
+
+    def _end_after(self, metrics: Mapping[str, float]) -> EndReason | None:
+        """The reason to end the course after a round with these metrics, or None if it goes on."""
+        early = self._best.ended(metrics)
+        return EndReason("early", early) if early else self._ended()
+
     def _basis(self, metrics: Mapping[str, float], collected: Collected) -> int:
-        """A number that changes with the clients behind the goal's metric. 0: it has none, or others in each round."""
-        clients, name = self._clients, self._goal.name_in(metrics) or ""
+        """A number that changes with the clients behind the goal's metric.
+
+        It is 0 if that metric does not depend on clients, or has other ones in each round.
+        """
+        clients = self._clients
+        name = self._goal.name_in(metrics) or ""
         if name == "train_loss":
             return collected.count if clients.rules.enough(clients.total) == clients.total else 0
         return next((count for prefix, count in clients.evaluated_examples.items() if name.startswith(prefix)), 0)
 
     def _ended(self) -> EndReason | None:
+        """The regular end, once all rounds are done."""
         return EndReason.done(self._round) if self._round == self._settings.rounds else None
 
     @property
@@ -287,7 +333,7 @@ class Leader(ABC):
         """The metrics of a round, if an evaluation is due."""
         if (round + 1) % self._settings.evaluate_every and round + 1 < self._settings.rounds:
             return {}
-        if round + 1 == self._settings.rounds:
+        if round + 1 == self._settings.rounds:  # the last model is always evaluated, so a late training must give way
             self._clients.overdue.withdraw([self._learner.seat], before_round=round + 1)
         elif self._learner.seat in self._clients.overdue.by_seat:  # an evaluation would queue behind that training
             return {}
@@ -326,22 +372,29 @@ class Leader(ABC):
 
     def state(self) -> RoleState:
         counts: RoleState = {"round": self._round, "updates": self._updates, "ended": self._reason}
-        counts = {**counts, "idle": self._idle} if self._idle else counts
+        if self._idle:
+            counts = {**counts, "idle": self._idle}
         central = prefixed(CENTRAL, self._central.state())
         sampler = prefixed(_SAMPLER, self._clients.sampler.state())
         totals = prefixed(_TOTALS, self._totals.state())
         clients = prefixed(_CLIENTS, self._clients.state())
         if self._clients.contributors is not None:
             clients = {**clients, **prefixed(_CONTRIBUTORS, self._clients.contributors.state())}
+        # After `_settle`, `params` may be the best model. A course that is prolonged goes on from the latest one.
         latest = self.params if self._latest is None else self._latest
         return {"params": latest, **counts, **self._best.state(), **central, **sampler, **totals, **clients}
 
     def resume(self, state: RoleState) -> None:
         self.params = as_tensor(state["params"])
-        self._round, self._updates, self._idle = int(state["round"]), int(state["updates"]), int(state.get("idle", 0))
+        self._round = int(state["round"])
+        self._updates = int(state["updates"])
+        self._idle = int(state.get("idle", 0))
         end = EndReason.stored(str(state["ended"]), self._round)
         is_prolonged = end is not None and end.kind == "done" and self._round < self._settings.rounds
-        self._end = None if is_prolonged else end or self._ended()
+        if is_prolonged:  # it had done all its rounds, and has been given more
+            self._end = None
+        else:
+            self._end = end or self._ended()
         self._best.resume(state)
         self._central.resume(below(CENTRAL, state))
         self._clients.sampler.resume(below(_SAMPLER, state))
@@ -374,7 +427,9 @@ class Server(Leader):
         `rule`: the strategy, federated averaging by default. `own`: its client, with `course.server_trains`; by default
         a plain one. No peer can reach it, because it is no role.
         """
-        self._own = own or (Trainer(learner, learner.seat, journal, rule) if settings.server_trains else None)
+        self._own = own
+        if own is None and settings.server_trains:
+            self._own = Trainer(learner, learner.seat, journal, rule)
         self._durable = RoundStore(journal)
         asked = Clients(clients, settings.rules, learner, self._own, strategy=rule, certify=journal is not None)
         self._paces = PaceStore(asked.pace, journal)
@@ -410,6 +465,7 @@ class Server(Leader):
                 self._own.close()
 
     async def _run(self, node: Node) -> None:
+        """Wait for the clients, lead the rounds, and send the result."""
         node.agree(self._served.schema, *self._strategy.down.schemas, *self._strategy.up.schemas)
         self._clients.follow_script(node, self.nested_waits)
         if self._round:
@@ -421,6 +477,7 @@ class Server(Leader):
         except UserError:  # a restart does not help, and the clients would wait for the server
             await self._clients.finish(node, Finish(self._round, await self._serve()))
             raise
+        # The clients get the result before `require_updates` can raise, or they would wait for the server.
         self._settle()
         await self._clients.finish(node, Finish(self._round, await self._serve()))
         if not reason:

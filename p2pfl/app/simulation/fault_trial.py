@@ -44,7 +44,7 @@ from p2pfl.rounds.gossip.own_pace import OwnPace
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.secure.session import distributed
 from p2pfl.rounds.secure_settings import FIXED_BOUNDS
-from p2pfl.rounds.server.clients import unseen_seats
+from p2pfl.rounds.server.client_roster import unseen_seats
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import Strategy

@@ -16,8 +16,9 @@ from p2pfl.node.seats import seated
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.secure.cohort_hosts import CohortHosts
+from p2pfl.rounds.server.client_roster import unseen_seats
 from p2pfl.rounds.server.client_sampling import Uniform
-from p2pfl.rounds.server.clients import group_numbers, unseen_seats
+from p2pfl.rounds.server.cohorts import group_numbers
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE

@@ -24,7 +24,7 @@ from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import Train, Update
 from p2pfl.rounds.payload import Payload
 from p2pfl.rounds.server.aggregation import PlainAggregation
-from p2pfl.rounds.server.clients import Cohort
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.sliced.recipe import Addend, Recipe

@@ -25,7 +25,9 @@ from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_client import SecretTrainer
 from p2pfl.rounds.secure.masked_server import MaskedAggregation
 from p2pfl.rounds.secure.session import SecAggContext
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
+from p2pfl.rounds.server.client_stages import ReplyT
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.masked.member import signer_of

@@ -34,7 +34,9 @@ from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
 from p2pfl.rounds.secure.session import SecAggContext, script_basis
 from p2pfl.rounds.server.aggregation import Aggregation
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT, group_numbers
+from p2pfl.rounds.server.client_stages import ReplyT
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort, group_numbers
 from p2pfl.rounds.server.collector import Collected, reduced, reducer_of
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.update_similarity import Diagnosis

@@ -12,7 +12,9 @@ from p2pfl.rounds.messages import Evaluate, Rating
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import AddMetrics, EvaluateHidden
 from p2pfl.rounds.secure.scores import mean_rating
-from p2pfl.rounds.server.clients import Clients, Cohort, ReplyT
+from p2pfl.rounds.server.client_stages import ReplyT
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.sums.protocols.exact import SignedKey
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.wire.message import Request

@@ -29,7 +29,7 @@ from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.secure_settings import ADDITIVE, NARROWING, THRESHOLD, SecAggSpec
-from p2pfl.rounds.server.clients import unseen_seats
+from p2pfl.rounds.server.client_roster import unseen_seats
 from p2pfl.rounds.server.roll_call import Opening
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.server.strategy import Strategy

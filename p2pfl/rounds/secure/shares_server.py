@@ -14,7 +14,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.offload import unhurried
 from p2pfl.rounds.messages import Train
 from p2pfl.rounds.secure.masked_server import SecureAggregation
-from p2pfl.rounds.server.clients import Cohort
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.sums.encoding import Ring
 from p2pfl.sums.masked.leader import SumSession, WrongShares

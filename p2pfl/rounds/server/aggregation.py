@@ -15,7 +15,8 @@ from p2pfl.learn.training.pulse import Pulse, TrainingBeat
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import Train, Update
-from p2pfl.rounds.server.clients import AT_ONCE, Clients, Cohort
+from p2pfl.rounds.server.clients import AT_ONCE, Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.deadline import DeadlineDoubled
 from p2pfl.rounds.update_similarity import Diagnosis

@@ -24,7 +24,9 @@ from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL, Train, Update
 from p2pfl.rounds.requirement import Requirement, only
 from p2pfl.rounds.running_statistics import SentStatistics
-from p2pfl.rounds.server.clients import LATE, Clients, Cohort
+from p2pfl.rounds.server.client_stages import LATE
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected, UpdateCollector, reducer_of
 from p2pfl.rounds.server.server import Server
 from p2pfl.rounds.server.settings import FedAvgSettings

@@ -17,7 +17,8 @@ from p2pfl.node.events import AggregationFailed, Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.script_sites import ScriptSites
 from p2pfl.sums.retries import Retries

@@ -12,7 +12,8 @@ from p2pfl.node.peer import Peer
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.strategy import PersonalModelTraining, Strategy
 from p2pfl.wire.message import Message, Request

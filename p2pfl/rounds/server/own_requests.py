@@ -13,7 +13,8 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.seats import seat_of
 from p2pfl.rounds.algorithm import SeatContext
 from p2pfl.rounds.server.client import Trainer
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.rounds.server.strategy import Averaging, Strategy, Training, WrappedAveraging, WrappedTraining
 from p2pfl.wire.message import Request, handled_by, handlers_of
 

@@ -22,7 +22,8 @@ from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.masked_server import ModelShifted, SecureAggregation
 from p2pfl.rounds.secure.messages import Enlist
 from p2pfl.rounds.secure.scores_server import MaskedScores, MetricsMissing
-from p2pfl.rounds.server.clients import Clients, Cohort
+from p2pfl.rounds.server.clients import Clients
+from p2pfl.rounds.server.cohorts import Cohort
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.network import NetworkSpec

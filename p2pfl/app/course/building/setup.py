@@ -320,7 +320,7 @@ class Setup:
         shape = self.config.shape
         if not shape.settings.unseen or shape.flow != "peers":
             return False
-        from p2pfl.rounds.server.clients import unseen_seats  # noqa: PLC0415 - loads torch
+        from p2pfl.rounds.server.client_roster import unseen_seats  # noqa: PLC0415 - loads torch
         from p2pfl.rounds.server.round_rules import RoundRules  # noqa: PLC0415 - the same
 
         return seat in unseen_seats(range(self.topology.n), RoundRules(unseen=shape.settings.unseen), self.config.seed)

@@ -47,7 +47,7 @@ def main(rounds: int, lr: float) -> None:
             round.average(weight=len(y))
             pooled = group.average({"accuracy": accuracy(model, test_x, test_y)}, weight=len(test_y))
             if group.is_leader:
-                print(f"round {round.number + 1:2}  {len(group.contributors)} peers  accuracy {pooled['accuracy']:.4f}")
+                print(f"round {round.number + 1:2}  {len(group.contributors)} sites  accuracy {pooled['accuracy']:.4f}")
     weights = nn.utils.parameters_to_vector(model.parameters()).detach().numpy()
     print(f"model {hashlib.sha256(weights).hexdigest()[:16]}  test accuracy {accuracy(model, test_x, test_y):.4f}")
 

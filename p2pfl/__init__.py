@@ -11,7 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.moved import MovedFinder
-from p2pfl.script_loop import adopt_given_loop
+from p2pfl.script_loop import adopt_given_loop, adopt_short_refusals
 
 if TYPE_CHECKING:
     from p2pfl.app.client.training_loop import join
@@ -160,6 +160,7 @@ _HOMES = {
 
 sys.meta_path.insert(0, MovedFinder)  # first, because it also sees modules that still exist
 adopt_given_loop()  # does nothing unless a command of p2pfl has started this process
+adopt_short_refusals()  # likewise
 
 
 if not TYPE_CHECKING:  # a type checker would conclude that every name exists

@@ -1,26 +1,27 @@
-"""The event loop of a script that p2pfl starts. A program that only imports p2pfl keeps Python's own.
+"""The event loop and the error lines of a script that p2pfl starts. Other programs keep Python's own.
 
 The script runs in a plain `python script.py`, so that its tracebacks, its arguments and its workers are as its author
-knows them. So the command sets a variable, which the script's `import p2pfl` reads.
+knows them. So the command sets variables, which the script's `import p2pfl` reads.
 """
 
 from __future__ import annotations
 
 import os
 
-__all__ = ["LOOP", "adopt_given_loop", "loop_environment", "prefer_uvloop"]
+__all__ = ["LOOP", "adopt_given_loop", "adopt_short_refusals", "loop_environment", "prefer_uvloop"]
 
 LOOP = "P2PFL_LOOP"
 """An environment variable: uvloop or asyncio."""
+_BY_COMMAND = "P2PFL_BY_COMMAND"  # apart from LOOP, which users set too
 
 
 def loop_environment() -> dict[str, str]:
-    """The variable for a script that is about to be started. Raises ConfigError."""
+    """The variables for a script that is about to be started. Raises ConfigError."""
     from p2pfl.errors import require  # noqa: PLC0415 - each `import p2pfl` loads this module
 
     name = os.environ.get(LOOP) or "uvloop"
     require(name in ("uvloop", "asyncio"), f"{LOOP} is {name!r}; it must be uvloop or asyncio")
-    return {LOOP: name}
+    return {LOOP: name, _BY_COMMAND: "1"}
 
 
 def adopt_given_loop() -> None:
@@ -28,6 +29,14 @@ def adopt_given_loop() -> None:
     if os.environ.get(LOOP) == "uvloop":
         del os.environ[LOOP]  # it is not meant for the programs that the script starts
         prefer_uvloop()
+
+
+def adopt_short_refusals() -> None:
+    """Show refusals without a traceback if a command has started this process."""
+    if os.environ.pop(_BY_COMMAND, ""):  # it is not meant for the programs that the script starts
+        from p2pfl.script_errors import show_refusals_as_lines  # noqa: PLC0415 - each `import p2pfl` loads this module
+
+        show_refusals_as_lines()
 
 
 def prefer_uvloop() -> None:

@@ -69,6 +69,8 @@ class Membership:
         """Whether a seat is known to stay empty. A simulated world knows this, or an operator says so."""
         self.address_of: Callable[[str], str] = lambda peer_id: ""
         """Gives the address by which people know a node; see naming.py. A node on a host enters its own function."""
+        self.name_of_seat: Callable[[int], str] = lambda seat: f"seat {seat}"
+        """Stands for a node whose name and address are unknown. A script's course enters its own function."""
         self.index_of: Callable[[str], int | None] = lambda peer_id: None
         """Gives `Peer.index`. A group enters its own function."""
         self.on_roster: Callable[[Roster, Peer], None] = lambda roster, peer: None

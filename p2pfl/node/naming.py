@@ -19,7 +19,8 @@ from p2pfl.node.membership import Membership
 from p2pfl.text import plain
 
 __all__ = [
-    "called", "known_address", "known_name", "peer_name", "seat_called", "short_address", "with_name", "without_ids",
+    "called", "known_address", "known_name", "name_at", "peer_name", "seat_called", "short_address", "with_name",
+    "without_ids",
 ]  # fmt: skip
 
 _SEAT = re.compile(r"seat (\d{1,9})")
@@ -71,7 +72,7 @@ def called(peer_id: str, members: Membership) -> str:
     """A node's name or address, or else its seat; both if another node has the name too. May be empty."""
     member = members.get(peer_id)
     seat = members.seat_of(peer_id)
-    place = "" if seat is None else f"seat {seat}"
+    place = "" if seat is None else members.name_of_seat(seat)
     if member is None or not member.name:
         return members.address_of(peer_id) or place
     shared = any(other.name == member.name and other.id != peer_id for other in members)
@@ -80,9 +81,14 @@ def called(peer_id: str, members: Membership) -> str:
 
 def seat_called(seat: int, members: Membership) -> str:
     """The name of the node in a seat, or of the last one that had it; else the seat itself."""
+    return name_at(seat, members) or members.name_of_seat(seat)
+
+
+def name_at(seat: int, members: Membership) -> str:
+    """The name or address of the node in a seat, or of the last one that had it; empty if neither is known."""
     member = members.last_at(seat)
     peer_id = members.reserved.get(seat, "") if member is None else member.id
-    return plain(known_name(peer_id, members)) or f"seat {seat}"
+    return plain(known_name(peer_id, members))
 
 
 def peer_name(event: Event, members: Membership) -> str:

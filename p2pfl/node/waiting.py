@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import Event, Trouble, Waiting, WaitKind
-from p2pfl.node.naming import seat_called
+from p2pfl.node.naming import name_at, seat_called
 from p2pfl.text import joined, some
 
 if TYPE_CHECKING:
@@ -240,10 +240,11 @@ def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:
         words = [f"links to {needed} more of {_names(node, seats)}"]
     else:
         words = [f"links to {_names(node, seats)}"]
-    unknown = [seat for seat in unknown if seat not in named]
+    unknown = [seat for seat in unknown if not name_at(seat, node.members)]
     not_listening = _names(node, silent) if named else _ranges(silent)
     if unknown:
-        words.append(f"no node with seat {_ranges(unknown)} is known")
+        if nameless := [seat for seat in unknown if seat not in named]:
+            words.append(f"no node with seat {_ranges(nameless)} is known")
         own = node.members.own.run
         if own and (strangers := sum(member.run not in ("", own) for member in node.members)):
             words.append(f"{strangers} known nodes take part in another run")

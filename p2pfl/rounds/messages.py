@@ -38,7 +38,7 @@ class Update(Message, reveals=Reveals.UPDATE):
         return not self.num_examples and not self.params.schema
 
 
-class Train(Request[Update], reveals=Reveals.COMMON_MODEL, task="finish training"):
+class Train(Request[Update], reveals=Reveals.COMMON_MODEL, task="finish the round"):
     """Train on your examples, starting from this model. Rounds count from 0."""
 
     round: int

@@ -72,7 +72,7 @@ class Message:
     The tag on the wire is the class's name, or the one in `class Update(Message, tag="update/2")`.
     The class may have any name, also that of one of p2pfl's own messages.
     The keyword `reveals` declares what it can tell of its sender's data; see Reveals.
-    The keyword `task` says what a request asks for, as in "waiting for north to finish training".
+    The keyword `task` says what a request asks for, as in "waiting for north to finish the round".
     """
 
     tag: ClassVar[str]
@@ -239,7 +239,7 @@ def _extends_built_in(kind: type[Message]) -> bool:
 
 
 def task_in(kind: type[Message]) -> str:
-    """The words for what a request asks for, such as "finish training"; empty if its tag stands for them."""
+    """The words for what a request asks for, such as "finish the round"; empty if its tag stands for them."""
     return kind._task
 
 

@@ -110,7 +110,7 @@ async def last_words(hosts, *, has_latecomer=False):
         assert host.returncode == 0, errors.decode()
         unusual = [line for line in errors.decode().splitlines() if not line.startswith(USUAL)]
         if has_latecomer:
-            assert unusual.pop().startswith("WARNING: not every member was counted"), errors
+            assert unusual.pop().startswith("WARNING: not every site was counted"), errors
             absences = [line for line in unusual if "all-sites" in line]
             assert len(absences) <= 1, errors
             unusual = [line for line in unusual if line not in absences]

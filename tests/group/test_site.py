@@ -124,7 +124,7 @@ async def test_sent_jsonl_has_what_has_left(masked, tmp_path):
 
 async def test_two_members_cannot_share_a_folder(tmp_path):
     async def program(group, number):
-        with pytest.raises(ConfigError, match=r"folder: .* is in use by a running member"):
+        with pytest.raises(ConfigError, match=r"folder: .* is in use by a running site"):
             await enter(peers=":1", folder=tmp_path / "0")
         return await group.sum(1)
 

@@ -142,7 +142,7 @@ async def test_a_new_host_at_a_lost_address_counts_itself_even_if_it_lists_only_
     await sites.reach(2)
     await restart(sites, [2, 3], gone=listed[:2])
     await replace_host(sites, 0, peers=listed[2:3])
-    assert "gone has memory:host0, where a member has joined" in caplog.text
+    assert "gone has memory:host0, where a site has joined" in caplog.text
     await restart(sites, [0], gone=listed[2:])
 
 

@@ -117,7 +117,7 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
 
     def round_with(count: int) -> int:
         assert peers[1].stdout is not None
-        line = next(line for line in peers[1].stdout if f": {count} peers" in line)
+        line = next(line for line in peers[1].stdout if f": {count} sites" in line)
         return int(line.split()[1].rstrip(":"))
 
     round_with(4)

@@ -116,7 +116,7 @@ def _group_folder(options: LaunchOptions) -> Path:
 
         sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
     elif folder.exists():
-        sys.stderr.write(f"{folder} has a run, which the members load; for a new one, write p2pfl launch --fresh\n")
+        sys.stderr.write(f"{folder} has a run, which the sites load; for a new one, write p2pfl launch --fresh\n")
     return folder
 
 
@@ -157,7 +157,7 @@ async def _script(place: Launched, command: list[str], output: LabelledOutput, l
         showing.cancel()
     if code:
         raise CourseError(
-            f"the script of rank {place.rank} has ended with the code {code}, so all are stopped; its lines above say "
+            f"the script of site-{place.rank} has ended with the code {code}, so all are stopped; its lines above say "
             "why, and the same command continues the run"
         )
 

@@ -19,7 +19,7 @@ __all__ = ["node_script_command"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScriptHostOptions(HostSettings):
-    """Run a script as one member of a group, on this host. The same command resumes after an interruption."""
+    """Run a script as one site, on this host. The same command resumes after an interruption."""
 
     script: Positional[Path]
     """The Python file, which enters a p2pfl.Group, or -m and a module such as package.train."""

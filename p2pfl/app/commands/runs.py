@@ -235,7 +235,7 @@ def _removable(runs: list[RunEntry], options: RunsOptions) -> list[RunEntry]:
     for run in runs:
         precious = _precious(options.runs / run.name, is_script=run.algorithm == _SCRIPT)
         if run.algorithm == _GROUP:
-            why = "the other members of its group rely on its votes; delete its folder by hand, on every host"
+            why = "the other sites of its group rely on its votes; delete its folder by hand, on every host"
         elif run.state in ("running", "waiting"):
             why = "a running process uses it; stop that first"
         elif precious is not None:

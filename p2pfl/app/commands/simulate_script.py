@@ -35,19 +35,21 @@ __all__ = ["simulate_script_command"]
 _PROGRESS_SECONDS = 5.0  # of real time between two lines
 _HELP = HelpPage(
     "nodes course unmasked seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
-    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds run json"
+    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds run json",
+    note="The sites are equal peers, unless you choose a topology: --topology.family star adds a server, and with "
+    "--topology.family ring --unmasked, each site averages with its two neighbours. --course.name sets the algorithm.",
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulateScriptOptions(ScriptSettings):
-    """Run a script as all members of a group, each in its own process, on a simulated network and clock."""
+    """Run a script at several sites, each in its own process, on a simulated network and clock."""
 
     script: Positional[Path]
     """The Python file, which enters a p2pfl.Group, or -m and a module such as package.train. Its
     addresses, keys and folder are replaced."""
     arguments: ScriptArguments = ()
-    """For the script; {rank} becomes each member's index. If one begins with a hyphen, they come last, after --."""
+    """For the script; {rank} becomes each site's index. If one begins with a hyphen, they come last, after --."""
     world: WorldOptions = field(default_factory=WorldOptions)
     runs: Path = Path("runs")
     """Folder in which run folders are made."""
@@ -103,6 +105,9 @@ def _tell_of(failure: ScriptFailed) -> Exit:
     if isinstance(error, SystemExit):
         sys.stderr.write(f"failed: the script of {failure.site} has exited with {error.code}, so all are stopped\n")
         return Exit.FAILED
+    if failure.refusal:
+        sys.stderr.write(f"{failure.site}: {failure.refusal}\n")
+        return Exit.FAILED
     sys.stderr.write(failure.traceback)
     sys.stderr.write(f"failed: the script of {failure.site} has raised this error, so all are stopped\n")
     return Exit.FAILED
@@ -126,7 +131,7 @@ class _Progress:
 
         console = plain_console(stderr=True)
         with Live(
-            "the members work towards their first mean",
+            "the sites are in their first round",
             console=console,
             transient=True,
             redirect_stdout=sys.stdout.isatty(),
@@ -141,11 +146,13 @@ class _Progress:
             self._first_mean_at = now
         left = run.planned_means - run.means
         planned = f" of {run.planned_means:,}" if left >= 0 else ""
-        text = f"{run.name}: mean {run.means:,}{planned}"
+        text = f"round {run.means:,}{planned}"
+        if run.is_baseline:
+            text = f"{run.name}: {text}"
         if left > 0 and run.means > 1:
             seconds = left * (now - self._first_mean_at) / (run.means - 1)
             text += f", about {duration(math.ceil(seconds))} to go"
-        self._update(f"{text} ({duration(run.progressed_at)} of virtual time)")
+        self._update(f"{text} ({duration(run.progressed_at)} simulated)")
 
     def _write(self, text: str) -> None:
         if time.monotonic() - self._shown_at >= _PROGRESS_SECONDS:

@@ -12,7 +12,7 @@ from p2pfl.host.status.status import NodeStatus, PooledLoop
 
 __all__ = ["group_document", "job_document"]
 
-_OF_ONE_MEMBER = "These are the results that this member has got. Rounds that it has missed have no point."
+_OF_ONE_MEMBER = "These are the results that this site has got. Rounds that it has missed have no point."
 _LIMITS = (
     "The script has computed and named these numbers. p2pfl does not know on which data.",
     _OF_ONE_MEMBER,
@@ -52,7 +52,7 @@ def job_document(status: NodeStatus) -> str:
 def _loop(loop: PooledLoop) -> Iterator[str]:
     unit = unit_of(loop)
     yield grid(["name", *NUMBER_COLUMNS], ([curve.name, *number_cells(curve, unit)] for curve in loop.curves))
-    yield paragraph("round.average is the number of members in the mean of the models." * (loop.loop is not None))
+    yield paragraph("round.average is the number of sites that were counted in a round." * (loop.loop is not None))
     if loop.models:
         yield paragraph(f"These numbers and their curves describe {loop.models}.")
     charts = []
@@ -63,4 +63,4 @@ def _loop(loop: PooledLoop) -> Iterator[str]:
             charts.append(figure(curve.name, "", chart(curve.name, unit, [line])))
     yield f'<div class="figures">{"".join(charts)}</div>'
     if loop.members:
-        yield figure("Who was counted", "", grid(["member", f"in {unit}s", f"not in {unit}s"], counted_rows(loop)))
+        yield figure("Who was counted", "", grid(["site", f"in {unit}s", f"not in {unit}s"], counted_rows(loop)))

@@ -39,7 +39,7 @@ def group_runs(path: Path) -> dict[Path, StoredGroupRun]:
 def the_group_run(path: Path) -> StoredGroupRun:
     """The run that a path names, or the latest of several. Raises ConfigError."""
     runs = group_runs(path)
-    require(bool(runs), f"{path} has no run yet; wait until its member has joined one")
+    require(bool(runs), f"{path} has no run yet; wait until its site has joined one")
     return next(iter(runs.values()))
 
 

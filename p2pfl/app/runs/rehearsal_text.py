@@ -13,7 +13,7 @@ from p2pfl.text import joined, one_line
 __all__ = ["duration", "summary_lines"]
 
 _MOST_NUMBERS = 20  # `p2pfl report` has all
-_LEFT_OUT = "this leaves out masking, saving, packet loss, and the time that TCP needs to fill a line"
+_LEFT_OUT = "It leaves out masking, saving to disk, packet loss and TCP's slow start."
 
 
 def summary_lines(rehearsal: Rehearsal) -> list[str]:
@@ -36,11 +36,11 @@ def duration(seconds: float) -> str:
 
 def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     seconds = rehearsal.virtual_seconds
-    made = f"{counted(rehearsal.means, 'mean')} of models among {counted(len(rehearsal.sites), 'member')}"
+    made = f"{counted(rehearsal.means, 'round')} with {counted(len(rehearsal.sites), 'site')}"
     if rehearsal.has_ended:
-        yield f"the run would take {duration(seconds)}: {made}; {_LEFT_OUT}"
+        yield f"Predicted duration: {duration(seconds)}, for {made}. {_LEFT_OUT}"
     else:
-        yield f"the run was stopped after {duration(seconds)}: {made}"
+        yield f"The run was stopped after {duration(seconds)} of simulated time, and {made}."
     rows = [
         (
             site.name,

@@ -92,7 +92,7 @@ def scripts_in(root: Path) -> list[Path]:
 def read_rehearsal(folder: Path) -> Rehearsal | None:
     """The record of a simulation; None unless one has come to an end here. Raises ConfigError."""
     file = folder / REHEARSAL
-    cure = "simulate the script again, or delete this file to use the members' folders without it"
+    cure = "simulate the script again, or delete this file to use the sites' folders without it"
     try:
         rehearsal = msgspec.json.decode(file.read_bytes(), type=Rehearsal)
     except FileNotFoundError:
@@ -122,11 +122,11 @@ def member_folder(path: Path) -> Path:
         members = members_in(path)
         require(bool(members), f"{path} has only baselines so far; wait for its simulation, or start it again")
         return member_folder(max(members, key=_progress))
-    require(bool(rehearsal.member), f"{path} has no model, since no member has joined a run; simulate the script again")
+    require(bool(rehearsal.member), f"{path} has no model, since no site has joined a run; simulate the script again")
     member = path / rehearsal.member
     if runs := course_runs(member):
         return runs[0]
-    require(is_in_group(member), f"{member} is no member's folder; name another one in {path}, or simulate again")
+    require(is_in_group(member), f"{member} is no site's folder; name another one in {path}, or simulate again")
     return member
 
 

@@ -107,6 +107,7 @@ class _Coordinator:
 
     def with_new_node(self, _: NodeOptions) -> Self:
         self._process = NodeProcess(self._options_at(self._home))
+        self._process.is_introduced = bool(self._command)
         return self
 
     def _options_at(self, home: RunHome | None) -> NodeOptions:

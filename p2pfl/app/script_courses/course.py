@@ -19,6 +19,7 @@ from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
+from p2pfl.host.launched import coordinator_name, site_name
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.rounds.gossip.sampled import SamplingSettings
@@ -157,6 +158,10 @@ class ScriptCourse:
             *(f"model.{name}" for name in sorted(model - {"wire"})),
             *(f"course.{name}" for name in REPLACED_SETTINGS if name in given["course"]),
         ]
+
+    def name_of_seat(self, seat: int) -> str:
+        """Words for a node that has no name of its own. The number of a site is its `group.index`."""
+        return site_name(self.sites.index(seat)) if seat in self.sites else coordinator_name(seat)
 
     def rounds_for(self, count: int) -> int:
         """The rounds of the course, for those of a script's loop. Raises ConfigError."""

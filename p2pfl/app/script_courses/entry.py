@@ -84,7 +84,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
 
     @property
     def index(self) -> int:
-        require(self.program is not None, "group.index is known once this host is a member; call `group.ready()` first")
+        require(self.program is not None, "group.index is known once this site has joined; call `group.ready()` first")
         return self._course.sites.index(self._seat.meeting.seat)
 
     @property

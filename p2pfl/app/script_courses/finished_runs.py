@@ -86,7 +86,7 @@ class FetchFinal(Request[ModelGiven], reveals=Reveals.NOTHING, task="send the fi
     run: str = ""
 
 
-class FetchRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a mean"):
+class FetchRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a round"):
     """`AskRecord`, for a finished run of a server. The asker's last update may have been counted while it was away."""
 
     run: str

@@ -65,7 +65,7 @@ class _Count:
     streaks: dict[int, int] = field(default_factory=dict)
 
 
-class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a mean"):
+class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a round"):
     """An edge server has made this mean, and passes it on once it is recorded."""
 
     entry: _Entry
@@ -91,7 +91,7 @@ class MeanRecord(Message, reveals=Reveals.RANGES):
         return replace(self, seats=tuple(kept), ids=tuple(kept.values()))
 
 
-class AskRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a mean"):
+class AskRecord(Request[MeanRecord], reveals=Reveals.NOTHING, task="name the sites of a round"):
     """Name the sites in the mean of this round of the sender's script."""
 
     round: int

@@ -234,8 +234,8 @@ class ScriptMeeting:
         node = self.node
         hub = "the first host in --peers, which needs an open port"
         if self.course.coordinators:
-            hub = 'a server whose course has model.name = "script"'
-        with node.waiting(f"a seat from {hub}") as reword:
+            hub = 'the server, whose course must have model.name = "script"'
+        with node.waiting(hub) as reword:
             while True:
                 looked = node.changes
                 for peer in node.peers:

@@ -171,7 +171,7 @@ class ScriptSeated(Message, reveals=Reveals.COURSE):
     """Set if the run has finished: the id in each seat. Any node that has finished it gives this answer."""
 
 
-class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="give this node a seat"):
+class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="admit this site"):
     """Give me a seat in the course with these settings. `run`: its name in my script; None if I only aggregate."""
 
     settings: dict[str, str]

@@ -115,6 +115,7 @@ class ScriptSeat:
         self.course = course
         self.process = process
         self.node = process.node
+        self.node.members.name_of_seat = course.name_of_seat
         self.home = RunHome(options.runs)
         self.home.on_unsaved = self._tell_of_unsaved
         self.was_finished = self.home.facts.has_left

@@ -14,8 +14,8 @@ from p2pfl.app.script_courses.means import MeanBook
 from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import PlaceTold, ScriptPlace, ScriptStage
 from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
-from p2pfl.host.launched import site_name
 from p2pfl.node.connection import Connection
+from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.pace import LOOK_SECONDS, Pace
 from p2pfl.node.waits.polling import is_resting
@@ -145,7 +145,7 @@ class Whereabouts:
 
     def names(self, seats: Collection[int]) -> str:
         """Words for the sites in these seats."""
-        return some([site_name(index) for index, seat in enumerate(self._course.sites) if seat in seats])
+        return some([seat_called(seat, self._node.members) for seat in self._course.sites if seat in seats])
 
     def company(self, place: ScriptPlace) -> Collection[int]:
         """The seats that may come to a place. If a round has only some sites, it is those that are in that round."""

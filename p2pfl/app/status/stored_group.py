@@ -101,7 +101,7 @@ def _unjoined() -> NodeStatus:
         group=GroupSummary(),
         metric="seconds",
         curve_note="This folder has no measured value",
-        sentence=[Phrase("This member has not joined a run")],
+        sentence=[Phrase("This site has not joined a run")],
     )
 
 
@@ -114,7 +114,7 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
     seat = journal.kept(JournalEntry.SEAT)
     if seat is None and (journal.damage or state.version):
         file = Path(journal.place, "kept-seat.safetensors")
-        raise JournalError(f"{file} is missing or damaged; ask another member for the status")
+        raise JournalError(f"{file} is missing or damaged; ask another site for the status")
     if seat is None:
         return status
     left = program_end_in(journal)
@@ -134,7 +134,7 @@ def _rebuilt(run: StoredGroupRun, written: float) -> NodeStatus:
         add_ending(status, group, written)
     else:
         status.sentence = [Phrase(f"Not finished, after {group.unit} {status.round:,}")]
-        status.detail = "This run has no status. If its member no longer runs, the same program continues the run."
+        status.detail = "This run has no status. If its site no longer runs, the same program continues the run."
     return status
 
 

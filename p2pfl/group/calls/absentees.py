@@ -75,7 +75,7 @@ class CallIgnored(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: the leader {self.leader} has begun {self.call} without this member, which makes that call too; "
+            f"WARNING: the leader {self.leader} has begun {self.call} without this site, which makes that call too; "
             "the others wait for it. If this repeats, check the code on the leader's host"
         )
 

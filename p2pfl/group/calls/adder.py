@@ -233,7 +233,7 @@ class CallAdder(HoldingMember):
             raise RequestOutdated("that call has ended")
         call.given_at = self._commits.state.version
         if self._commits.is_masked and not call.id.is_start:
-            raise AggregationAborted("the leader asked for this member's value without a mask")
+            raise AggregationAborted("the leader asked for this site's value without a mask")
         if self._commits.is_masked and peer.id != self._node.id:
             await self._claim_start(call.id)
             call.check_unchanged()
@@ -269,7 +269,7 @@ class CallAdder(HoldingMember):
             elif call.id == earlier.call:
                 self._node.emit(SumNotRepeated("the mean of the buffers", "begin a new run with all sites"))
             self._end(call, self.history.once_more(call, state))
-            return SumObjection("the members with which it has made this call before")
+            return SumObjection("the sites with which it has made this call before")
         absent = self.census.ids.difference(members)
         if not absent or self.all_sites.binds:  # that rule accepts no excuse
             return None
@@ -334,7 +334,7 @@ class CallAdder(HoldingMember):
         self._still(pledge)
         if objection is not None:
             with self._watched(self._node, pledge.round):
-                raise AggregationAborted(f"this member waits for {objection.awaited}")
+                raise AggregationAborted(f"this site waits for {objection.awaited}")
 
     @AskIntent.handler
     async def tell_intent(self, request: AskIntent, peer: Peer) -> IntentAnswer:

@@ -37,7 +37,7 @@ from p2pfl.sums.trees.values import TreeAddend
 
 __all__ = ["CallVector", "GroupCall", "OutlierTest", "WeightDominates"]
 
-_WITHDRAWN = "this member has withdrawn its value"  # the leader is not told why
+_WITHDRAWN = "this site has withdrawn its value"  # the leader is not told why
 _LEAST_UNPACKED = 1 - 2**-7  # of a range, which was rounded up to bfloat16
 
 
@@ -153,7 +153,7 @@ class GroupCall:
     def addend(self) -> TreeAddend:
         """The numbers of the tree, with its weight. Raises AggregationAborted after `spend`."""
         if self._addend is None:
-            raise AggregationAborted("this member's value is in a sum already")
+            raise AggregationAborted("this site's value is in a sum already")
         return self._addend
 
     def check_unchanged(self) -> None:
@@ -240,7 +240,7 @@ class CallVector:
         addend = self.call.addend
         own = self._measured
         if own is None:
-            raise AggregationAborted("the ranges of the sum were found without this member")
+            raise AggregationAborted("the ranges of the sum were found without this site")
 
         # The ranges are the first news of the others' values and weights. This is the last moment at which a member can
         # stay out because of them, since its masked vector leaves next.

@@ -220,7 +220,7 @@ class GroupCaller(CallAdder):
         if not self.history.models.contradict(self._commits.state):
             return None
         return RemoteProtocolError(
-            f"the leader {self._leader_name} has other weights for a result than this member was given, so a sum "
+            f"the leader {self._leader_name} has other weights for a result than this site was given, so a sum "
             "could show its update; if sites have restored backups, start this one again, and otherwise "
             "check the code on that host, and begin a new run with another name in run="
         )
@@ -242,7 +242,7 @@ class GroupCaller(CallAdder):
         result = state.results.get(call.id.key)
         if result is not None and result.version > call.given_at:
             return self.history.stored(call, state)
-        return _lost(state.step, "members that are missing may have unmasked it")
+        return _lost(state.step, "sites that are missing may have unmasked it")
 
     def _kept(self, call: GroupCall) -> StepResult | None:
         """The result from before a restart, if a new sum would take the step for which the round's update is masked."""
@@ -580,11 +580,11 @@ def _difference(call: GroupCall, others: RefuseTree) -> str:
     has_same_name = call.id.name == others.call.name or call.id.operation == "round.average"  # its name is a setting
     if call.id.operation == others.call.operation and has_same_name:
         in_tensors = call.layout.difference(TreeLayout.parse(others.layout))
-        return in_tensors or call.id.other_settings(others.call) or "this member has skipped a call"
+        return in_tensors or call.id.other_settings(others.call) or "this site has skipped a call"
     if call.id.operation == "rounds" and others.call.operation == "buffers":
         # The others first average their buffers, and this member's model has none.
         return TreeLayout(()).difference(TreeLayout.parse(others.layout))
-    return f"this member calls {call.id}, and the others call {plain(str(others.call))}"
+    return f"this site calls {call.id}, and the others call {plain(str(others.call))}"
 
 
 def _needed(call: GroupCall) -> InvalidTree:
@@ -593,7 +593,7 @@ def _needed(call: GroupCall) -> InvalidTree:
     if call.excess is not None:
         cause = own_excess_words(call.excess)
     return InvalidTree(
-        f"this member must sit round {call.id.position.round + 1} out, but the others are too few for a mean: "
+        f"this site must sit round {call.id.position.round + 1} out, but the others are too few for a mean: "
         f"{cause}, and start it again"
     )
 

@@ -36,10 +36,10 @@ SHORTAGE_WORDS: dict[Shortage, _ShortageWords] = {
     ),
     "weights": _ShortageWords(
         "too many pass weight=0, or have spent their privacy budget",
-        "start all again, with more members that have a weight and a budget",
+        "start all again, with more sites that have a weight and a budget",
     ),
     "policies": _ShortageWords(
-        "the policies of the rest ask for a larger sum", "start all again with their folders, or add a member"
+        "the policies of the rest ask for a larger sum", "start all again with their folders, or add a site"
     ),
     "all-sites": _ShortageWords(
         'a site has require = "all-sites", and a host has left, passes weight=0 or has spent its privacy budget',
@@ -234,7 +234,7 @@ class CallHistory:
         """The end of such a call among other members. Of several unnamed ones, only the last has its result kept."""
         if call.id.operation == "buffers":
             return state.results.get(call.id.key) or UserError(
-                f"{self._run} has a mean of the buffers of other members, and its difference to a new one would show "
+                f"{self._run} has a mean of the buffers of other sites, and its difference to a new one would show "
                 "their values; start all the same sites again"
             )
         is_model = state.results[call.id.key].start is not None
@@ -249,7 +249,7 @@ class CallHistory:
         if self.is_lost_for_good(call.id, state):
             return _no_result(call.id)
         cause, cure = SHORTAGE_WORDS[call.shortage or self.shortage or "left"]
-        return TooFewMembers(f"too few members are left for {call.id}: {cause}; to go on, {cure}")
+        return TooFewMembers(f"too few sites are left for {call.id}: {cause}; to go on, {cure}")
 
     def _is_over(self, common: StepResult, round: int) -> bool:
         finish = self.finish_of(common)
@@ -406,7 +406,7 @@ def _no_result(call: CallId) -> SumLost:
 def ambiguous(call: CallId) -> InvalidTree:
     """The error for a member that has lost its place among unnamed calls of one shape."""
     return InvalidTree(
-        f"the program calls {call.operation} for several pytrees of the same shapes, and this member has missed some "
+        f"the program calls {call.operation} for several pytrees of the same shapes, and this site has missed some "
         "of those calls, so it cannot tell which is next; give each call a name, as in name='critic', or use "
         "group.rounds"
     )

@@ -29,7 +29,7 @@ _WORDS: dict[MissReason, str] = {
     "not running": f"it was not running, or still starting; to make the others wait for a restart, {_PATIENCE}",
     "catching up": f"it was still catching up with the group; to make the others wait for that, {_PATIENCE}",
     "cancelled": "its script has cancelled the call; give the call a longer timeout",
-    "policy": "its policy asks for a sum of more members; start more members, or lower min_cohort in the policy",
+    "policy": "its policy asks for a sum of more sites; start more sites, or lower min_cohort in the policy",
     "spent": "its update was in a masked sum that failed, and a second sum could reveal it. Its next update counts",
     "failed": "it failed or stopped answering during the aggregation. The leader's log names the cause",
 }

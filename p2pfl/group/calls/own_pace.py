@@ -81,4 +81,4 @@ class WorkTimer:
                 await self._journal.keep(JournalEntry.OWN_PACE, {"pace": msgspec.json.encode(pace).decode()})
                 self._saved = pace
             except JournalError as error:  # the next call tries again, and a sum reports the disk
-                log.info("this member's pace is not saved: %s", error)
+                log.info("this site's pace is not saved: %s", error)

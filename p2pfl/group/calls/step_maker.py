@@ -315,7 +315,7 @@ class StepMaker:
     def _check_attendance(self, senders: Collection[str]) -> None:
         """Raise AggregationAborted before anything is revealed, so that the step waits for a member that was lost."""
         if self._worth_waiting_for().difference(senders):
-            raise AggregationAborted("a member was lost, and the group has patience for it")
+            raise AggregationAborted("a site was lost, and the group has patience for it")
 
     def _check_survivors(self, senders: Collection[str]) -> None:
         """Raise AggregationAborted if the sum of these members must not be revealed.
@@ -324,7 +324,7 @@ class StepMaker:
         """
         self._check_attendance(senders)
         if any(report.fewest > len(senders) for peer_id, report in self.reports.items() if peer_id in senders):
-            raise AggregationAborted(f"only {len(senders)} values are left, and a member's policy asks for more")
+            raise AggregationAborted(f"only {len(senders)} values are left, and a site's policy asks for more")
 
     async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
         """Record and report a failed attempt, and pause before the next. `number`: that of the step, for the user."""
@@ -408,7 +408,7 @@ class StepMaker:
         await self._ask(dict.fromkeys(members, request), take)
         self._heed([each.objection for each in answers if each.objection is not None])
         if len(answers) < len(members):
-            raise AggregationAborted("a further member was lost")
+            raise AggregationAborted("a further site was lost")
         return max(each.threshold for each in answers)
 
     def _heed(self, objections: Collection[SumObjection]) -> None:
@@ -494,7 +494,7 @@ class StepMaker:
         # The rounding of a sum of floats depends on their order, so that must not be the order of their arrival.
         members = sorted(addends, key=self.seat_of)
         if not members:
-            raise AggregationAborted("no member has sent a value that can be added")
+            raise AggregationAborted("no site has sent a value that can be added")
         seats = tuple(map(self.seat_of, members))
         if step.call.is_start:
             return _Outcome(layout.joined(addends[members[0]].content), seats)
@@ -582,7 +582,7 @@ class StepMaker:
         is_masking = any(isinstance(request, Mask) for request in requests.values())
         if is_masking and any(isinstance(error, RemoteError | AggregationAborted) for error in errors):
             # It may have withdrawn because it has nearly all the weight, for which the others have rounded.
-            raise AggregationAborted("a member has withdrawn after the ranges were found")
+            raise AggregationAborted("a site has withdrawn after the ranges were found")
 
     async def _ask(
         self, requests: Mapping[Peer, Request[ReplyT]], take: Callable[[Peer, ReplyT], Awaitable[None]]

@@ -69,7 +69,7 @@ _BUSY = ("works", "downloads")  # the activities of linked members that are on t
 
 # A pass returns words for what the leader waits for. These two results have a further meaning.
 _NO_WAIT = ""  # a duty was done, so the next pass begins at once
-_ANY_CALL = "a member to call the group"  # this holds up nobody, so it is not reported
+_ANY_CALL = "a site to call the group"  # this holds up nobody, so it is not reported
 
 
 @dataclass(frozen=True, slots=True)
@@ -458,7 +458,7 @@ class StepLeader:
             # A call with a stored result loses nothing by ending now, since it gets that; see `CallHistory.too_few`.
             hopeless = [peer for peer in hopeless if calls[peer].status.is_unseen]
         if not hopeless:
-            return f"more members, since {SHORTAGE_WORDS[shortage].cause}"
+            return f"more sites, since {SHORTAGE_WORDS[shortage].cause}"
         await self.maker.dismiss({peer: EndCall(calls[peer].status.ticket, "too few", shortage) for peer in hopeless})
         return _NO_WAIT
 
@@ -635,7 +635,7 @@ def _words_for_too_few(choice: CallChoice, step: GroupStep) -> str:
     """Words for the wait of a step whose callers are too few."""
     fewest = max(choice.fewest, *(report.fewest for report in choice.callers.values()))
     adding = sum(report.status.phase not in ("watching", "withdrawn") for report in choice.callers.values())
-    return f"more members: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
+    return f"more sites: {adding} call {step.call} with a weight, and a masked sum needs {fewest}"
 
 
 def _words_for(awaited: Mapping[Peer, Activity], patience: float) -> str:

@@ -83,7 +83,7 @@ class FirstBuffers:
             filled = [leaf.name for leaf, entries in buffers if not is_blank(values_of(entries, leaf.dtype))]
             if filled and (needs_masks or call.unequal):
                 raise type(error)(
-                    f"too few members were left for the mean of {joined(filled)}, which must not leave without a mask; "
+                    f"too few sites were left for the mean of {joined(filled)}, which must not leave without a mask; "
                     "start all the same sites again"
                 ) from error
             self.exposure = BuffersUncompared(joined(filled)) if filled else None
@@ -95,7 +95,7 @@ class FirstBuffers:
         unmixed = await offload(self._layout.numel, self._adopt, own.content, result, share, call.unequal)
         if unmixed and needs_masks:
             raise PolicyError(
-                f"the policy requires masks, but the members differ in {joined(unmixed)}, which cannot be "
+                f"the policy requires masks, but the sites differ in {joined(unmixed)}, which cannot be "
                 f"averaged and would leave without a mask; {SEED_OR_KEEP}",
                 ("require",),
             )

@@ -48,7 +48,7 @@ class ResultsReplaced(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: this member's results from {plain(self.first)} on were replaced, as happens when most sites "
+            f"WARNING: this site's results from {plain(self.first)} on were replaced, as happens when most sites "
             "restore a backup; it drops them from its history and its older models, and goes on with the group's "
             "model. Export again what you have exported since then"
         )

@@ -122,7 +122,7 @@ class ForkWatch:
         consensus = self._commits.consensus
         await consensus.asker(peer)
         if not self._commits.is_current:
-            raise RequestOutdated("this member is loading the state of the run")
+            raise RequestOutdated("this site is loading the state of the run")
         self._update_own()
         # A rival may have changed sides, and end before it is asked again.
         if peer in self._rivals or request.past.contradicts(self._own):

@@ -53,7 +53,7 @@ class GoneHosts:
     def warn_of_returned(self) -> None:
         if back := sorted(self.given & self.returned):
             log.warning(
-                "gone has %s, where a member has joined since; masked sums count that as a known host only after you "
+                "gone has %s, where a site has joined since; masked sums count that as a known host only after you "
                 "take it out, so do that unless it is lost too",
                 joined(back),
             )

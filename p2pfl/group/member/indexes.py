@@ -22,7 +22,7 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["ClaimIndex", "IndexKeeper", "IndexesTold", "ListDiffers", "OwnIndex", "RunGrown"]
 
 _RETRY_SECONDS = 5.0
-_TOO_EARLY = "group.index and group.size are known once this host is a member; call `group.ready()` first"
+_TOO_EARLY = "group.index and group.size are known once this site has joined; call `group.ready()` first"
 
 
 class IndexesTold(Message, tag="group/indexes", reveals=Reveals.NODE):
@@ -129,7 +129,7 @@ class OwnIndex:
         if len(self.table) == MOST_INDEXES:
             return f"group.index is unknown, since this run has given out all {MOST_INDEXES}; begin another with run="
         if self.claim.position is not None:
-            return "group.index is taken by a linked member with this host's address; stop it, or change advertise"
+            return "group.index is taken by a linked site with this host's address; stop it, or change advertise"
         return (
             "group.index is unknown, since this host has not found itself in peers, and may be a listed one that has "
             "not come; if it is listed, pass that address as advertise, and otherwise start it after the listed hosts"

@@ -115,8 +115,8 @@ class EndSearch:
             await asyncio.sleep(_REFUSED_SECONDS)
             if was_refused and not has_members():
                 raise ConfigError(
-                    f"run: {self._site.run} has finished at {self._refuser}, and only its members and the hosts that "
-                    "it listed in peers get its results; pass another name in run=, or ask a member for `p2pfl export`"
+                    f"run: {self._site.run} has finished at {self._refuser}, and only its sites and the hosts that "
+                    "it listed in peers get its results; pass another name in run=, or ask a site for `p2pfl export`"
                 )
 
     def _first_question(self) -> AskEnd:

@@ -105,7 +105,7 @@ class GroupNetwork:
             raise ConfigError("an invitation holds the network key, and this group has none; pass network_key")
         places = (*self.relays, *self.addresses.advertise)
         if (place := next(iter(places), address)) is None:
-            raise ConfigError("an invitation needs an address, and this member is not in peers; pass advertise")
+            raise ConfigError("an invitation needs an address, and this site is not in peers; pass advertise")
         return Invitation(place, node_id, key, self.security.network, relays=self.relays).text
 
 

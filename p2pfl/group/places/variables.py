@@ -46,7 +46,7 @@ class HostSettings(TopologyChoice):
     """The addresses of all hosts, with this one's, in the same order on each. A host's place is its group.index.
     With a server: its address alone."""
     name: str = ""
-    """The name of this host. A topology file can reserve a seat for a name."""
+    """The name of this site in messages. A topology file can reserve a place for a name."""
     seat: int | None = None
     """This host's place in the topology of a course; by default a free one. On a star, it is group.index + 1."""
     listen: tuple[str, ...] = ()
@@ -58,7 +58,7 @@ class HostSettings(TopologyChoice):
     dial_only: bool = False
     """Open no port."""
     gone: tuple[str, ...] = ()
-    """Hosts of --peers that are lost for good, so that the run has no majority."""
+    """Hosts that will never return. Use it when too few are left for a majority."""
     network_key: Path | None = None
     """File with the network's secret key, made by `p2pfl key FILE`, or with an invitation."""
     allow: tuple[str, ...] = ()
@@ -72,7 +72,7 @@ class HostSettings(TopologyChoice):
     tls_ca: Path | None = None
     """File with the certificate authorities that must have signed the certificates of other nodes."""
     folder: Path | None = None
-    """Keeps this member's identity, votes and results. With --peers, the default is the script's, or else state."""
+    """Keeps this site's identity, votes and results. With --peers, the default is the script's, or else state."""
     run: str = ""
     """The name of the experiment, the same at all sites. Beside run="fold-1" in the script, the run is NAME.fold-1."""
     policy: Path | None = None
@@ -82,7 +82,7 @@ class HostSettings(TopologyChoice):
     metrics_open: bool = False
     """Serve /healthz and /metrics to other hosts as well."""
     metrics_off: bool = False
-    """Do not serve them on the member's own port."""
+    """Do not serve them on the site's own port."""
     metrics_listen: str = ""
     """Serve the pages on a port of their own, such as :9400."""
     live_token: Path | None = None

@@ -159,7 +159,7 @@ class GroupBoard(Bystander, Observer):
             metric="seconds",
             curve_title=f"Seconds per {group.unit}",
             curve=[*record.curve],
-            curve_note="" if record.curve else f"No {group.unit} has ended since this member began",
+            curve_note="" if record.curve else f"No {group.unit} has ended since this site began",
             privacy=group_privacy(
                 is_masked=self._is_masked,
                 has_folder=self.folder is not None,
@@ -190,8 +190,8 @@ class GroupBoard(Bystander, Observer):
         group.means = counted.total
         group.counted = counted.counts
         if not counted.is_complete:
-            title = "Not every member was counted each time"
-            advice = "Each member's log says why. Group(patience=SECONDS) makes the others wait longer."
+            title = "Not every site was counted each time"
+            advice = "Each site's log says why. Group(patience=SECONDS) makes the others wait longer."
             meaning = as_sentence(counted.sentence)
             status.troubles.append(
                 TroubleRow(key="counted", kind="warning", title=title, meaning=meaning, advice=advice)
@@ -368,7 +368,7 @@ class GroupBoard(Bystander, Observer):
 
     def _gone(self, member: MemberStatus) -> TroubleRow:
         _, loss = self._links.get(member.id, (0.0, None))
-        meaning, advice = "It has had no link since this member began.", "See whether it runs."
+        meaning, advice = "It has had no link since this site began.", "See whether it runs."
         if loss is not None:
             meaning, advice = loss_words(loss.fault, loss.reason)
         row = gone_row(member, meaning, advice, (), ())

@@ -22,7 +22,7 @@ _MAX_NAMED = 20  # members with the same count; the status has all
 
 @dataclass(frozen=True, slots=True)
 class MeansCounted(Event):
-    """A loop has ended, or a program without one, and not every member was in every mean."""
+    """A loop has ended, or a program without one, and not every site was counted in every round."""
 
     level = logging.WARNING
 
@@ -38,14 +38,18 @@ class MeansCounted(Event):
 
     @property
     def sentence(self) -> str:
+        return f"counted in the {self._counts_in_words()}"
+
+    def _counts_in_words(self) -> str:
         names = defaultdict(list)
         for name, count in sorted(self.counts.items()):
             names[count].append(name)
         parts = (f"{joined(names[count], _MAX_NAMED)} in {count} of {self.total}" for count in sorted(names))
-        return f"counted in the {self.unit}: {'; '.join(parts)}"
+        unit = self.unit.replace("means", "rounds")  # programs may compare the field, so it keeps its value
+        return f"{unit}: {'; '.join(parts)}"
 
     def __str__(self) -> str:
-        return f"WARNING: not every member was {self.sentence}"
+        return f"WARNING: not every site was counted in all {self._counts_in_words()}"
 
 
 def member_names(ids: Iterable[str], hosts: HostList, seated: SeatedMember) -> dict[str, str]:

@@ -17,7 +17,7 @@ __all__ = ["HISTORY", "HistoryFile", "HistoryReader"]
 
 log = logging.getLogger("p2pfl.events")
 HISTORY = "group.history.jsonl"
-_CURE = "stop this member, and copy that file from the folder of another one"
+_CURE = "stop this site, and copy that file from the folder of another one"
 
 
 class HistoryReader:
@@ -108,7 +108,7 @@ class HistoryFile:
                     part.write_bytes(b"".join(result.line for result in self._history.results))
             self._lines = Lines(self._path, "a")
         except OSError as error:
-            cure = "make room or check its permissions, and restart this member"
+            cure = "make room or check its permissions, and restart this site"
             log.warning("%s cannot be written (%s), so it lacks the next numbers; %s", self._path, error.strerror, cure)
 
     def close(self) -> None:

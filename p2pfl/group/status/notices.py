@@ -242,7 +242,7 @@ class ModelShared(Event):
     def __str__(self) -> str:
         frozen = f"; frozen tensors that are not sent: {self.frozen_tensors:,}" if self.frozen_tensors else ""
         return (
-            f"the members share {self.parameters:,} parameters and {self.buffers:,} entries of buffers, in an update "
+            f"the sites share {self.parameters:,} parameters and {self.buffers:,} entries of buffers, in an update "
             f"of {size(self.update_bytes)} for each round{frozen}"
         )
 
@@ -281,7 +281,7 @@ class BuffersUncompared(Trouble):
 
     def __str__(self) -> str:
         return (
-            f"WARNING: too few members were left for the mean of {self.names}, so all get this member's values "
+            f"WARNING: too few sites were left for the mean of {self.names}, so all get this site's values "
             f"without a mask; if such a buffer comes from your data, {_KEEP}, and begin a new run"
         )
 
@@ -355,7 +355,7 @@ class StartReplaced(Trouble):
 
     def __str__(self) -> str:
         return (
-            "WARNING: this mean is far smaller than the pytree of start_from, and a member that restarts gets it in "
+            "WARNING: this mean is far smaller than the pytree of start_from, and a site that restarts gets it in "
             "place of that pytree; to average changes of weights, use group.rounds"
         )
 
@@ -367,7 +367,7 @@ class ResultsForgotten(Trouble):
     def __str__(self) -> str:
         return (
             f"WARNING: the group keeps the results of {KEPT_RESULTS} different calls, and now forgets the oldest, "
-            "which a member that returns cannot get; use fewer names and shapes, or a run for each experiment"
+            "which a site that returns cannot get; use fewer names and shapes, or a run for each experiment"
         )
 
 

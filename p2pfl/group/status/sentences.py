@@ -17,7 +17,7 @@ __all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]
 
 _NAMED = 3  # members that the sentence names
 _EARLY_ENDS: dict[LoopEnding | None, str] = {
-    "finish": "A member has called group.finish(). ",
+    "finish": "A site has called group.finish(). ",
     "break": "The scripts have left the loop early. ",
 }
 
@@ -32,13 +32,13 @@ def group_privacy(
     *, is_masked: bool, has_folder: bool, trusts_leader: bool = False, needs_all: bool = False
 ) -> PrivacyStatus:
     """The answers for a script without RecordNoise."""
-    record = "sent.jsonl in this member's folder lists each message."
+    record = "sent.jsonl in this site's folder lists each message."
     if not has_folder:
         record = "Without a folder, no message is recorded."
     if not is_masked:
-        readers = PrivacyAnswer("The leader", "Any member can become the leader.")
+        readers = PrivacyAnswer("The leader", "Any site can become the leader.")
         return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=NO_NOISE)
-    readers = PrivacyAnswer("Any member, as far as sums show it", f"Others learn each sum. {SUMS_SHOW}")
+    readers = PrivacyAnswer("Any site, as far as sums show it", f"Others learn each sum. {SUMS_SHOW}")
     if needs_all:
         readers = PrivacyAnswer(readers.answer, f"{readers.detail} A site has {ALL_SITES}, so each sum waits for all.")
     if trusts_leader:
@@ -52,7 +52,7 @@ def add_sentences(
     status: NodeStatus, group: GroupSummary, census: PeerCensus | None, waits: str, *, is_after_loop: bool
 ) -> None:
     """Fill in the texts of a member that runs. `waits`: that for which its node has waited longest."""
-    own_wait = waits and as_sentence(f"this member waits for {waits}")
+    own_wait = waits and as_sentence(f"this site waits for {waits}")
     awaited = [member for member in status.members if member.awaited]
     if census is None or not group.is_member:
         status.sentence = [Phrase("Waiting for "), *_names(awaited)] if awaited else [Phrase("Joining the group")]
@@ -65,11 +65,11 @@ def add_sentences(
     elif census.leader is None:
         status.sentence = [Phrase(f"{waiting} waits for a leader")]
     elif status.state == "waiting":
-        status.sentence = [Phrase(f"{waiting} waits for more members")]
+        status.sentence = [Phrase(f"{waiting} waits for more sites")]
     else:
         verb = "is over" if is_after_loop else "is going on"
         status.sentence = [Phrase(f"{current} {verb}. "), *_presence(status, census)]
-    names = {member.seat: "this member" if member.own else member.name for member in status.members}
+    names = {member.seat: "this site" if member.own else member.name for member in status.members}
     leader = census.leader_words(lambda seat: names.get(seat, group.leader))
     parts = [f"Now {leader}; {census.margin_words()}.", as_sentence(census.need_words())]
     if status.state == "waiting":
@@ -89,7 +89,7 @@ def add_ending(status: NodeStatus, group: GroupSummary, moment: float, ending: L
         cause, cure = SHORTAGE_WORDS[ending]
         status.state = "stopped"
         status.sentence = [Phrase(f"Unfinished since {clock(moment)}, after {done}")]
-        status.detail = f"Too few members were left for a mean: {cause}. To go on, {cure}."
+        status.detail = f"Too few sites were left for a mean: {cause}. To go on, {cure}."
     elif status.state != "finished":
         status.sentence = [Phrase(f"Stopped at {clock(moment)}, after {done}")]
         status.detail = "Its program has failed or was stopped. The same program with this folder continues the run."
@@ -101,7 +101,7 @@ def add_ending(status: NodeStatus, group: GroupSummary, moment: float, ending: L
         )
     else:
         status.sentence = [Phrase(f"Finished at {clock(moment)}, after {done}")]
-        status.detail = f"{_EARLY_ENDS.get(ending, '')}This member has left the group in order."
+        status.detail = f"{_EARLY_ENDS.get(ending, '')}This site has left the group in order."
 
 
 def _presence(status: NodeStatus, census: PeerCensus) -> list[Phrase]:

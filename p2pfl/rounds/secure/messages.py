@@ -34,7 +34,7 @@ class Abstention(Keys, reveals=Reveals.NOTHING):
     """The answer to Enlist of a site whose update has the weight 0. Its keys are empty."""
 
 
-class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="finish training"):
+class Enlist(Request[Keys | Abstention], reveals=Reveals.COMMON_MODEL, task="finish the round"):
     """Train from this model, and then take part in a session that adds up the updates. Rounds count from 0."""
 
     session: str

@@ -45,7 +45,7 @@ def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixt
 def test_a_failure_stops_the_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").write_text(FAILING)
     assert main(["launch", "2", str(script), str(tmp_path / "pid")]) != 0
-    assert "rank 1 has ended with the code 7" in capsys.readouterr().err
+    assert "site-1 has ended with the code 7" in capsys.readouterr().err
     with pytest.raises(ProcessLookupError):
         os.kill(int((tmp_path / "pid").read_text()), 0)
 

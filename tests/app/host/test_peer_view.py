@@ -206,7 +206,7 @@ async def test_recovery_prints_no_warning_and_no_name_of_a_message(
     unwanted = rf"WARNING|Traceback|failed|\b(?:{classes})\b" + r"|\bclient|he server|no link" * (settings is PEERS)
     of_absence = "is in one masked sum and not in another"  # a death does expose a site, so that warning is due
     assert [line for line in re.findall(rf".*(?:{unwanted}).*", printed) if of_absence not in line] == []
-    assert "cleo to finish training" in printed
+    assert "cleo to finish the round" in printed
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 

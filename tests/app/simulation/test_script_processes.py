@@ -243,9 +243,9 @@ def test_a_terminal_shows_the_progress_on_one_line():
             while chunk := terminal.read(4096):
                 shown += chunk
     assert (
-        b"mean 2 of 3" in shown
+        b"round 2 of 3" in shown
         and b"to go" in shown
-        and b"time)\r\x1b[2K" in shown
+        and b"simulated)\r\x1b[2K" in shown
         and shown.count(b"\x1b[2K[1] hi\r\n") == 3
     )
 

@@ -203,7 +203,7 @@ def test_a_file_has_its_own_modules_and_arguments_and_touches_nothing_real(scrip
         assert main(["simulate", script(REAL), "--nodes", "3", "--run", "a", "--", "--data", "{rank}.csv"]) == 0
         lines = capsys.readouterr().out.splitlines()
         assert sorted(lines[:3]) == [f"[{index}] 2.000 --data {index}.csv" for index in range(3)]
-        assert "2 means of models among 3 members" in lines[3]
+        assert "for 2 rounds with 3 sites" in lines[3]
         assert "leaves out" in lines[3]
     assert sorted(path.name for path in (tmp_path / "runs").iterdir()) == ["a", "a-earlier"]
     assert (tmp_path / "runs/a/site-2/real/group.lock").exists() and not (tmp_path / "real").exists()

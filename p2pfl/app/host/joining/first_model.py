@@ -26,10 +26,12 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.state_entries import StateEntry
+from p2pfl.node.naming import known_name
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.vectors import vector_hash
+from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
@@ -167,7 +169,7 @@ async def first_of_client(
     Otherwise it has its own code, and the model is the one that `named` builds, or else that of the node.
     """
     drafts, seat = collected.drafts, collected.drafts.holders[0]
-    with node.waiting(f"the client in seat {seat}, which describes its data or brings the model"):
+    with node.waiting("the first site, which describes its data or brings the model"):
         while drafts.course.lacks_description:
             if seat not in collected.offers:
                 await node.change()
@@ -177,9 +179,18 @@ async def first_of_client(
             client = node.peer(collected.offers.pop(seat).peer)
             with suppress(LinkError):  # it offers again over its next link
                 first = await fetch_weights(client, await fetch_layout(client, is_hub=False), is_hub=False)
-                say(f"the course begins with the model of the client in seat {seat}")
+                say(f"The initial weights come from {_site_in(seat, node)}.")
                 return first
     return None
+
+
+def _site_in(seat: int, node: Node) -> str:
+    """Words for the node in the first seat that trains, such as "site north"."""
+    member = node.members.at(seat)
+    name = "" if member is None else plain(known_name(member.id, node.members))
+    if not name:
+        return "the first site"
+    return name if name.startswith("site") else f"site {name}"
 
 
 async def first_of_contact(

@@ -247,6 +247,16 @@ async def fetch_offer(
     return course
 
 
+def _awaited_words(*, is_named: bool, has_begun: bool) -> str:
+    """The words for the wait for a course. A newcomer gets here by leaving the script out of the command."""
+    awaited = "a peer that has the course"
+    if not is_named:
+        return awaited
+    if has_begun:
+        return f"{awaited}; if the run has not finished, name a running host in --peers"
+    return f"{awaited}; to start a run here instead, add your script (SCRIPT.py before --peers) or --course FILE"
+
+
 async def fetch_course(
     node: Node,
     say: Callable[[str], None],
@@ -271,8 +281,7 @@ async def fetch_course(
     unfit: set[str] = set()
     clock = asyncio.get_running_loop().time
     others_at = clock() + _HEAD_START_SECONDS
-    advice = "; if the named one has left, either the run has finished, or --peers must name another member"
-    with node.waiting("a peer that has the course" + advice * (named is not _ANY)):
+    with node.waiting(_awaited_words(is_named=named is not _ANY, has_begun=begun is not None)):
         while True:
             looked = node.changes
             is_alone = bool(named) and begun is None and node.dialler.own.issuperset(named or ())

@@ -74,6 +74,8 @@ class NodeProcess:
         """
         addresses = _addresses(options)
         addresses.check("--advertise")
+        self.is_introduced = False
+        """Whether an earlier node of this process has printed the same id and live page."""
         self._options = options
         self._previews = isinstance(options, SiteOptions) and options.dry_run
         self._resumes = resumes and not self._previews
@@ -115,7 +117,8 @@ class NodeProcess:
             try:
                 async with self._monitor, self._host.running(lambda: self._access.run) as node, self._monitor.up():
                     dial_remembered(node, self._remembered)
-                    self.display.line(f"peer id {node.id}")
+                    if not self.is_introduced:
+                        self.display.line(f"peer id {node.id}")
                     self.display.row("node", id=node.id, addresses=node.addresses, metrics=self._monitor.where)
                     if self._monitor.where:
                         port = parse_address(self._monitor.where.removeprefix("http://"))
@@ -162,7 +165,7 @@ class NodeProcess:
     def _tell_of_page(self, bound: str, port: Address, *, allowed: bool) -> None:
         """Print the URL of the live page on a port that is `bound` to a host. `allowed`: this host may open it."""
         query = "?token=TOKEN" if self._options.monitor.live_token else ""
-        if allowed or query:
+        if (allowed or query) and not self.is_introduced:
             host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(bound, bound)
             self.display.line(f"live page http{'s' * port.tls}://{Address(host, port.port).label}/live{query}")
 

@@ -86,7 +86,7 @@ def _needing_server() -> Iterator[None]:
     try:
         yield
     except (EOFError, ConnectionError):
-        raise CourseError("the process that starts the members has died; check that there is enough memory") from None
+        raise CourseError("the process that starts the sites has died; check that there is enough memory") from None
 
 
 def _is_fork_safe() -> bool:

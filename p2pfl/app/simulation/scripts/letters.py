@@ -97,11 +97,13 @@ class TimeWindow(Struct):
 
 
 class ScriptEnding(Struct):
-    """The end of a script. Both fields are empty after a success."""
+    """The end of a script. All fields are empty after a success."""
 
     traceback: str = ""
     errors: tuple[bytes, ...] = ()
     """The pickled error, and then plainer ones in case that the caller lacks its class."""
+    refusal: str = ""
+    """The line that a command shows in place of the traceback, if the error is an expected one."""
 
 
 class WindowReport(Struct):

@@ -38,6 +38,7 @@ from p2pfl.errors import P2pflError, UserError
 from p2pfl.forks import keep_from_children
 from p2pfl.group.places.simulated import SIMULATED
 from p2pfl.learn.arithmetic import when_torch_loads
+from p2pfl.script_errors import refusal_line
 
 __all__ = ["run_member"]
 
@@ -65,7 +66,9 @@ def run_member(descriptor: int) -> NoReturn:
     with on_virtual_time():
         error = _run_script(turns, start.coordinate if plan.coordinates else _run_file)
         _clean_up(preloaded, waits_for_threads=error is None)
-    turns.end(ScriptEnding() if error is None else ScriptEnding(_traceback_of(error), tuple(_pickles_of(error))))
+    if error is None:
+        turns.end(ScriptEnding())
+    turns.end(ScriptEnding(_traceback_of(error), tuple(_pickles_of(error)), refusal_line(error)))
 
 
 def _prepare_torch(plan: StartPlan, files: FileWatch, torch: Any) -> None:

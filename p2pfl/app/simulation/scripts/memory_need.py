@@ -27,7 +27,7 @@ class MemoryNeed:
         self._members = members
         self._least: dict[bool, int] = {}  # by whether the member has passed its model to the group
         self._has_warned = False
-        require(self._fits(_LEAST_BYTES), f"{self._shortage(_LEAST_BYTES)}; simulate fewer members")
+        require(self._fits(_LEAST_BYTES), f"{self._shortage(_LEAST_BYTES)}; simulate fewer sites")
 
     def note(self, own_bytes: int, model_bytes: int) -> None:
         """Take the measure of one member. The first alone decides nothing, since one site may have most data."""
@@ -37,7 +37,7 @@ class MemoryNeed:
             need = min(need, self._least[has_model])
             if not (self._fits(need) or self._has_warned):
                 self._has_warned = True
-                cure = "simulate fewer members, or let each load only its share of the data"
+                cure = "simulate fewer sites, or let each load only its share of the data"
                 log_line(log, logging.WARNING, f"WARNING: {self._shortage(need)}; unless that is mapped data, {cure}")
         self._least[has_model] = need
 
@@ -46,6 +46,6 @@ class MemoryNeed:
 
     def _shortage(self, each: int) -> str:
         return (
-            f"nodes is {self._members}, and each member needs about {size(each)} of memory, but this host has "
+            f"nodes is {self._members}, and each site needs about {size(each)} of memory, but this host has "
             f"{size(ram_bytes())}"
         )

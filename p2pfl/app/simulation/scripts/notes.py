@@ -23,7 +23,7 @@ def equal_updates(sites: Sequence[SiteRecord]) -> Iterator[str]:
             alike[tuple(site.first_models)].append(site.name)
     for equal in (names for names in alike.values() if len(names) > 1):
         yield (
-            f"{joined(equal)} have sent equal updates, so they learn nothing from each other; choose each member's "
+            f"{joined(equal)} have sent equal updates, so they learn nothing from each other; choose each site's "
             "data or seed by group.index"
         )
 

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import os
 import sys
-import sysconfig
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from importlib.machinery import ModuleSpec
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from p2pfl.compute.modes import ParkedModes
 from p2pfl.modules.stateful import access_to, default_generators
+from p2pfl.script_errors import is_users_file
 
 __all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "is_users_module", "is_users_spec"]
 
-_PACKAGE = Path(__file__).parents[3]
 _SINGLETONS = ("PartialState", "AcceleratorState", "GradientState")  # of accelerate, and so of Hugging Face's trainer
 
 
@@ -124,13 +122,6 @@ def _load_torch() -> None:
 
 
 @cache
-def is_users_file(name: str) -> bool:
-    """Whether a file with code belongs to the user, and not to Python, to an installed package or to p2pfl."""
-    path = Path(name)
-    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts) or name.startswith("<frozen")
-    return not (is_installed or path.is_relative_to(sysconfig.get_path("stdlib")) or path.is_relative_to(_PACKAGE))
-
-
 def is_users_module(module: object) -> bool:
     """See `is_users_file`."""
     spec = getattr(module, "__dict__", {}).get("__spec__")  # a lazy module would load itself for any attribute

@@ -129,7 +129,8 @@ class ProcessWorld(ScriptWorld):
             self._memory.note(*report.memory)
         if report.ending is not None and report.ending.errors:
             member.print()
-            self._fail(ScriptFailed(member.site.name, _error_of(report.ending), report.ending.traceback))
+            ending = report.ending
+            self._fail(ScriptFailed(member.site.name, _error_of(ending), ending.traceback, ending.refusal))
         return report
 
 

@@ -36,22 +36,22 @@ class ScriptSettings(TopologyChoice):
     """The members of a simulated group, and their world."""
 
     nodes: int = 4
-    """The number of members; the script reads it as group.size."""
+    """The number of sites; the script reads it as group.size."""
     seed: int = 0
-    """Decides cohorts, random graphs, compression, links, speeds, outages, and each member's default random
+    """Decides cohorts, random graphs, compression, links, speeds, outages, and each site's default random
     generators. It replaces the seed of a course file."""
     train_seconds: float = 0.0
-    """The virtual time of one training on the median device; 0: its weight / devices.examples_per_second."""
+    """The simulated time of one training on the median device; 0: its weight / devices.examples_per_second."""
     baselines: bool = False
     """Also run each site alone, and one site with all data, to show whether the group is worth it."""
     parallel: int | None = None
-    """The most members that compute at the same time, as on one GPU; by default one for each CPU."""
+    """The most sites that compute at the same time, as on one GPU; by default one for each CPU."""
     network: NetworkSpec = field(default_factory=NetworkSpec)
     devices: DeviceSpec = field(default_factory=DeviceSpec)
     availability: AvailabilitySpec = field(default_factory=AvailabilitySpec)
 
     def __post_init__(self) -> None:
-        require(self.nodes >= 1, f"nodes is {self.nodes}; give the number of members, such as 4")
+        require(self.nodes >= 1, f"nodes is {self.nodes}; give the number of sites, such as 4")
         check_size("nodes", self.nodes)
         require(self.parallel is None or self.parallel >= 1, f"parallel is {self.parallel}; give 1 or more")
         is_time = 0 <= self.train_seconds < math.inf

@@ -78,6 +78,6 @@ def _reference_to(value: Any) -> Callable[[], object]:
 
 def _shared(name: str) -> ConfigError:
     return ConfigError(
-        f"{name} is one object for several simulated members, so each would change the others'; make it within the "
+        f"{name} is one object for several simulated sites, so each would change the others'; make it within the "
         "script or the function, or run the script with `p2pfl launch`"
     )

@@ -27,12 +27,13 @@ _PATIENT_TRAININGS = 10  # a group waits as long for a member that it has never 
 class ScriptFailed(Exception):
     """Carries the error of a member's script through the event loop, which a SystemExit would end."""
 
-    def __init__(self, site: str, error: BaseException, traceback: str = "") -> None:
-        """`traceback`: for an error from another process, which has lost its own."""
+    def __init__(self, site: str, error: BaseException, traceback: str = "", refusal: str = "") -> None:
+        """`traceback`: for an error from another process, which has lost its own. `refusal`: see `refusal_line`."""
         super().__init__(site, error)
         self.site = site
         self.error = error
         self.traceback = traceback
+        self.refusal = refusal
 
 
 class ScriptWorld(ABC):
@@ -168,7 +169,7 @@ class ScriptWorld(ABC):
             return
         waits = sorted(self._waits())
         idle = span(self._loop.time() - self._record.progressed_at)
-        raise Stalled(f"no member has got a result for {idle}: {'; '.join(waits[:3]) or 'none waits for the group'}")
+        raise Stalled(f"no site has got a result for {idle}: {'; '.join(waits[:3]) or 'none waits for the group'}")
 
     async def _host(self, site: SiteRecord) -> None:
         """Run a member's script whenever its host is up, until it has ended."""

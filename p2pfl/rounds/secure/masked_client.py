@@ -1,4 +1,8 @@
-"""Clients that send their updates only through secure aggregation."""
+"""Clients that send their updates only through secure aggregation.
+
+`PledgedTrainer.enlist` trains, and pledges the update to one session. The later stages are in sums/masked/member.py.
+An update is recorded in the pledges under the name `ROUND/BASIS/HASH`, with the hash of its change to the model.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ from p2pfl.sums.vectors import chunks_hash, hash_of
 
 __all__ = ["PledgedTrainer", "SecretTrainer"]
 
-_MEETING_SECONDS = 5.0
+_MEETING_SECONDS = 5.0  # for links to the members of a list; bounded, since a listed peer may never come
 
 
 ClientT = TypeVar("ClientT", bound=ListedClient)
@@ -86,7 +90,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._cuts = CutWatch()
         self._disclosures = DisclosureWatch()
         self._lasting = b""  # see `PledgedUpdate.lasting`
-        self._runs = False  # as a role of its node, and not as a part of a server
+        self._runs = False  # whether it runs as a role of its node, and not as a part of a server
         self._scores = HiddenScores(learner, self.outbox, self._floors, self._pledges.record)
 
     @property
@@ -128,6 +132,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         raise await self._refusal(peer, request.round, "the server asked for this client's score in the clear")
 
     async def _refusal(self, peer: Peer, round: int, what: str) -> AggregationAborted:
+        """Report a forbidden request of the leader, and return the error for it."""
         await self.obey(peer)
         peer.node.emit(AggregationLeft(round + 1, what))
         return AggregationAborted(f"{what}, which course.privacy forbids")
@@ -144,7 +149,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     async def add_metrics(self, request: AddMetrics, peer: Peer) -> MaskedSummand:
         await self.obey(peer)
         summand = self._scores.masked(request.adverts)
-        members, hosts = [advert.peer for advert in request.adverts], self._scores.minimums.hosts
+        members = [advert.peer for advert in request.adverts]
+        hosts = self._scores.minimums.hosts
         if hosts is not None and hosts.needs_trust(members) and not self.has_fallen_back:
             peer.node.emit(HostsUnverified(hosts.among(members), len(members)))
             self.has_fallen_back = True
@@ -154,9 +160,16 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
 
     @Enlist.handler
     async def enlist(self, request: Enlist, peer: Peer) -> Keys | Abstention:
+        """Train, pledge the update to this session, and answer with its keys. Empty keys refuse the model.
+
+        A request for the session that is already pledged gets the same keys again.
+        """
         await self.obey(peer)
         self._duties.check_training(request.round)
-        node, strategy = peer.node, self._secrecy.strategy
+        node = peer.node
+        strategy = self._secrecy.strategy
+
+        # Find the basis, and refuse a used one before any time goes into training.
         params = await self._model(request.round, request.params, peer)
         received = await offload(strategy.down.numel, strategy.down.vector, params)
         model = await self._learner.digest_of_sent(received, params)
@@ -166,12 +179,14 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             steering.given_model = model
         basis = script_basis(request.run, request.round, request.lost_sums, model) if is_script else model
         session = AggregationSession(request.run, request.round, request.session, basis, self._secrecy.terms)
-        is_new = self._pledge is None or self._pledge.client.session != session
+        is_new = not self._is_pledged_to(session)
         # Before format 9, a script's first sum of a round was recorded by its model too.
         is_used = self._pledges.is_used(basis) or (not request.lost_sums and self._pledges.is_used(model))
         if is_new and is_used:
             self._leave()
             return Keys(b"", "")
+
+        # Train. The last round's update is freed first, so that the two are not in memory together.
         self._free_pledge(request.round)
         salt = str(request.lost_sums or "") if is_script else self._salt(session)
         update = await self.made_update(node, request.round, params, request.counted, salt)
@@ -180,10 +195,13 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
             if not update.abstains:  # if the others are too few, the next request must find a new training
                 self.outbox.forget()
             return Abstention(b"", "")
+
+        # Pledge. Another request may have begun a session during the training, so `is_new` is out of date.
         floors = await self._floors_with(peer, request.round)
         with self._watched(node, request.round):
-            if self._pledge is None or self._pledge.client.session != session:
-                trained, base = await self.outbox.vector(update), strategy.base(received)
+            if not self._is_pledged_to(session):
+                trained = await self.outbox.vector(update)
+                base = strategy.base(received)
                 name = f"{request.round}/{basis}/{await _difference_hash(trained, base)}"
                 if await self._must_keep_back(node, session, name, trained, base):
                     return Keys(b"", "", ignores_model=isinstance(session.terms.encoding, UpdateEncoding))
@@ -191,21 +209,34 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
                     return Keys(b"", "")
                 self._begin(peer, session, update, (trained, base), name, floors)
             pledge = self._pledged(request.session)
+        return self._keys_of(node, pledge, floors)
+
+    def _is_pledged_to(self, session: AggregationSession) -> bool:
+        return self._pledge is not None and self._pledge.client.session == session
+
+    def _keys_of(self, node: Node, pledge: SessionPledge[ClientT], floors: SiteMinimums) -> Keys:
+        """The keys of a pledge, with this client's demands, so that the leader can make a list that it accepts."""
         fewest = 0 if self.elected is None else floors.fewest(has_reader=True)
-        advert = pledge.client.advert
         if floors.needs_all_sites and floors.hosts is not None:
             fewest = max(fewest, floors.hosts.count)
-        hosts = None if self.elected is None or pledge.client.hosts is None else HostSeats.of(pledge.client.hosts, node)
+        hosts = None
+        if self.elected is not None and pledge.client.hosts is not None:
+            hosts = HostSeats.of(pledge.client.hosts, node)
+        advert = pledge.client.advert
         return Keys(advert.keys, advert.signature, fewest, is_repeat=pledge.digest in self._pledges.given, hosts=hosts)
 
     def _has_given_in_other_round(self, session: AggregationSession) -> bool:
-        """Among peers, another round has another cohort, which may have unmasked an update from this model."""
-        model, prefix = f"/{session.model}/", f"{session.round}/"
+        """Whether this peer has sent an update from the same model in another round.
+
+        That round had another cohort, which may have unmasked the update.
+        """
+        model = f"/{session.model}/"
+        prefix = f"{session.round}/"
         of_model = (each for each in self._pledges.given if model in each)
         return self.elected is not None and any(not each.startswith(prefix) for each in of_model)
 
     def _salt(self, session: AggregationSession) -> str:
-        """Lets a second update of a round train on other batches. Otherwise the two would be nearly equal."""
+        """A salt that lets a round's second update train on other batches. Otherwise the two would be nearly equal."""
         prefix = f"{session.round}/"
         of_round = [each for each in self._pledges.given if each.startswith(prefix)]
         is_second = any(not each.startswith(f"{prefix}{session.model}/") for each in of_round)
@@ -238,7 +269,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         found: str,
         floors: SiteMinimums,
     ) -> None:
-        """Join a session, and leave any earlier one. `vectors`: the update, and the base to subtract from it."""
+        """Join a session, and leave any earlier one.
+
+        `vectors`: the update, and the base to subtract from it. `found`: the update's name in the pledges.
+        """
         if self._secrecy.run and session.run != self._secrecy.run:
             raise AggregationAborted("the session belongs to another run")
         self._renew(session.model)
@@ -255,9 +289,11 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         if self.outbox.release():
             vector.reread = partial(self._reread, base, found)
         self._pledge = SessionPledge(client, vector, found, session.model, server.id)
-        if isinstance(encoding := self._secrecy.way, UpdateEncoding):  # with noise, clipping is intended
+        encoding = self._secrecy.way
+        if isinstance(encoding, UpdateEncoding):  # with noise, clipping is intended
             if encoding.narrow:
-                vector.lasting = self._lasting = self._lasting or self._secrecy.seed(signer)
+                self._lasting = self._lasting or self._secrecy.seed(signer)
+                vector.lasting = self._lasting
             if is_cut:
                 self._cuts.examples(server.node, session.round, session.terms.most_examples, update.num_examples)
             if self._learner.private is None:  # DP-SGD keeps its loss to itself
@@ -265,7 +301,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
 
     async def _reread(self, base: Tensor, name: str) -> Tensor:
         """The saved update with this name. Any other under the same masks would reveal their difference."""
-        if (update := await self.outbox.saved()) is not None:
+        update = await self.outbox.saved()
+        if update is not None:
             up = self._secrecy.strategy.up
             trained = await offload(up.numel, up.vector, update.params)
             if await _difference_hash(trained, base) == name.rpartition("/")[2]:
@@ -278,18 +315,23 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
 
     def _free_pledge(self, rounds: int) -> None:
         """Free the update and the model of a session in the first so many rounds. Its other stages still work."""
-        if (pledge := self._pledge) is not None and pledge.round < rounds and isinstance(pledge.vector, PledgedUpdate):
+        pledge = self._pledge
+        if pledge is not None and pledge.round < rounds and isinstance(pledge.vector, PledgedUpdate):
             pledge.vector.given = None
             pledge.vector.reread = None
 
     async def _floors_with(self, server: Peer, round: int) -> SiteMinimums:
         """This client's requirements in a session of this server, which is a member only if the course says so."""
         me = server.node.id
-        trains, trusts = self._secrecy.server_trains, server.node.transport.admits
-        if (elected := self.elected) is not None:  # every member sees the sum
+        trains = self._secrecy.server_trains
+        trusts = server.node.transport.admits
+        elected = self.elected
+        if elected is not None:  # every member sees the sum
             met = partial(elected.has_met, server.node)
             floors = replace(self._floors, admits=lambda peer: peer == me or (met(peer) and trusts(peer)))
-            fewest = elected.fewest_in_a_sum - (not floors.counts_server)
+            fewest = elected.fewest_in_a_sum
+            if not floors.counts_server:
+                fewest -= 1
             hosts = floors.hosts or await elected.known_hosts(server.node, round)
             return replace(floors, min_cohort=max(floors.min_cohort, fewest), all_read=True, hosts=hosts)
 
@@ -316,14 +358,19 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         return super()._asked(peer, session)
 
     def _note_sum(self, node: Node, pledge: SessionPledge[ClientT], members: Sequence[int]) -> None:
-        """A course among peers warns of absences before it begins, and shared noise covers them."""
+        """Warn if a site of the last sum is absent from this one, since their difference may show its update.
+
+        A course among peers warns of absences before it begins, and shared noise covers them.
+        """
         if self.elected is None and isinstance(self._secrecy.way, UpdateEncoding):
             self._disclosures.note_sites(node, "updates", pledge.client.roster.chosen(members))
 
     async def _meet(self, node: Node, members: Sequence[str]) -> None:
-        if (elected := self.elected) is not None:
-            has_met = partial(elected.has_met, node)
-            await wait_while(node, lambda: not all(map(has_met, members)), _MEETING_SECONDS)
+        if self.elected is None:
+            return
+        has_met = partial(self.elected.has_met, node)
+        # A new link ends this wait, or news in the membership table.
+        await wait_while(node, lambda: not all(map(has_met, members)), _MEETING_SECONDS)
 
 
 class SecretTrainer(PledgedTrainer[Client], MaskingMember):

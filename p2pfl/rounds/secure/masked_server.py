@@ -2,6 +2,9 @@
 
 Drawing clients and waiting for them works as in server/clients.py. If a session fails, its round is tried again with
 new keys; see server/attempts.py. There is no other way to get an update.
+
+`collect` makes an *attempt*, which has one *session*, or one for each group under a robust rule. A session begins with
+`_advertise`, in which the clients train and send their keys. Its further stages are in sums/masked/leader.py.
 """
 
 from __future__ import annotations
@@ -96,7 +99,8 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         A certificate has the hash of each masked update. Its weight is unknown and recorded as 1.
         """
         super().__init__(clients)
-        self._rules, self._learner = clients.rules, clients.learner
+        self._rules = clients.rules
+        self._learner = clients.learner
         clients.masked_rating = MaskedScores(clients).rating
         self._secrecy = secrecy
         self.fewest = max(self.fewest, secrecy.terms.encoding.least(0))
@@ -108,7 +112,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._shortage = ""  # why this round needs more peers than are there, if it does
         self._received = torch.empty(0)  # the server's model, as clients would receive it
         self._cohorts: weakref.WeakKeyDictionary[SumSession[AggregatorT], Cohort] = weakref.WeakKeyDictionary()
-        self._round = -1
+        self._round = -1  # the present round; set only in a script's course
         self._patient_retries = 0  # of that round
 
     async def collect(
@@ -139,6 +143,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return found
 
     async def _attempt(self, node: Node, cohort: Cohort, request: Train) -> Collected:
+        """Run the sessions of a cohort once, from a shifted model if the server's own is spent."""
         sent = request
         if self._spent_models and self._clients.sites is None:
             node.emit(ModelShifted(request.round + 1))
@@ -148,7 +153,10 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self._is_model_spent = False
         self._clients.missing.clear()
         found = await self._all_summed(node, cohort, request, sent)
-        self._spent_models = self._spent_models + self._is_model_spent if found.mean is None else 0
+        if found.mean is not None:
+            self._spent_models = 0
+        elif self._is_model_spent:
+            self._spent_models += 1
         self._note_repeaters(has_failed=found.mean is None)
         return found
 
@@ -205,6 +213,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         return Train(round, self._secrecy.strategy.down.tensors(shifted))
 
     async def _summed(self, node: Node, cohort: Cohort, request: Train) -> Collected:
+        """Run one session. If it fails, the result is empty and has the reason."""
         try:
             return await self._session(node, cohort, request)
         except (AggregationAborted, RemoteProtocolError) as error:
@@ -215,11 +224,10 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
         If all clients are asked, the groups stay the same, because changing groups reveal more.
         """
-        many, asked = self._rules.robust.groups, [seat_of(peer) for peer in cohort.peers]
+        asked = [seat_of(peer) for peer in cohort.peers]
         own = [self._learner.seat] if cohort.own else []
-        dealt = (
-            self._clients.trainers if self._rules.asked(self._clients.total) == self._clients.total else (*own, *asked)
-        )
+        asks_all = self._rules.asked(self._clients.total) == self._clients.total
+        dealt = self._clients.trainers if asks_all else (*own, *asked)
         group = group_numbers(dealt, self._rules, self._learner.seed)
         return [
             Cohort(
@@ -227,7 +235,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
                 cohort.own and group[self._learner.seat] == number,
                 absent=tuple(seat for seat in cohort.absent if group[seat] == number),
             )
-            for number in range(many)
+            for number in range(self._rules.robust.groups)
         ]
 
     async def _joined(self, node: Node, request: Train, found: list[Collected]) -> Collected:
@@ -245,13 +253,14 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             return Collected(None, 0, 0, None, failure="; ".join((*failures, str(error))))
         if mean is None:
             return Collected(None, 0, 0, None, failure="; ".join(failures))
-        if self._is_short(node, sum(each.count for each in there)):
-            return Collected(None, 0, 0, None, failure=_below_minimum(sum(each.count for each in there), self._rules))
+        count = sum(each.count for each in there)
+        if self._is_short(node, count):
+            return Collected(None, 0, 0, None, failure=_below_minimum(count, self._rules))
         for failure in failures:
             node.emit(AggregationFailed(request.round + 1, failure))
         return Collected(
             mean,
-            sum(each.count for each in there),
+            count,
             sum(each.num_examples for each in there),
             weighted_mean([(each.loss, each.count) for each in there]),
             tuple(sorted((one for each in there for one in each.contributions), key=lambda one: one.seat)),
@@ -332,8 +341,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             self._repeaters.pop(seat_of(peer), None)
             if isinstance(keys, Abstention):
                 return
-            if not keys.keys:  # in a session that this server has forgotten in a crash, or in an earlier run
-                self._is_model_spent = self._refused = True
+            # Empty keys refuse the model. The client has used it in a session that this server has forgotten in a
+            # crash, or in an earlier run.
+            if not keys.keys:
+                self._is_model_spent = True
+                self._refused = True
                 refusals.append(peer)
                 if keys.ignores_model:
                     self._repeaters[seat_of(peer)] = state.name_of(peer.id)
@@ -348,6 +360,19 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             await self._ask(state.node, state.round, self._clients.to_each(state.peers.values(), enlist), take, enough)
         else:
             await self._enlist_sites(state, cohort, replace(enlist, lost_sums=self._spent_models), take, enough)
+
+        # A list that cannot give a sum is refused here, before any update leaves its client.
+        self._check_refusals(state, joined, refusals)
+        self._check_all_sites(state, joined)
+        self._check_list(state.node, [keys.fewest for keys in joined.values()])
+
+        if len(joined) <= MOST_COMPLETE:
+            state.aggregator.threshold = self._threshold_of(state, joined)
+        fewest = {each: keys.fewest for each, keys in joined.items()}
+        state.check_size = partial(self._check_size, weakref.proxy(state), fewest)  # no reference cycle
+
+    def _check_refusals(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys], refusals: list[Peer]) -> None:
+        """Report the clients that have refused the model. Raises AggregationAborted if it is spent for all."""
         have_all_repeated = all(seat_of(peer) in self._repeaters for peer in refusals)
         has_repeats = any(keys.is_repeat for keys in joined.values())
         if refusals and (has_repeats or not joined):  # the others' updates may be in that sum too
@@ -357,16 +382,16 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         for peer in refusals:
             reason = _IGNORES_MODEL if seat_of(peer) in self._repeaters else _HAS_REVEALED
             self._clients.missed(state.node, state.round, peer, AggregationAborted(reason), 0.0)
-        self._check_all_sites(state, joined)
-        self._check_list(state.node, [keys.fewest for keys in joined.values()])
-        if len(joined) <= MOST_COMPLETE:
-            seats, resilience = {each: state.seats[each] for each in joined}, self._secrecy.terms.resilience
-            needed = (keys.hosts.threshold(seats, resilience) for keys in joined.values() if keys.hosts is not None)
-            state.aggregator.threshold = max(needed, default=0)
-        fewest = {each: keys.fewest for each, keys in joined.items()}
-        state.check_size = partial(self._check_size, weakref.proxy(state), fewest)  # no reference cycle
+
+    def _threshold_of(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys]) -> int:
+        """The highest threshold that a client needs because of the hosts that it knows; 0 if none names hosts."""
+        seats = {each: state.seats[each] for each in joined}
+        resilience = self._secrecy.terms.resilience
+        needed = (keys.hosts.threshold(seats, resilience) for keys in joined.values() if keys.hosts is not None)
+        return max(needed, default=0)
 
     def _quorum_of(self, cohort: Cohort) -> int:
+        """The number of keys that end the first stage of a cohort's session."""
         enough = self._rules.enough(self._clients.total)
         if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
             enough = enough * len(cohort) // self._rules.asked(self._clients.total)
@@ -375,7 +400,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     def _check_all_sites(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys]) -> None:
         """Raise AggregationAborted if a client needs all sites, and one is missing or does not keep that rule."""
         unbound = sorted(state.name_of(each) for each, keys in joined.items() if not needs_all_sites(keys.keys))
-        if len(unbound) == len(joined):
+        if len(unbound) == len(joined):  # no client has that rule
             return
         if unbound:
             raise AggregationAborted(f"{NOT_ALL_BOUND} {some(unbound)}")
@@ -386,7 +411,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
             raise AggregationAborted(f"a site's policy asks for all {self.demanded} sites, and {len(joined)} can add")
 
     def _check_list(self, node: Node, needs: list[int]) -> None:
-        """Raise AggregationAborted if these clients are too few, before any of them sends its update."""
+        """Raise AggregationAborted if these clients are too few, before any of them sends its update.
+
+        `needs`: the fewest members that each accepts. If all available clients have answered and are still too few,
+        another attempt would fail alike. Then `_shortage` makes `collect` wait for one more client.
+        """
         have_all_answered = len(needs) == self._clients.available(node)
         may_grow = self._secrecy.opening is not None or len(needs) < self._clients.total
         fewest = self.fewest
@@ -401,6 +430,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     def _can_be_summed(self, needs: list[int]) -> bool:
         """Whether enough of these clients accept a sum of all that do. `needs`: the fewest members for each."""
         willing = sorted(needs)
+        # Without the most demanding client the sum is smaller, which may put off the next one.
         while willing and willing[-1] > len(willing):
             willing.pop()
         if len(willing) < self.fewest:
@@ -411,8 +441,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         self, state: SumSession[AggregatorT], total: WordSource, hashes: Mapping[str, bytes]
     ) -> Collected:
         """The result of a session. `hashes`: of what each client has sent, by its id."""
-        secrecy, members, seats = self._secrecy, len(state.survivors), state.seats
-        session, ranges = state.aggregator.session, state.aggregator.roster.ranges
+        secrecy = self._secrecy
+        members = len(state.survivors)
+        seats = state.seats
+        session = state.aggregator.session
+        ranges = state.aggregator.roster.ranges
         mean = await secrecy.mean(total, members, session, ranges, secrecy.strategy.reference(self._received))
         weight = round(mean.weight) if self._clients.sites is None else mean.weight  # a script's may be a fraction
         senders = sorted(hashes, key=seats.__getitem__)
@@ -437,7 +470,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
 
     session_type = MaskedSum
     recipe: Recipe | None = None
-    """The way to the last mean, if it was added by slices."""
+    """The recipe by which other peers get the last mean, if it was added by slices."""
     _slicing: Slicing | None = None
 
     async def _session(self, node: Node, cohort: Cohort, request: Train) -> Collected:
@@ -452,6 +485,7 @@ class MaskedAggregation(SecureAggregation[Aggregator]):
         try:
             total = await state.total()
         finally:
+            # A session that fails while its masks come off has spent the model all the same.
             self._is_model_spent |= state.is_revealing
             self._report_culprits(state)
         for peer in state.of(aggregator.survivors - aggregator.culprits.keys()):

@@ -1,4 +1,8 @@
-"""The leader of a masked sum on its node. It asks the members stage by stage, and learns only the sum."""
+"""The leader of a masked sum on its node. It asks the members stage by stage, and learns only the sum.
+
+`MaskedSum.total` has the stages. This file sends their requests, and the aggregator in sums/protocols checks the
+answers and does the arithmetic. The *survivors* are the members whose masked vectors are in the sum.
+"""
 
 from __future__ import annotations
 
@@ -92,8 +96,9 @@ class SumSession(Generic[AggregatorT]):
         """By id, as the session began. A member may be replaced while its vector is in the sum."""
         self.ask = ask
         self.survivors: list[int] = []
+        """Their indices in the roster, once the sum is closed."""
         self.cover: float | None = None
-        """It is found with the ranges, if a member asks for it; see sums/cover.py."""
+        """The cover is found with the ranges, if a member asks for it; see sums/cover.py."""
         self._counted: Collection[bytes] = ()  # the summands from which the cover was found
         self.finds_outliers = False
         """Whether the members get the first ranges with more digits too; see `exact_totals`."""
@@ -132,6 +137,7 @@ class SumSession(Generic[AggregatorT]):
         raise AggregationAborted(f"only {len(members)} members have measured; {roster.plan.threshold} are needed")
 
     def _add_extents(self, summands: Collection[bytes]) -> None:
+        """Add the masked extents of all members, which gives the ranges and the cover."""
         roster = self.aggregator.roster
         extents, self.cover = split_off_cover(summands, has_counts=roster.finds_cover)
         roster.ranges = total_ranges(extents, roster.session.terms.encoding.range_count)
@@ -165,7 +171,17 @@ class MaskedSum(SumSession[Aggregator]):
     """Whether the sum is lost, and the aggregator's `culprits` have a part in that."""
 
     async def total(self) -> UnmaskedSum:
-        """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError."""
+        """The sum, once the members' keys are in the aggregator. Raises AggregationAborted and RemoteProtocolError.
+
+        1. Share: each member deals shares of its secrets, so that its masks can be removed if it is lost.
+        2. Mask: each member sends its masked vector, to the leader or by slices.
+        3. Close: the survivors are fixed, and the sum is checked.
+        4. Confirm: if the leader may lie, the survivors sign their set, so that it cannot tell them different ones.
+        5. Reveal: the survivors give the shares that take the masks off.
+
+        All checks come before the last stage. Until then a failure reveals nothing, and the same vectors may enter
+        another session; see pledges.py.
+        """
         summands = await self._share()
         await self._mask(summands)
         signatures = {} if self.slicing is None else await self._add_by_slices(self.slicing)
@@ -199,7 +215,7 @@ class MaskedSum(SumSession[Aggregator]):
 
     @property
     def recipe(self) -> Recipe:
-        """The way in which other peers get the same total."""
+        """The recipe by which other peers get the same total."""
         slices = () if self.slicing is None else self.slicing.slices
         roster = self.aggregator.roster
         masks = tuple((mask.secret, mask.added) for mask in self.aggregator.removed)
@@ -213,7 +229,7 @@ class MaskedSum(SumSession[Aggregator]):
         return self.aggregator.session.terms.resilience.active
 
     async def _share(self) -> list[bytes]:
-        """Returns the masked extents that have come with the shares."""
+        """Send the list, and collect the dealt shares. Returns the masked extents that have come with them."""
         summands = []
 
         async def take(peer: Peer, shares: Shares) -> None:
@@ -230,6 +246,7 @@ class MaskedSum(SumSession[Aggregator]):
         return summands
 
     def _plan(self, members: Iterable[Peer]) -> SlicePlan | None:
+        """The slices of this sum among these members, or None if the leader adds all of it."""
         if self.slicing is None:
             return None
         seats = [self.seats[peer.id] for peer in members]
@@ -238,14 +255,18 @@ class MaskedSum(SumSession[Aggregator]):
         )
 
     async def _mask(self, summands: list[bytes]) -> None:
+        """Settle the ranges, and collect the masked vectors. `summands`: the extents that came with the shares."""
         aggregator = self.aggregator
         roster = aggregator.roster
         sharers = aggregator.close_shares()
+        # Those extents are masked among the whole list. If one is missing, the masks do not cancel, and the remaining
+        # members measure again.
         if roster.session.terms.encoding.range_count and len(summands) == len(roster):
             self._add_extents(summands)
             asked = self.of(roster.peers)
         else:
             asked = await self.find_ranges(roster.chosen(sharers), adverts=[])
+        # The ranges may show unchanged tensors, which the sum leaves out. The shorter vector needs new slices.
         plan = self._plan(asked) if aggregator.shorten(roster.ranges) else None
         self.node.expect(*words_schema(roster.session.terms.ring, aggregator.size))
         ranges = roster.ranges + self._exact_totals
@@ -257,22 +278,26 @@ class MaskedSum(SumSession[Aggregator]):
         async def take(peer: Peer, masked: Masked) -> None:
             if self.finds_outliers and not masked.signature:
                 withdrawn.append(peer)
+            elif self.slicing is None:
+                await self._take_words(peer, masked)
             else:
-                await (self._take_words if self.slicing is None else self._take_hash)(peer, masked)
+                await self._take_hash(peer, masked)
 
         await self.ask(requests, take)
         if withdrawn:
             raise OutliersWithdrawn(withdrawn)
 
     async def _take_words(self, peer: Peer, masked: Masked) -> None:
+        """Add a masked vector to the sum."""
         words = words_of(masked.words, self.aggregator.session.terms.ring, self.aggregator.size)
         self.aggregator.add(peer.id, words, await digest(words), masked.signature)
 
     async def _take_hash(self, peer: Peer, masked: Masked) -> None:
+        """Record the hash of a masked vector that stays with its member until the slices are added."""
         self.aggregator.announce(peer.id, bytes.fromhex(hash_in(masked.words)), masked.signature)
 
     async def _add_by_slices(self, slicing: Slicing) -> dict[str, str]:
-        """Returns the confirmations of this sum that have come meanwhile, by id."""
+        """Let the peers add the slices. Returns the confirmations of this sum that have come meanwhile, by id."""
         self.aggregator.check_losses()  # before the slices travel in vain
         hashes = self.aggregator.masked
         senders = {self.seats[peer.id]: peer.id for peer in self.of(hashes)}
@@ -284,7 +309,7 @@ class MaskedSum(SumSession[Aggregator]):
             if total is None:
                 raise AggregationAborted("no masked update has reached the peers that add them")
             self.aggregator.adopt(total, [senders[seat] for seat in sorted(seats)])
-            if not answers or len(seats) < len(addends):
+            if not answers or len(seats) < len(addends):  # early confirmations name all members, so a loss voids them
                 return {}
             with waiting_for_others():  # the others need about as long to get the sum
                 await asyncio.wait(answers.values(), timeout=min(clock() - began, _EARLY_SECONDS))
@@ -311,6 +336,8 @@ class MaskedSum(SumSession[Aggregator]):
                 answer.cancel()
 
     async def _confirm(self, early: Mapping[str, str]) -> None:
+        """Collect the survivors' signatures of their set. `early`: those that have come already, by id."""
+
         async def take(peer: Peer, confirmation: Confirmation) -> None:
             if confirmation.signature:
                 self.aggregator.confirm(peer.id, confirmation.signature)
@@ -323,7 +350,7 @@ class MaskedSum(SumSession[Aggregator]):
 
     async def _reveal(self) -> None:
         members = self.aggregator.close_confirmations()
-        self.is_revealing = True
+        self.is_revealing = True  # before the first request, since a member may reveal although its answer is lost
         await self._ask_to_reveal(members)
 
     async def _ask_to_reveal(self, members: Collection[str]) -> None:
@@ -331,6 +358,7 @@ class MaskedSum(SumSession[Aggregator]):
         await self.ask(dict.fromkeys(self.of(members), request), self._take_seeds)
 
     async def _take_seeds(self, peer: Peer, seeds: Seeds) -> None:
+        """Take a member's revealed shares. Bad ones make it a culprit, and the others' shares may still be enough."""
         try:
             self.aggregator.reveal(peer.id, Revealed(seeds.own, seeds.mask, seeds.signature))
         except AggregationAborted:

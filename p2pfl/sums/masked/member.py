@@ -1,4 +1,9 @@
-"""A member of masked sums on its node. It answers the leader of a session, stage by stage."""
+"""A member of masked sums on its node. It answers the leader of a session, stage by stage; see leader.py.
+
+A member saves in its pledges what it is about to give away, so that it still refuses a second use after a restart.
+Another session may begin during any `await`. So a handler checks its pledge again, with `_asked` or `_still`, before
+it signs a vector or reveals a share.
+"""
 
 from __future__ import annotations
 
@@ -68,15 +73,15 @@ class SecretVector(Protocol):
     """The numbers that a member adds to one session."""
 
     cover: float | None
-    """As in Mask. It is set before `encoding`."""
+    """The cover that `Mask` names. It is set before `encoding` is called."""
 
     async def measurement(self, members: Collection[str]) -> Measurement:
-        """Their part in finding the ranges among these members. Each set of members gets one blur, in all attempts."""
+        """Measure the numbers, to find the ranges among these members. A set of members always gets the same blur."""
 
     async def encoding(self, ranges: bytes) -> EncodingPass:
-        """Their encoding for these packed ranges. Raises AggregationAborted if they must not be sent.
+        """Encode the numbers for these packed ranges. Raises AggregationAborted if they must not be sent.
 
-        That must not depend on whether they fit the ranges; see sums/misfits.py.
+        That refusal must not depend on whether they fit the ranges; see sums/misfits.py.
         """
 
 
@@ -134,12 +139,16 @@ class SumMember(Generic[ClientT]):
 
     def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
         """The pledge for a session that this peer leads. Raises AggregationAborted if there is none."""
-        if (pledge := self._pledged(session)).leader != peer.id:
+        pledge = self._pledged(session)
+        if pledge.leader != peer.id:
             raise SessionOutdated("another node runs this session")
         return pledge
 
     async def _listed(self, peer: Peer, session: str, members: Sequence[str]) -> SessionPledge[ClientT]:
-        """`_asked`, for a request that has the list of members."""
+        """`_asked`, for a request that has the list of members.
+
+        The first check lets only the leader cause a wait. The second sees a session that has begun meanwhile.
+        """
         self._asked(peer, session)
         await self._meet(peer.node, members)
         return self._asked(peer, session)
@@ -160,11 +169,12 @@ class SumMember(Generic[ClientT]):
         """Apply the rules that depend on earlier sessions to a list that is accepted. Raises AggregationAborted."""
         client = pledge.client
         members = client.roster.peers
-        if (hosts := client.hosts) is None:
+        hosts = client.hosts
+        if hosts is None:
             return
         if hosts.is_minority(members, client.session.terms.resilience):
             self._pledges.enter_minority(pledge.basis)
-        if hosts.needs_trust(members) and not self.has_fallen_back:
+        if hosts.needs_trust(members) and not self.has_fallen_back:  # one warning for a series of such lists
             node.emit(HostsUnverified(hosts.among(members), len(members)))
         self.has_fallen_back = hosts.needs_trust(members)
 
@@ -184,7 +194,8 @@ class SumMember(Generic[ClientT]):
             yield
         except AggregationAborted as error:
             self._leave()
-            if (alarm := AggregationLeft.because(round + 1, error)) != self._last_alarm:  # a round may be tried often
+            alarm = AggregationLeft.because(round + 1, error)
+            if alarm != self._last_alarm:  # a round may be tried often
                 node.emit(alarm)
             self._last_alarm = alarm
             raise
@@ -217,6 +228,7 @@ class MaskingMember(SumMember[Client]):
 
     @Share.handler
     async def share(self, request: Share, peer: Peer) -> Shares | MeasuredShares:
+        """Accept the list, and deal shares of this member's secrets. Its masked extents go along, to save a stage."""
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
         if self._shared is not None and self._shared[0] == request:
             return self._shared[1]
@@ -237,6 +249,7 @@ class MaskingMember(SumMember[Client]):
 
     @Mask.handler
     async def mask(self, request: Mask, peer: Peer) -> Masked:
+        """Encode and mask the vector. It leaves only after `_give` has saved that it does."""
         pledge = self._asked(peer, request.session)
         if self._withheld is not None and self._withheld[0] == request:
             return self._withheld[1]
@@ -267,12 +280,13 @@ class MaskingMember(SumMember[Client]):
 
     @Confirm.handler
     async def confirm(self, request: Confirm, peer: Peer) -> Confirmation:
+        """Sign the set of survivors. An empty signature declines, and keeps this member in the session."""
         pledge = self._asked(peer, request.session)
         if request.is_early and not (self.slicer is not None and await self.slicer.has_planned_sum()):
             return Confirmation("")
         if self._is_overtaken(request):
             return Confirmation("")
-        pledge = self._asked(peer, request.session)
+        pledge = self._asked(peer, request.session)  # again, since the slicer may have waited
         with self._watched(peer.node, pledge.round):
             signature = pledge.client.confirm(request.survivors)
         if self._confirmed is None:
@@ -282,10 +296,13 @@ class MaskingMember(SumMember[Client]):
     def _is_overtaken(self, request: Confirm) -> bool:
         """Whether a member was lost after the early request, so that an honest leader has asked about two sets."""
         signed = self._confirmed
-        return signed is not None and signed.is_early != request.is_early and signed.survivors != request.survivors
+        if signed is None:
+            return False
+        return signed.is_early != request.is_early and signed.survivors != request.survivors
 
     @Reveal.handler
     async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
+        """Check the survivors, save that the basis is used, and only then give out the shares."""
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
             self._pledges.revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
@@ -312,6 +329,7 @@ async def _masked_hash(encoding: EncodingPass, masks: Sequence[SeededMask], bind
 async def _remade(
     again: Callable[[], EncodingPass], masks: Sequence[SeededMask], binding: Binding
 ) -> tuple[Words, str]:
+    """Make a masked vector again whose memory was overwritten. Returns its words and their hash."""
     encoding = again()
     found = await _masked_hash(encoding, masks, binding)
     return encoding.words, found.hex()

@@ -64,7 +64,10 @@ class SumClosing:
 
 
 class HoldAndReveal(Request[Seeds], tag="group/reveal", reveals=Reveals.MASKED_SUM, task="help to unmask the sum"):
-    """Keep this closed sum, and then answer as to `Reveal`. It comes as `total`, by these slices, or has come."""
+    """Asks a member to keep a closed sum, and then to answer as to `Reveal`.
+
+    The sum is in `total`, or is fetched by `slices`. With neither, the member has got it before.
+    """
 
     session: str
     closing: SumClosing
@@ -116,13 +119,13 @@ class HeldTotal(NamedTuple):
     round: int
     words: Words
     members: frozenset[str]
-    """Their ids."""
+    """The ids of the members whose vectors are in it."""
     wrong: list[str]
     """The parts of the leader's recipe that do not belong to this sum."""
 
 
 class FinishableSum(MaskedSum):
-    """The leader's side."""
+    """A leader's session that hands the closed sum to its members, or finishes the one of a lost leader."""
 
     result: SumResult | None = None
     """Set if `take_over` has got the result in place of the sum. Its witnesses check it like any other."""
@@ -140,12 +143,12 @@ class FinishableSum(MaskedSum):
                 self.aggregator.shorten(closed.ranges)
                 return
             if isinstance(closed, DecodedSum):
-                sizes = len(closed.content), None if closed.velocity is None else len(closed.velocity)
-                if sizes != result_bytes:
+                velocity_bytes = None if closed.velocity is None else len(closed.velocity)
+                if (len(closed.content), velocity_bytes) != result_bytes:
                     raise RemoteProtocolError("its result does not fit the sum")
             self._adopt(closed)
 
-        self.is_revealing = True
+        self.is_revealing = True  # members have revealed to the last leader, whether or not this one gets the sum
         self._holders = {holder.id for holder in holders}
 
         async def fetch(holder: Peer) -> None:
@@ -156,13 +159,16 @@ class FinishableSum(MaskedSum):
             expected = self.aggregator.size
             if self._inherited is None:
                 await fetch(holder)
+            # The holder has answered with `SumShortened`. This node now expects the right length, and asks again.
             if self._inherited is None and self.aggregator.size != expected:
                 await fetch(holder)
         if self._inherited is None or not self.aggregator.survivors <= self.peers.keys():
             raise AggregationAborted("the leader was lost, and no member has kept its sum")
 
     def _adopt(self, closed: ClosedSum | DecodedSum) -> None:
-        aggregator, closing = self.aggregator, closed.closing
+        """Put the aggregator into the state in which the last leader had closed the sum."""
+        aggregator = self.aggregator
+        closing = closed.closing
         aggregator.shorten(closed.ranges)
         total = None
         if isinstance(closed, ClosedSum):
@@ -180,9 +186,10 @@ class FinishableSum(MaskedSum):
             self.result = SumResult(closed.content, closed.velocity)
 
     async def _ask_to_reveal(self, members: Collection[str]) -> None:
-        if (inherited := self._inherited) is not None:
-            await self._ask_again(members, inherited)
+        if self._inherited is not None:
+            await self._ask_again(members, self._inherited)
             return
+        # The leader reveals first, so that the request to the others carries its shares.
         if self.node.id in members:
             await self.ask({self.peers[self.node.id]: self._hold_request()}, self._take_seeds)
         others = self.of(each for each in members if each != self.node.id)
@@ -202,6 +209,7 @@ class FinishableSum(MaskedSum):
         await self.ask(requests, self._take_seeds)
 
     def _hold_request(self) -> HoldAndReveal:
+        """The request to hold this sum, with the shares that have been revealed so far."""
         aggregator = self.aggregator
         hashes = [aggregator.masked[aggregator.roster.peers[index]] for index in self.survivors]
         revealed = dict(aggregator.revealed)
@@ -220,7 +228,7 @@ class FinishableSum(MaskedSum):
 
 
 class HoldingMember(MaskingMember, ABC):
-    """A member's side. A subclass decides when its session passes to a new leader; see `_pass_to`."""
+    """A member that keeps the closed sum. A subclass passes its session to a new leader with `_pass_to`."""
 
     has_handed_over = False
     """Whether a later leader has got the held sum, whose words must then stay."""
@@ -262,6 +270,11 @@ class HoldingMember(MaskingMember, ABC):
 
     @HoldAndReveal.handler
     async def hold_and_reveal(self, request: HoldAndReveal, peer: Peer) -> Seeds:
+        """Keep the closed sum, and then reveal.
+
+        The stage is checked twice, since another request may make this member reveal while it fetches the slices. After
+        that it takes no sum, because the leader may know the masks.
+        """
         closing = request.closing
         total = None
         if self._asked(peer, request.session).client.stage < SessionStage.DECIDED:
@@ -277,6 +290,7 @@ class HoldingMember(MaskingMember, ABC):
         return await self.reveal(Reveal(request.session, closing.survivors, closing.confirmations), peer)
 
     async def _sliced_total(self, leader: Peer, slices: tuple[Slice, ...]) -> Tensors | None:
+        """The sum that these slices make, or None if there are none or some are missing."""
         if not slices:
             return None
         if self.slicer is None:
@@ -288,15 +302,16 @@ class HoldingMember(MaskingMember, ABC):
     async def give_closed_sum(self, request: FetchClosedSum, peer: Peer) -> ClosedSum | DecodedSum | SumShortened:
         await self.obey(peer)
         self._asked(peer, request.session)
-        if (closed := self._closed) is None:
+        closed = self._closed
+        if closed is None:
             raise AggregationAborted("this member has not got that sum")
         if self._decoding is None:
             if request.words and [spec.shape for spec in closed.total.schema] != [(request.words,)]:
                 return SumShortened(closed.ranges)
             self.has_handed_over = True
             return closed
-        result = await asyncio.shield(self._decoding)
-        return DecodedSum(closed.adverts, closed.ranges, closed.closing, *result)
+        result = await asyncio.shield(self._decoding)  # this member needs the result too, if the request is withdrawn
+        return DecodedSum(closed.adverts, closed.ranges, closed.closing, result.content, result.velocity)
 
     def _pass_to(self, leader: Peer) -> None:
         """Answer only this leader from now on, so that it can rely on what it is told of revealed sums."""

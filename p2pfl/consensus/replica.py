@@ -96,12 +96,12 @@ class StateObtained(Message, reveals=Reveals.NOTHING):
 
 @dataclass(frozen=True, slots=True)
 class Derivation:
-    """The way in which this node has arrived at a peer's state. The default is that it has only fetched it."""
+    """Records how this node has arrived at a peer's state. The default is that it has only fetched it."""
 
     source: str = ""
     """The id of the peer."""
     step: RoundStep | None = None
-    """As the peer has named it."""
+    """The step that the peer has named."""
     is_replayed: bool = False
     """Whether this node has repeated the step."""
     is_from_sum: bool = False
@@ -138,10 +138,11 @@ class ProposedState:
     def wrong_in_masked_sum(
         self, certificate: Certificate, members: Collection[str], is_member: Callable[[str], bool]
     ) -> list[str]:
-        """Empty if this node or enough witnesses have derived the state from a masked sum of these members."""
+        """Words for what is wrong. Empty if this node or enough witnesses have the state from these members' sum."""
         base = "" if self.base is None else self.base.manifest.hash
         testimony = Testimony(certificate.run, self.round, base, self.snapshot.manifest.hash, members)
-        if own := self.derivation.members:
+        own = self.derivation.members
+        if own:  # this node has held the sum and needs no witness for it, so it only counts their signatures
             if own != set(members):
                 return ["the members"]
             is_witnessed = len(certificate.witnesses) >= testimony.needed
@@ -178,7 +179,13 @@ class Keeper(Protocol):
 
     @property
     def consensus(self) -> ConsensusDriver:
-        """It knows the members, and the certificates whose states must stay."""
+        """The driver, which knows the members and the certificates whose states must stay."""
+
+
+def _retrieve_error(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging the error of a task that nobody awaits."""
+    if not task.cancelled():
+        task.exception()
 
 
 def _is_huge(snapshot: Snapshot) -> bool:
@@ -186,6 +193,7 @@ def _is_huge(snapshot: Snapshot) -> bool:
 
 
 def _is_close(own: int | float | str, theirs: object) -> bool:
+    """Whether two plain values agree. Floats may differ a little, as they do between kinds of CPU."""
     if isinstance(own, float) and isinstance(theirs, float):
         return math.isclose(own, theirs, rel_tol=1e-4) or (math.isnan(own) and math.isnan(theirs))
     return isinstance(theirs, PLAIN) and own == theirs
@@ -209,14 +217,15 @@ class Replica:
         self._keeper = keeper
         self._held: dict[str, Snapshot] = {}  # by hash, the newest last
         self._files: dict[str, str] = {}  # the names in the journal, by hash
-        self._coming: dict[str, asyncio.Task[None]] = {}
+        self._coming: dict[str, asyncio.Task[None]] = {}  # the transfers of states, by hash
         self._settled = ""  # the hash of the last state that `settle` has seen committed
         self._fetching: dict[str, set[str]] = {}  # the hashes of the states that a peer is fetching, by its id
         self._derivations: dict[str, Derivation] = {}  # of the held states that peers have given, by hash
         self._refused: set[str] = set()  # the hashes of held states that this node has warned of
         self._saving = asyncio.Lock()
         self._last_offer = ExitStack()  # keeps its pieces for members that lack one
-        for file, state in () if journal is None else journal.held.states(models).items():
+        saved = {} if journal is None else journal.held.states(models)
+        for file, state in saved.items():
             snapshot = Snapshot.of(arrays, state, known=self._tensors())
             self._held[snapshot.manifest.hash] = snapshot
             self._files[snapshot.manifest.hash] = file
@@ -231,6 +240,7 @@ class Replica:
         return self._held[digest]
 
     def _tensors(self) -> dict[TensorHash, Any]:
+        """The tensors of all held states. States share those with equal hashes."""
         return {entry: tensor for snapshot in self._held.values() for entry, tensor in snapshot.tensors.items()}
 
     async def snapshot(self, state: HeldState, mean: Any = None) -> Snapshot:
@@ -240,26 +250,31 @@ class Replica:
 
     def add(self, snapshot: Snapshot) -> None:
         """Keep a state in memory, with the one before it and those that votes need."""
-        self._held.pop(digest := snapshot.manifest.hash, None)
+        digest = snapshot.manifest.hash
+        self._held.pop(digest, None)  # a state that is added again becomes the newest
         self._held[digest] = snapshot
         self._outdated.discard(digest)
-        consensus = self._keeper.consensus
-        needed = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
+        needed = self._voted()
         for old in list(self._held)[:-2]:
             if old not in needed:
                 self._forget(old)
 
+    def _voted(self) -> set[str]:
+        """The hashes of the committed state and of the endorsed one, which may yet be committed. Both must stay."""
+        consensus = self._keeper.consensus
+        return {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
+
     def settle(self, *, is_anyone_behind: bool = True) -> None:
-        """Free what only the way to the committed state has needed, if it is huge: the state before it, and a mean
-        that its slices give.
+        """After the commit of a huge state, free the state before it, and its mean if slices can give that again.
 
         A peer that is late fetches the committed state instead. A state that one is fetching stays as in `add`,
         so that a slow link has two rounds for it, unless all members are known to have it.
         """
         committed = self._keeper.consensus.committed
-        if committed is None or (digest := self._keeper.hash_in(committed)) not in self._held:
+        if committed is None:
             return
-        if not _is_huge(self._held[digest]):
+        digest = self._keeper.hash_in(committed)
+        if digest not in self._held or not _is_huge(self._held[digest]):
             return
         if not is_anyone_behind:
             self._fetching = {peer: digests & {digest} for peer, digests in self._fetching.items()}
@@ -269,9 +284,9 @@ class Replica:
         self.free_mean(digest)
 
     def _forget_outdated(self) -> None:
-        consensus = self._keeper.consensus
-        voted = {self._keeper.hash_in(each) for each in (consensus.committed, consensus.endorsed) if each is not None}
-        for digest in self._outdated - voted.union([self._settled], *self._fetching.values()):
+        """Free the outdated states, except those that a vote needs or a peer is fetching."""
+        needed = self._voted().union([self._settled], *self._fetching.values())
+        for digest in self._outdated - needed:
             self._forget(digest)
 
     def free_mean(self, digest: str) -> None:
@@ -286,7 +301,8 @@ class Replica:
         self._derivations.pop(digest, None)
         self._refused.discard(digest)
         self._outdated.discard(digest)
-        self._fetching = {peer: rest for peer, digests in self._fetching.items() if (rest := digests - {digest})}
+        remaining = {peer: digests - {digest} for peer, digests in self._fetching.items()}
+        self._fetching = {peer: digests for peer, digests in remaining.items() if digests}
 
     def offer(self, node: Node, snapshot: Snapshot) -> None:
         """Keep a state that this node is about to propose, and tell the members the step that leads to it."""
@@ -311,7 +327,7 @@ class Replica:
         testimony = Testimony(consensus.voter.run, consensus.voter.rounds, base, snapshot.manifest.hash, members)
         nbytes = sum(tensor.nbytes for tensor in snapshot.tensors.values())
         collecting = asyncio.create_task(collect_witnesses(node, consensus, testimony, nbytes))
-        collecting.add_done_callback(lambda task: task.cancelled() or task.exception())
+        collecting.add_done_callback(_retrieve_error)  # nobody awaits it if the save fails
         try:
             await self._save(snapshot)
             with waiting_for_others():
@@ -320,13 +336,19 @@ class Replica:
             collecting.cancel()
 
     async def hold(self, certificate: Certificate, peer: Peer | None) -> None:
-        """Save the state of a certificate; see driver.Hold."""
+        """Save the state of a certificate; see driver.Hold.
+
+        A certificate without signatures is a proposal, and its state is judged before this node signs it. One with
+        signatures is committed, so its state is taken even if it differs from this node's own result.
+        """
         digest = self._keeper.hash_in(certificate)
         if not certificate.signatures and not self._is_checked(certificate):
             await self._judge(certificate, peer)
         snapshot = await self.obtain(digest, peer)
-        if certificate.signatures and (derivation := self._derivations.pop(digest, None)) and derivation.wrong:
-            self._keeper.consensus.node.emit(StateTaken(certificate.round + 1, ", ".join(derivation.wrong)))
+        if certificate.signatures:
+            derivation = self._derivations.pop(digest, None)
+            if derivation is not None and derivation.wrong:
+                self._keeper.consensus.node.emit(StateTaken(certificate.round + 1, ", ".join(derivation.wrong)))
         if snapshot.manifest.tensors["params"].hash != certificate.aggregate_hash:
             raise RemoteProtocolError("the state of a certificate has another model than it names")
         self.add(snapshot)
@@ -338,6 +360,7 @@ class Replica:
             await self._save(snapshot)
 
     async def _save(self, snapshot: Snapshot) -> None:
+        """Write a state to the journal, unless it is there. The files of the other held states stay."""
         if self._journal is None:
             return
         files = self._journal.held
@@ -365,13 +388,17 @@ class Replica:
         proposed = await self._proposed(
             certificate.round, self._keeper.hash_in(certificate), base, consensus.node, peer
         )
-        if wrong := [*proposed.derivation.wrong] or await self._keeper.wrong_in(proposed, certificate):
+        wrong = list(proposed.derivation.wrong)
+        if not wrong:
+            wrong = await self._keeper.wrong_in(proposed, certificate)
+        if wrong:
             self._warn(proposed, wrong)
             raise StateRefused(f"its state does not follow from the sum in {', '.join(wrong)}")
 
     async def _proposed(
         self, round: int, digest: str, base: Snapshot | None, node: Node, peer: Peer | None
     ) -> ProposedState:
+        """Obtain a proposed state, with this node's derivation of it from the step that this very peer names."""
         if base is not None and digest == base.manifest.hash:
             return ProposedState(round, base, base, Derivation(), node, peer)
         snapshot = await self.obtain(digest, peer)
@@ -385,6 +412,7 @@ class Replica:
         return ProposedState(round, snapshot, base, derivation, node, peer)
 
     def _warn(self, proposed: ProposedState, wrong: list[str]) -> None:
+        """Report a refused state once, however often it is proposed."""
         digest = proposed.snapshot.manifest.hash
         if digest not in self._refused:
             self._refused.add(digest)
@@ -410,7 +438,8 @@ class Replica:
         if digest not in self._held:
             if peer is None:
                 raise LinkClosed("no linked node has the state of that round")
-            if (earlier := self._coming.get(digest)) is not None and not earlier.done():
+            earlier = self._coming.get(digest)
+            if earlier is not None and not earlier.done():
                 await asyncio.wait([earlier])  # it may fail, as with a leader that has died; this peer is asked then
         if digest not in self._held and peer is not None:
             self._coming = {wanted: task for wanted, task in self._coming.items() if not task.done()}
@@ -420,17 +449,20 @@ class Replica:
         return self[digest]
 
     def _begin(self, digest: str, peer: Peer, described: StateDescribed | None = None) -> None:
+        """Start the transfer of a state in a task of its own, so that it outlasts those that wait for it."""
         task = peer.node.spawn(self._obtain(digest, peer, described))
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        task.add_done_callback(_retrieve_error)  # nobody may be waiting when it fails
         self._coming[digest] = task
 
     async def _obtain(self, digest: str, peer: Peer, described: StateDescribed | None = None) -> None:
         described = described or await self._keeper.consensus.ask(peer, DescribeState(digest))
-        manifest, step = described.manifest, described.step
+        manifest = described.manifest
+        step = described.step
         if manifest.hash != digest:
             raise RemoteProtocolError("received another state than requested")
         base = None if step is None or step.base not in self._held else step.base
         snapshot, derivation = await self._remade(manifest, step, peer)
+        # The fault may be this node's own: a tensor of the state before may have changed in its memory.
         if derivation.wrong and base is not None and await self.repair(base, peer):
             snapshot, derivation = await self._remade(manifest, step, peer)
         self.add(snapshot)
@@ -439,7 +471,7 @@ class Replica:
             self._derivations[digest] = derivation
 
     async def _remade(self, manifest: Manifest, step: RoundStep | None, peer: Peer) -> tuple[Snapshot, Derivation]:
-        """A peer's state, and the way to it."""
+        """Make a peer's state: repeat its step, fetch the tensors that still differ, and note the differences."""
         known = self._tensors()
         replay = await self._replayed(step, peer)
         own = await self.snapshot(replay.state, replay.mean)
@@ -459,7 +491,7 @@ class Replica:
         )
 
     async def _replayed(self, step: RoundStep | None, peer: Peer) -> Replay:
-        """Empty if this node lacks the state before the step, or the peer no longer gives its mean."""
+        """Repeat a peer's step. Empty if this node lacks the state before it, or the peer no longer gives its mean."""
         if step is None or step.base not in self._held:
             return Replay({})
         try:
@@ -479,7 +511,7 @@ class Replica:
     async def fetch(self, entry: TensorHash, peer: Peer) -> Any:
         """A peer's tensor. Raises a P2pflError."""
         spec = TensorSpec("params", entry.dtype, entry.shape)
-        if spec.nbytes <= self._keeper.most_bytes:
+        if spec.nbytes <= self._keeper.most_bytes:  # the size is a peer's claim, so it must not lift the limit freely
             peer.node.expect(spec)
         sent = (await self._keeper.consensus.ask(peer, Fetch(entry))).params
         if sent.schema == (spec,):
@@ -490,7 +522,7 @@ class Replica:
 
     @StateOffered.handler
     def take_offer(self, offer: StateOffered, peer: Peer) -> None:
-        """A member that is behind ignores it, and asks for the state that it needs."""
+        """Begin to make the leader's next state. A member that is behind ignores the offer, and asks later."""
         digest = offer.manifest.hash
         follows = offer.step is not None and offer.step.base in self._held
         is_idle = all(task.done() for task in self._coming.values())
@@ -505,6 +537,7 @@ class Replica:
 
     @Testify.handler
     async def witness(self, request: Testify, peer: Peer) -> Witnessed:
+        """Sign that a state follows from the masked sum that this node holds. An empty signature refuses."""
         consensus = self._keeper.consensus
         await consensus.spreader.catch_up(peer)  # the offer may still be in pieces
         await consensus.obey(peer)
@@ -513,10 +546,13 @@ class Replica:
         derivation = proposed.derivation
         has_base = proposed.base is not None or request.round == 0
         if derivation.step is None or not derivation.members or not has_base:
-            self._require_sum()
+            self._require_sum()  # again: if the sum was lost during the waits above, the leader is not at fault
             self._warn(proposed, [*derivation.wrong] or ["the sum"])
             return Witnessed("")
-        if wrong := [*derivation.wrong] or await self._keeper.wrong_in(proposed, None):
+        wrong = list(derivation.wrong)
+        if not wrong:
+            wrong = await self._keeper.wrong_in(proposed, None)
+        if wrong:
             self._warn(proposed, wrong)
             return Witnessed("")
         base = derivation.step.base
@@ -524,7 +560,7 @@ class Replica:
         return Witnessed(signer_of(peer.node).sign(testimony.statement))
 
     def _require_sum(self) -> None:
-        """A member that has lost the sum, as in a restart, can say nothing for or against a state."""
+        """Raise RequestOutdated without the sum, as after a restart. The member can then judge no state."""
         if not self._keeper.holds_sum:
             raise RequestOutdated("this node does not hold that sum")
 
@@ -538,14 +574,18 @@ class Replica:
 
     @StateObtained.handler
     def release(self, news: StateObtained, peer: Peer) -> None:
-        if self._fetching.pop(peer.id, None) and self._settled:
+        was_fetching = self._fetching.pop(peer.id, None)
+        if was_fetching and self._settled:
             self._forget_outdated()
 
     @Fetch.handler
     async def give(self, request: Fetch, peer: Peer) -> Fetched:
         await self._keeper.consensus.asker(peer)
-        if (tensor := self._tensors().get(entry := request.entry)) is None:
+        entry = request.entry
+        tensor = self._tensors().get(entry)
+        if tensor is None:
             raise RequestOutdated("this node no longer has the requested tensor")
+        # The peer may need further tensors of these states, so `settle` keeps them until `release`.
         having = (digest for digest, each in self._held.items() if entry in each.manifest.tensors.values())
         self._fetching.setdefault(peer.id, set()).update(having)
         params = Tensors((TensorSpec("params", entry.dtype, entry.shape),), (self._arrays.raw(tensor).data,))

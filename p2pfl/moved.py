@@ -306,6 +306,7 @@ MOVED = {
     "data.tables.features:column_names": "data.tables.cells:column_names",
     "data.tables:column_names": "data.tables.cells:column_names",
     "data.tables:{Column,Table,read_columns,read_csv,read_texts,repeated}": "data.tables.features:*",
+    "group.member.member:become_member": "group.member.entering:become_member",
     "link.memory:{GOODBYE_SECONDS,Agenda,MemoryLink,MemoryListener,MemoryNetwork}": "link.memory.network:*",
     "link.memory:MemoryTransport": "link.memory.network:MemoryTransport",
     "link.websocket:WebSocketTransport": ":WebSocketTransport",

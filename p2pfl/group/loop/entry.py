@@ -7,8 +7,9 @@ from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings, checked_bits
 from p2pfl.group.loop.stay import ProcessEntry
+from p2pfl.group.member.entering import become_member
 from p2pfl.group.member.indexes import OwnIndex
-from p2pfl.group.member.member import GroupMember, become_member
+from p2pfl.group.member.member import GroupMember
 from p2pfl.group.member.site import GroupSite, open_site
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.node.node import Node

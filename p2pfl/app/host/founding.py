@@ -1,4 +1,8 @@
-"""Founds a run from a course file, or resumes a run that this host has founded. The founder is the hub."""
+"""Founds a run from a course file, or resumes a run that this host has founded. The founder is the hub.
+
+A hub that can prepare the course from its own data does so, and then gives seats. Otherwise it first gives seats for
+a *draft* of the course, and completes that once others have described their data or brought the model.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +55,12 @@ class Founder:
     """Makes a host the hub of a run."""
 
     def __init__(self, opener: RunOpener) -> None:
-        self.opener, self.policy, self.site = opener, opener.policy, opener.site
-        self.node, self.options, self.display = opener.node, opener.options, opener.display
+        self.opener = opener
+        self.policy = opener.policy
+        self.site = opener.site
+        self.node = opener.node
+        self.options = opener.options
+        self.display = opener.display
         self.seat_allocator: SeatAllocator | None = None
         """The role that gives the seats, once this node does that."""
         self.name_run = new_run
@@ -66,30 +74,38 @@ class Founder:
         self.policy.trial = self.options.trial
         if before is None:
             await asyncio.to_thread(check_new_run, config)
-        if before is None and (
-            sentence := await asyncio.to_thread(left_behind, self.options, self.node.id, to_mapping(config))
-        ):
-            self.policy.warn(sentence)
+            sentence = await asyncio.to_thread(left_behind, self.options, self.node.id, to_mapping(config))
+            if sentence:
+                self.policy.warn(sentence)
+
+        # Choose the seat. It comes first, since it decides which data this host reads.
         seat = self.first_seat(config) if before is None else before.mark.seat
         config, like = as_begun(config, before)
         hubless = config.shape.is_hubless
         _check_seat(config, seat, is_any=hubless)
         is_first = not (config.shape.all_give_seats and before is None and seat)
         require(is_first, f"--seat is {seat}, but the author of an open course with an elected leader has seat 0")
+
+        # Prepare the course. Only a new run may still change the scaling; a resumed one keeps what was agreed.
         setup = await self._own_setup(config, seat, like, before)
         if before is None and setup is not None and await asyncio.to_thread(_keeps_raw_data, setup):
             config = replace(config, data=replace(config.data, standardise=False))
             setup = await self._own_setup(config, seat, like, before)
+
+        # Open the run, and give seats.
         run = self.name_run() if before is None else before.mark.run
         if before is not None:
             own = before.own
+        elif hubless:
+            own = claim_seat(run, self.node.id, seat)
         else:
-            own = claim_seat(run, self.node.id, seat) if hubless else hub_seat(run, seat, self.node.transport.signer)
+            own = hub_seat(run, seat, self.node.transport.signer)
         if setup is None or (like is None and not setup.has_external_model and self.site.is_raw(setup)):
             draft = replace(draft_of(config, own.hub or self.node.id, run), trial=self.options.trial)
             return await self._found_with_others(config, setup, Seated(draft, own, before))
         setup = await asyncio.to_thread(named_as_begun, setup, before)
-        enrolled = await self.opener.enrolled(seated := await self.opener.seated(setup, run, own, before), setup)
+        seated = await self.opener.seated(setup, run, own, before)
+        enrolled = await self.opener.enrolled(seated, setup)
         if hubless or self.site.data.of_job is not None:
             await store_course(enrolled.kept.journal, seated.course)
         await self._receive(config, seated.course, enrolled.kept)
@@ -101,7 +117,8 @@ class Founder:
         It reads no examples, prints nothing, and leaves out what only a founder needs.
         """
         await load_training(config.shape)
-        seat, code = self._wanted_seat(config), self.opener.code
+        seat = self._wanted_seat(config)
+        code = self.opener.code
         _check_seat(config, seat, is_any=config.topology.open)
         facts = replace(self.site.before_reading(config, seat), columns=())  # the founder's data decide the columns
         refuse(breaches(self.options, terms_of(config).with_train(self.policy.own_train), facts))
@@ -115,6 +132,7 @@ class Founder:
         check_new_run(config)
 
     def _wanted_seat(self, config: Config[Any]) -> int:
+        """The first seat that is named by `--seat`, by the topology file or by the list of peers; otherwise 0."""
         kept = _kept_seats(config)
         ours = [member.seat for member in kept if member.id == self.node.id or member.name == self.options.name]
         choices = (self.options.seat, *ours, ListedSeats(self.node, self.options, config.shape).own, 0)
@@ -134,8 +152,14 @@ class Founder:
     async def _own_setup(
         self, config: Config[Any], seat: int, like: ExpectedSchema | None, before: StoredRun | None
     ) -> Setup | None:
-        """Prepare the course from what this host has. None if a client must describe its data or bring the model."""
-        blank, code, holders = self.site.is_absent(config, seat), self.opener.code, holders_of(config)
+        """Prepare the course from what this host has. None if a client must describe its data or bring the model.
+
+        `like`: the description of the data that a resumed run has agreed on. The policy is checked first, so that a
+        course which it refuses reads no examples and builds no model.
+        """
+        blank = self.site.is_absent(config, seat)  # whether this host has no data
+        code = self.opener.code
+        holders = holders_of(config)
         describer = holders[0] if blank and config.nodes else seat
         require(
             like is not None or not seat_tables(config).has_data(describer),
@@ -146,6 +170,8 @@ class Founder:
         self.policy.check(terms_of(config), replace(facts, columns=()) if blank else facts)
         if self.opener.has_external_model(config):
             self.opener.check_external_model(config, trains=seat in holders)
+
+        # A model that the run has stored, or that the user's code gives, needs no data to be built.
         first = await asyncio.to_thread(stored_first, before)
         if first is None and code is not None and code.first is not None:
             first = with_checked_buffers(await asyncio.to_thread(code.first), self.policy)
@@ -156,9 +182,13 @@ class Founder:
         if before is not None or not (self.site.data.unnamed and is_import_path(config.model.name)):
             expected = like or ExpectedSchema.unknown()
             return await self.opener.prepared(config, seat, expected, before, describes=like is None)
+
+        # A new course has the user's own model and no data. That works only for a hub that needs no examples itself.
         lack = f"the course has the model {config.model.name} and no [data]"
         needs_data = seat in holders or seat_tables(config).varied
-        if needs_data or (first := await asyncio.to_thread(_named_model, config)) is None:
+        if not needs_data:
+            first = await asyncio.to_thread(_named_model, config)
+        if first is None:
             server = "" if needs_data else ", or give --without-data"
             raise ConfigError(f"{lack}; set data.source to your examples or to 'digits'{server}")
         self.display.line(f"{lack}: sites bring their own, and this node tests nothing")
@@ -169,8 +199,11 @@ class Founder:
 
         `raw`: this host's data before the joint preparation; None if it has none, and a client gives the outline.
         """
-        kept, draft, (seat, grant) = await self.opener.folder(seated, config), seated.course, seated.own
-        signer, holders = self.node.transport.signer, holders_of(config)
+        kept = await self.opener.folder(seated, config)
+        draft = seated.course
+        seat, grant = seated.own
+        signer = self.node.transport.signer
+        holders = holders_of(config)
         told = draft
         if raw is not None:
             told = draft.describing(self.site.description(raw, seat))
@@ -178,6 +211,7 @@ class Founder:
         enrolled: Enrolled | None = None
 
         async def finish(kind: DataSchema, whose: str, setup: Setup | None = None) -> CourseText:
+            """Complete the course for data of this kind, enrol this host in it, and store it."""
             nonlocal enrolled
             setup = setup or await self.site.read(config, seat, ExpectedSchema(kind, whose), blank=raw is None, raw=raw)
             setup = await asyncio.to_thread(named_as_begun, setup, seated.before)
@@ -188,28 +222,35 @@ class Founder:
             return course
 
         async def adopt(first: DescribeData) -> CourseText:
+            """Answer the first client's description: with another draft if the sites pool, else with the course."""
             if (first.pools or first.only_classes) and may_pool(config, len(holders)):
                 return replace(draft.describing(first.kind), only_classes=first.only_classes).signed(signer)
             return await finish(replace(first.kind, class_values=False, image_scale=""), "the first client")
 
         await Agreement(DataSchema(), config.data.standardise, config.data.prepare).keep(kept.journal)
-        drafts = DraftServer(told.signed(signer), holders, (await self._receive(config, draft, kept)).seat_of, adopt)
-        self.node.add(drafts, collected := DataOffers(drafts))
+        signed = told.signed(signer)
+        allocator = await self._receive(config, draft, kept)
+        drafts = DraftServer(signed, holders, allocator.seat_of, adopt)
+        collected = DataOffers(drafts)
+        self.node.add(drafts, collected)
         try:
             # Nodes that were refused the course ask again, and those of an earlier run see that it is replaced.
             await self.node.members.announce(seat=seat, run=draft.run, grant=grant)
             first = await first_of_client(self.node, collected, partial(_named_or_asked, config), self.display.line)
             if first is not None:
-                drafts.course = await finish(
-                    DataSchema(), "the first client", await self.opener.bare(config, seat, first)
-                )
-            if enrolled is not None:
+                setup = await self.opener.bare(config, seat, first)
+                drafts.course = await finish(DataSchema(), "the first client", setup)
+            if enrolled is not None:  # `finish` has run, above or in `adopt`
                 return enrolled
-            self.node.add(courier := CourseServer(drafts.course))
+
+            # The sites prepare their data together. They fetch the draft from `courier` for that, and later the course.
+            courier = CourseServer(drafts.course)
+            self.node.add(courier)
             await self.node.members.announce(seat=seat, run=draft.run, grant=grant)
-            courier.course = drafts.course = await finish(
-                await self._pooled(config, collected, raw, kept), "the course"
-            )
+            kind = await self._pooled(config, collected, raw, kept)
+            course = await finish(kind, "the course")
+            courier.course = course
+            drafts.course = course
             assert enrolled is not None, "`finish` has made it"
             return replace(enrolled, courier=courier)
         finally:
@@ -217,7 +258,8 @@ class Founder:
 
     async def _pooled(self, config: Config[Any], collected: DataOffers, raw: Setup | None, kept: OpenRun) -> DataSchema:
         """Prepare the data with the sites that begin the course."""
-        draft, seat = collected.drafts.course, kept.mark.seat
+        draft = collected.drafts.course
+        seat = kept.mark.seat
         pooling = JointPreparation(self.node, draft, self.options.rows, hides_statistics(config))
         if raw is not None and seat in collected.drafts.holders:
             floors = self.policy.floors(terms_of(raw.config), draft.run, draft.hub)
@@ -227,8 +269,12 @@ class Founder:
 
     def allocator(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatAllocator:
         """The role that gives seats."""
-        kept, node, mark, n = _kept_seats(config), self.node, opened.mark, build_topology(config).n
-        named, ids = {member.name: member.seat for member in kept}, {each.seat: each.id for each in kept if each.id}
+        node = self.node
+        mark = opened.mark
+        kept = _kept_seats(config)
+        n = build_topology(config).n
+        named = {member.name: member.seat for member in kept}
+        ids = {member.seat: member.id for member in kept if member.id}
         signing = None if mark.grant is None else node.transport.signer  # None: the seats are not signed
         make: Callable[..., SeatAllocator]
         make = partial(SeatAllocator, gone=self.options.gone, removed=lambda peer_id: node.peer(peer_id).removed)
@@ -244,9 +290,12 @@ class Founder:
 
     async def _receive(self, config: Config[Any], course: CourseText, opened: OpenRun) -> SeatAllocator:
         """Give seats to others, if this node began the run, and print the command with which others join."""
-        node, allocator = self.node, self.allocator(config, course, opened)
-        if may_set := config.shape.settings.hosts_may_set:
-            allocator.may_set, allocator.record = may_set, partial(store_host_train, opened.folder.path)
+        node = self.node
+        allocator = self.allocator(config, course, opened)
+        may_set = config.shape.settings.hosts_may_set
+        if may_set:
+            allocator.may_set = may_set
+            allocator.record = partial(store_host_train, opened.folder.path)
         appoint_managers(node, course.hub, course.text, course.run)
         if config.shape.is_hubless:
             if course.hub != node.id:
@@ -265,24 +314,35 @@ class Founder:
         self.display.lines(topology_notes(config), "note: ")
         if self.options.shows_command:
             self._tell_others(config)
-        if code := common_code(config):
+        code = common_code(config)
+        if code:
             words = " ".join(map(shlex.quote, code))
             self.display.line(f"others need copies of this course's code, and allow it with --code {words}")
         return allocator
 
     def _tell_others(self, config: Config[Any]) -> None:
         """Print how other nodes join."""
-        addresses, script = self.node.given_addresses, config.model.name == OWN_MODEL
+        addresses = self.node.given_addresses
+        script = config.model.name == OWN_MODEL
         commands = join_lines(self.node, self.options, script=script, source=config.data.source)
         lines = [f"others join with: {command}" for command in commands]
         if self.options.invite and (addresses or self.options.relay):
             invitation = offer(self.options, self.node.id, addresses)
             lines = ["others join with the invitation that `p2pfl invite` prints in this folder"]
             if self.display.is_terminal:  # other output may be stored, and the invitation has the network's key
-                own = () if is_named(config.data.source) else ("--data", Path(config.data.source).name)
-                named = tuple(dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source))
-                lines = directions(invitation, (*own, *(("--code", *named) if named else ())))
+                lines = directions(invitation, _join_options(config))
         self.display.lines(lines)
+
+
+def _join_options(config: Config[Any]) -> tuple[str, ...]:
+    """The options with which an invited site names its own data, and allows the course's code."""
+    options: list[str] = []
+    if not is_named(config.data.source):
+        options += ["--data", Path(config.data.source).name]
+    named = dict.fromkeys(reach.value for reach in reaches(config) if not reach.is_source)
+    if named:
+        options += ["--code", *named]
+    return tuple(options)
 
 
 def _check_seat(config: Config[Any], seat: int, *, is_any: bool) -> None:
@@ -306,8 +366,12 @@ def _named_model(config: Config[Any]) -> FirstModel | None:
 
 
 def _named_or_asked(config: Config[Any]) -> FirstModel | None:
-    """See `named_model`. Raises ConfigError if the model must come from a client, but the course has weights for it."""
-    first, seat = _named_model(config), holders_of(config)[0]
+    """The model that the course names, or None if a client must bring it.
+
+    Raises ConfigError in that case if the course has weights for it.
+    """
+    first = _named_model(config)
+    seat = holders_of(config)[0]
     unnamed = f"model.start is set, but the model comes from the client in seat {seat}; load them there"
     require(first is not None or not config.model.start, unnamed)
     return first

@@ -7,7 +7,17 @@ Each method and each fault has a usual case, in the tests that are about it. `ma
 - further pairings of things that each have a usual case, such as an algorithm with a fault, two features, a fault on
   another event loop, or a program of the examples with another release.
 
-`full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several.
+`full` and `sweep` divide the values of one parameter. The mark `pairings` divides the product of several. Hypothesis
+tries the same 25 examples in each run, and 100 new ones in `make test-all`.
+
+Every test function runs in `make test` or `make test-slow`, unless it is marked `download` or `soak`. Whatever they
+cost, CI keeps a script in each topology, one journey for each other area, tests/releases, and the tests that are marked
+`compatibility`.
+
+Before you mark a case `full` or `costly`, check that CI still reaches its branches, above all in group, consensus, sums
+and privacy:
+
+    coverage run --branch --include='p2pfl/group/*' -m pytest -m 'not (full or costly)' tests/group
 """
 
 from __future__ import annotations

@@ -198,6 +198,14 @@ def test_pages_use_the_words_of_the_glossary() -> None:
     )
 
 
+def test_the_guides_for_scripts_say_site() -> None:
+    """The glossary keeps "member" for the pages on protocols."""
+    guides = "rounds curves local-state outliers preemption trainers several-gpus topologies consortium group"
+    pages = [ROOT / "docs/how-to" / f"{name}.md" for name in guides.split()]
+    prose = {page: re.sub(r"```.*?```|`[^`\n]+`", "", hand_written(page), flags=re.DOTALL) for page in pages}
+    none_of(f"{page.name}: write 'site'" for page, text in prose.items() if re.search(r"\b[Mm]embers?\b", text))
+
+
 def test_no_page_sends_a_user_to_a_source_file() -> None:
     """Only the pages for those who change p2pfl name files of the package. "p2pfl/own" is a field on the wire."""
     package = r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE|own\b)[\w/.]+"

@@ -19,8 +19,8 @@ from p2pfl.node.membership import Membership
 from p2pfl.text import plain
 
 __all__ = [
-    "called", "known_address", "known_name", "name_at", "peer_name", "seat_called", "short_address", "with_name",
-    "without_ids",
+    "called", "has_label", "known_address", "known_name", "name_at", "peer_name", "seat_called", "short_address",
+    "with_name", "without_ids",
 ]  # fmt: skip
 
 _SEAT = re.compile(r"seat (\d{1,9})")
@@ -89,6 +89,11 @@ def name_at(seat: int, members: Membership) -> str:
     member = members.last_at(seat)
     peer_id = members.reserved.get(seat, "") if member is None else member.id
     return plain(known_name(peer_id, members))
+
+
+def has_label(seat: int, members: Membership) -> bool:
+    """Whether people know a seat by more than its number, as they know the sites of a script."""
+    return seat_called(seat, members) != f"seat {seat}"
 
 
 def peer_name(event: Event, members: Membership) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2pfl.errors import LinkClosed
 from p2pfl.link.base import Tunnelling
 from p2pfl.node.events import Event, Trouble, Waiting, WaitKind
-from p2pfl.node.naming import name_at, seat_called
+from p2pfl.node.naming import has_label, name_at, seat_called
 from p2pfl.text import joined, some
 
 if TYPE_CHECKING:
@@ -233,7 +233,7 @@ def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:
     """A description of what is missing to link to `needed` more of these seats."""
     unknown = [seat for seat in seats if node.members.at(seat) is None]
     silent = [seat for seat in seats if (member := node.members.at(seat)) is not None and not member.addresses]
-    named = [seat for seat in seats if _has_name(node, seat)]
+    named = [seat for seat in seats if has_label(seat, node.members)]
     if not named:
         words = [f"links to {needed} more of the seats {_ranges(seats)}"]
     elif needed < len(seats):
@@ -258,14 +258,10 @@ def missing_seats(node: Services, seats: Sequence[int], needed: int) -> str:
     return "; ".join(words)
 
 
-def _has_name(node: Services, seat: int) -> bool:
-    return seat_called(seat, node.members) != f"seat {seat}"
-
-
 def _names(node: Services, seats: Sequence[int]) -> str:
     """The names of the nodes in these seats, and then the seats whose nodes have none."""
-    names = [seat_called(seat, node.members) for seat in seats if _has_name(node, seat)]
-    nameless = [seat for seat in seats if not _has_name(node, seat)]
+    names = [seat_called(seat, node.members) for seat in seats if has_label(seat, node.members)]
+    nameless = [seat for seat in seats if not has_label(seat, node.members)]
     if not nameless:
         return joined(names)
     noun = "seat" if len(nameless) == 1 else "seats"

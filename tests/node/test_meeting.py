@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from p2pfl.link.memory.network import MemoryNetwork
-from p2pfl.node.events import Waiting
+from p2pfl.node.events import UpdateMissing, Waiting
 from p2pfl.node.membership import Member
+from p2pfl.node.naming import without_ids
+from p2pfl.node.node import Node
 from p2pfl.node.waiting import missing_seats
 from tests.node.kit import Log, make, until
 
@@ -107,3 +109,11 @@ async def test_linked_waits_for_so_many() -> None:
         assert [peer.id for peer in await waiting] == ["x", "y"]
         assert [event.what for event in log.of(Waiting)] == ["2 more peers", "1 more peers"]
         assert await hub.linked(0) == hub.peers
+
+
+async def test_a_script_s_course_names_the_sites_that_it_has_never_met():
+    async with Node(transport=MemoryNetwork().transport("a"), seat=0) as node:
+        node.members.name_of_seat = lambda seat: f"site-{seat}"
+        assert missing_seats(node, [2], 1) == "links to site-2"
+        missing = UpdateMissing(2, "seat 1", "it is late", "late")
+        assert without_ids(missing, node.members).startswith("round 2 goes on without site-1")

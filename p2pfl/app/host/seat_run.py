@@ -89,6 +89,8 @@ class SeatRun:
         if shape.settings.is_elected and not shape.is_open:  # equal peers go by their names
             self.display.line(f"this host is one of {topology.n} peers")
             self.display.detail(f"seat {self.seat} of {whole}")
+        elif (name := self.node.members.name_of_seat(self.seat)) != f"seat {self.seat}":  # a script's course
+            self.display.detail(f"{name} has seat {self.seat} of {whole}")
         else:
             self.display.line(f"seat {self.seat} of {whole}")
         self.display.detail(repr(topology))

@@ -65,7 +65,7 @@ ResultT = TypeVar("ResultT")
 _ENDING_SECONDS = 5.0  # A course that has just got the final model has so long to save it.
 _QUESTION_SECONDS = 1.0  # A late site that has just been linked has so long to ask for the end.
 _SAVE_SECONDS = 5.0  # between two attempts on a full disk
-_START_ANY = "if the others have finished, start any one of their scripts again, and this site gets all that it lacks"
+_START_ANY = "if the others have finished, start any one of their scripts again"
 _SUMS = "courses.sums"  # It lies in the script's folder, so that `sessions_per_hour` counts over all its runs.
 _MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 

@@ -155,7 +155,7 @@ class QuietLog(Observer):
         waits = sorted(self._waits, key=lambda wait: wait.seconds)
         self._waits = []
         longest = waits[-1]  # it sets the pace of the lines, since the others come and go
-        wait = Waiting(", and for ".join(dict.fromkeys(wait.what for wait in waits)), longest.seconds)
+        wait = Waiting(_joined_waits([wait.what for wait in waits]), longest.seconds)
         self._time_wait(longest.seconds)
         if not self._is_worth_a_line(longest.seconds):
             self._log(logging.INFO if self._patience.tells(longest) else logging.DEBUG, wait)
@@ -199,3 +199,17 @@ class QuietLog(Observer):
             if answered.get(address) not in linked:
                 self._log(logging.WARNING, failure)
         self._untold.clear()
+
+
+def _joined_waits(waits: list[str]) -> str:
+    """The words of several waits in one line. Advice in brackets that they share is given once, after the last.
+
+    >>> _joined_waits(["the model (start north)", "a leader", "another site (start north)"])
+    'the model, and for a leader, and for another site (start north)'
+    """
+    parts = [wait.partition(" (") for wait in dict.fromkeys(waits)]
+    words = []
+    for place, (awaited, bracket, advice) in enumerate(parts):
+        is_repeated = any(advice == later for _, _, later in parts[place + 1 :])
+        words.append(awaited if is_repeated else awaited + bracket + advice)
+    return ", and for ".join(words)

@@ -134,6 +134,8 @@ def test_a_server_that_stays_follows_folds_and_experiments_and_resumes_after_a_k
     check(star.sites("a", "../B"), "a", "../B")
     until(lambda: logs("server").count("next: ") == 2)
     assert "WARNING" not in logs() and "may lack" not in logs(), logs()
+    assert logs("server").count("listening on") == logs("server").count("peer id") == 1
+    assert "seat " not in logs("server")
 
     sites = star.held_sites("bb", "a", "bb", "--run", "second")
     assert main(["runs", "remove", "job", "--unfinished", "--yes"]) == 2

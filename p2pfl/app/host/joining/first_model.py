@@ -26,12 +26,11 @@ from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
 from p2pfl.learn.first_model import FirstModel, check_layout
 from p2pfl.learn.state_entries import StateEntry
-from p2pfl.node.naming import known_name
+from p2pfl.node.naming import has_label, seat_called
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.vectors import vector_hash
-from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
@@ -186,10 +185,9 @@ async def first_of_client(
 
 def _site_in(seat: int, node: Node) -> str:
     """Words for the node in the first seat that trains, such as "site north"."""
-    member = node.members.at(seat)
-    name = "" if member is None else plain(known_name(member.id, node.members))
-    if not name:
+    if not has_label(seat, node.members):
         return "the first site"
+    name = seat_called(seat, node.members)
     return name if name.startswith("site") else f"site {name}"
 
 

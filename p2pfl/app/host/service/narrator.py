@@ -47,6 +47,8 @@ class Narrator(events.Observer):
     """An observer of a node. `facts` returns those of its course. `stored`: addresses that may be dead for good."""
 
     def __init__(self, node: Node, display: Display, facts: Callable[[], CourseFacts], stored: Collection[str]) -> None:
+        self.is_introduced = False
+        """Whether an earlier node of this process has printed the same addresses. Then only the log gets them."""
         self._node = node
         self._display = display
         self._facts = facts
@@ -81,7 +83,7 @@ class Narrator(events.Observer):
             display.log(line)
         if isinstance(event, (events.Trouble, events.Waiting)) and not self._over:
             self._tell_goodbyes()
-        if not is_due:
+        if not is_due or (self.is_introduced and isinstance(event, events.Listening)):
             return
         if display.verbose:
             display.line(line)

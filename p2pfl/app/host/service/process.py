@@ -75,7 +75,7 @@ class NodeProcess:
         addresses = _addresses(options)
         addresses.check("--advertise")
         self.is_introduced = False
-        """Whether an earlier node of this process has printed the same id and live page."""
+        """Whether an earlier node of this process has printed the same addresses, id and live page."""
         self._options = options
         self._previews = isinstance(options, SiteOptions) and options.dry_run
         self._resumes = resumes and not self._previews
@@ -112,6 +112,7 @@ class NodeProcess:
         with self._held, self.display, showing_long_rounds(self.display), self.node.events() as events:
             stored = self._remembered.keys() - set(self._options.peers) | set(self.node.relay.doors)
             narrator = Narrator(self.node, self._display_of_events(), lambda: self.board.tracker.facts, stored)
+            narrator.is_introduced = self.is_introduced
             self.node.observe(narrator)
             watching = asyncio.create_task(self._watch(events))
             try:

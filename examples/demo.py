@@ -31,19 +31,19 @@ async def main(home: Path) -> dict[str, str]:
     with ExitStack() as held:
         ports = [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(PEERS)]
     hosts = [f"127.0.0.1:{port}" for port in ports]
-    print(f"{PEERS} peers start {SCRIPT.name}, each in its own process")
+    print(f"{PEERS} sites start {SCRIPT.name}, each in its own process")
     said: set[str] = set()
     async with asyncio.TaskGroup() as group:
-        tasks = {f"peer {index}": group.create_task(peer(home, hosts, index, said)) for index in range(PEERS)}
+        tasks = {f"site-{index}": group.create_task(peer(home, hosts, index, said)) for index in range(PEERS)}
     return {name: task.result() for name, task in tasks.items() if task.result()}
 
 
 async def peer(home: Path, hosts: list[str], index: int, said: set[str]) -> str:
     """Run one process. `said`: the warnings that any peer has given."""
-    name = f"peer {index}"
+    name = f"site-{index}"
     command = [sys.executable, "-m", "p2pfl.node", str(SCRIPT), "--network-key", "network.key", "--peers", *hosts]
     command += ["--listen", hosts[index], "--folder", f"state-{index}"]  # on real hosts, the defaults do
-    command += ["--name", name]  # or warnings would call this peer by its address
+    command += ["--name", name]  # or warnings would call this site by its address
     variables = {**os.environ, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
     # In its own session, so that Ctrl-C reaches only this process, which then ends the others.
     process = await asyncio.create_subprocess_exec(

@@ -18,11 +18,13 @@ pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 # One telling line of each, as a pattern over the whole of stdout.
+LACKS = r"(?:WARNING: the result of group.average lacks site-\d.*\n)?"  # its place depends on the moment of the kill
 TELLING = {
-    "demo.py": r"\A5 peers start .*\n(round .* leads .*\n){10}peer \d is killed.*\n"
-    r"(?:round .* 5 sites .*\n)?WARNING: a site is in one masked sum and not in another.*\n(round .* leads .*\n){8,10}"
-    r"WARNING: not every site was counted(?!.*127\.0\.0\.1).*peer \d.*\n\n"
-    r"peer \d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(peer \d  model \3  test accuracy \4\n){3}"
+    "demo.py": r"\A5 sites start .*\n(round .* leads .*\n){10}site-\d is killed.*\n"
+    rf"{LACKS}(?:round .* 5 sites .*\n)?WARNING: a site is in one masked sum and not in another.*\n{LACKS}"
+    r"(round .* leads .*\n){8,10}"
+    r"WARNING: not every site was counted(?!.*127\.0\.0\.1).*site-\d.*\n\n"
+    r"site-\d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(site-\d  model \3  test accuracy \4\n){3}"
     r"the models of the 4 survivors are EQUAL\nnext: .*simulate .*\n\Z",
     "embed_in_fastapi.py": r'^GET /temperatures: 200 \{"attic":21\.5,"cellar":12\.0\}$',
     "fedavg.py": r"^round 12: 4 updates, accuracy 0\.[89]",

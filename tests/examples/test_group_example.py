@@ -113,7 +113,9 @@ async def last_words(hosts, *, has_latecomer=False):
             assert unusual.pop().startswith("WARNING: not every site was counted"), errors
             absences = [line for line in unusual if "all-sites" in line]
             assert len(absences) <= 1, errors
-            unusual = [line for line in unusual if line not in absences]
+            lacking = [line for line in unusual if line.startswith("WARNING: the result of group.average lacks")]
+            assert len(lacking) <= 1, errors
+            unusual = [line for line in unusual if line not in absences + lacking]
         if has_latecomer and host is hosts[-1]:
             unusual = [line for line in unusual if not line.startswith("WARNING: the group computed")]
         assert not unusual, errors

@@ -107,7 +107,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "default_modes",  # a decorator
     "internal",  # imports a private member of torch
     "sys.meta_path.insert",  # an exception: the finder of moved modules
-    "adopt_given_loop", "adopt_short_refusals",  # the other one: it acts only in a script that a command has started
+    "adopt_given_loop", "adopt_short_refusals",  # the others: they act only in a script that a command has started
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

@@ -259,7 +259,7 @@ def _only_run(path: Path) -> StoredGroupRun:
         there = runs or (stored_runs(path.parent.parent) if path.parent.name == "runs" else [])
     except (JournalError, OSError) as error:
         raise ConfigError(f"{path} cannot be read ({error}); {_OTHER_HOST}") from error
-    require(bool(there), f"{path} has no run yet, since its member has not joined a group; {_OTHER_HOST}")
+    require(bool(there), f"{path} has no run yet, since its site has not joined a group; {_OTHER_HOST}")
     paths = ", ".join(str(run.path) for run in there)
     require(len(runs) == 1, f"{path} has {'several runs' if runs else 'no run'}; name one of {paths}")
     return runs[0]

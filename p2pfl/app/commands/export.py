@@ -26,8 +26,8 @@ __all__ = ["export_command"]
 
 _ONNX = ("onnx>=1.17", "onnxscript>=0.6", "onnxruntime>=1.20")
 _NOT_SHARED = (
-    "If the model has tied tensors or layers in local=, load this file with strict=False. Load the local layers "
-    "first, since the file lacks them."
+    "If the model has tied tensors or layers in local=, load this file with strict=False, and any local layers "
+    "before it, since the file lacks them."
 )
 
 

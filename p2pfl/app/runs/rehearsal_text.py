@@ -53,8 +53,8 @@ def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
     ]
     yield from _aligned([("site", "sends", "trains", "counted", "restarts"), *rows])
     if rehearsal.course:
-        sent = f"; the server side sends {size(rehearsal.coordinator_bytes)}"
-        yield f"the course is {rehearsal.course}{sent * bool(rehearsal.coordinator_bytes)}"
+        sent = f"; the server side sends {size(rehearsal.coordinator_bytes)}" if rehearsal.coordinator_bytes else ""
+        yield f"the algorithm is {rehearsal.course}{sent}"
     for name, restarts in rehearsal.server_restarts.items():
         if restarts:
             yield f"{name} had {counted(restarts, 'restart')}"

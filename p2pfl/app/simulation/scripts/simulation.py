@@ -171,7 +171,7 @@ class ScriptSimulation:
             *_, pooled, together = self._runs
             yield from less_training(pooled, together)
         if not self._settings.train_seconds:
-            yield "the time of a training is only a guess from its weight; give it with --train-seconds"
+            yield "the time of a training is only a guess from weight= in the script; give it with --train-seconds"
 
 
 def _modules_of(settings: ScriptSettings) -> list[str]:

@@ -152,7 +152,9 @@ class MockSession:
             if self.leader.slicing:
                 name = bytes.fromhex(hash_in(masked.words))
             else:
-                name = await digest(words_of(masked.words, terms.ring, self.leader.words(terms.encoding)))
+                # Tensors that count as equal are left out of the vector.
+                words = masked.words.schema[0].shape[0] if are_equal else self.leader.words(terms.encoding)
+                name = await digest(words_of(masked.words, terms.ring, words))
             pairs = [(self._key(member), self._key(each)) for each in partners]
             self.oracle.note_vector(self.values[member], name, pairs)
             return name

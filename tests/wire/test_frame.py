@@ -289,6 +289,7 @@ def test_offers_are_sent_first_and_buffers_wait_for_those_of_the_other_end() -> 
     writer.append(Packet(b"control"))
     writer.finish()
     writer.offer([PartOffer(LARGE_PACKET + 5, NAME)])
+    writer.await_offers()
     offers, control = records_of(writer)
     assert (offers, control[0]) == (kept((LARGE_PACKET + 5, *NAME)), FIRST)
     offered = reader().feed(offers)

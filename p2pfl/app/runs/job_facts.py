@@ -6,12 +6,14 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.runs.fetched_scripts import FetchedScript, ScriptOrigin
 from p2pfl.app.runs.verdict_lines import WARNING
-from p2pfl.host.status.status import CountedMember
 from p2pfl.text import joined
+
+if TYPE_CHECKING:
+    from p2pfl.host.status.status import CountedMember
 
 __all__ = ["code_of", "code_warnings", "counted_sites", "job_lines", "moment", "run_warnings"]
 
@@ -72,6 +74,8 @@ def job_lines(job: FetchedScript, rows: Rows) -> list[str]:
 
 def counted_sites(job: FetchedScript, rows: Rows) -> list[CountedMember]:
     """Each site with the rounds that have it and those that lack it. Empty if the rows name nobody, as in 0.9.0."""
+    from p2pfl.host.status.status import CountedMember  # noqa: PLC0415 - it loads asyncio, which `report` spares
+
     counted = {row["round"]: set(map(str, row["counted"])) for row in rows if row.get("counted")}
     if not counted:
         return []

@@ -11,7 +11,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import with_settings
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.fetched_scripts import FetchedScript, fetched_script
 from p2pfl.app.runs.job_facts import job_lines
@@ -327,6 +326,8 @@ def seed_means(results: Sequence[Result], metric: str) -> dict[tuple[str, ...], 
 
 def _without_graph_seed(config: Mapping[str, Any]) -> dict[str, Any]:
     """`--seed` sets the seed of a random graph too, so repetitions differ in both."""
+    from p2pfl.app.course.config import with_settings  # noqa: PLC0415 - it loads numpy, which `report` spares
+
     return with_settings(config, {"topology.parameters": without_seed(CourseShape(config).topology_parameters)})
 
 

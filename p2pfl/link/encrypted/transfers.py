@@ -28,6 +28,7 @@ class Carrier(Protocol):
     """A link, as far as this module needs it."""
 
     remote: str
+    channel_id: bytes
 
     @property
     def is_transferring(self) -> bool:
@@ -38,6 +39,9 @@ class Carrier(Protocol):
 
     def offers(self) -> Iterable[PartOffer]:
         """The offers of the parts that have arrived so far."""
+
+    def recall_offers(self, broken: bytes) -> None:
+        """Ask the peer for new offers, because the link with this channel id has broken."""
 
     def carries(self, prefix: Prefix) -> bool:
         """Whether a packet with this prefix is arriving."""
@@ -87,9 +91,18 @@ class Transfers:
         parts = list(partials)
         if parts or is_broken:
             self._prolong(peer)
+        if is_broken:
+            for other in others:
+                other.recall_offers(link.channel_id)
         for part in parts:
             self.keep(peer, part)
         self.let_others_go_on()
+
+    def end_broken(self, link: Carrier, channel_id: bytes) -> None:
+        """End another link of the same peer, which has found it broken before this node has."""
+        for other in tuple(self._links.get(link.remote, ())):
+            if other is not link and other.channel_id == channel_id:
+                other.abort(LinkTruncated("the other end has lost this link"))
 
     def wait(self, link: Carrier) -> None:
         """Note that a packet on this link waits for its turn."""
@@ -117,10 +130,14 @@ class Transfers:
         if len(alike) > (KEPT_WHOLE if part.is_whole else KEPT_PER_PEER):
             self._drop(line, alike[0])
 
+    def kept_offers(self, peer: str) -> list[PartOffer]:
+        """The offers of the parts that are kept for this peer."""
+        line = self._rough.get(peer)
+        return [] if line is None else [part.offer() for part in line.parts]
+
     def offers(self, peer: str) -> Iterator[PartOffer]:
         """The offers for a new link to this peer, also of what is arriving on links whose end is not yet noticed."""
-        if (line := self._rough.get(peer)) is not None:
-            yield from (part.offer() for part in line.parts)
+        yield from self.kept_offers(peer)
         for link in self._links.get(peer, ()):
             yield from link.offers()
 

@@ -761,6 +761,22 @@ async def test_small_packets_start_anew() -> None:
     await near.close()
 
 
+async def test_a_packet_goes_on_upon_a_link_that_was_open_before_the_break() -> None:
+    nodes = Relinked()
+    spare, _, _, inbox = nodes.link()
+    near, far, _, other = nodes.link()
+    near.send(Packet(b"", MODEL))
+    while far.statistics.bytes_received < 10 * MAX_RECORD:  # noqa: ASYNC110 - no event tells of it
+        await asyncio.sleep(0)
+    far._socket.end = lambda code: None  # deaf to the cut
+    near.abort(LinkTruncated("cut"))
+    assert not other.packets
+    spare.send(Packet(b"", MODEL))
+    assert same((await inbox.received(1))[0], Packet(b"", MODEL))
+    assert spare.statistics.bytes_sent < (MODEL_RECORDS - 8) * (MAX_RECORD + 18)
+    await spare.close()
+
+
 async def test_other_bytes_of_the_same_size_start_anew() -> None:
     nodes = Relinked()
     near, _, _, inbox = nodes.link(kept=10)

@@ -59,9 +59,13 @@ class Carrying:
     transfers: Transfers | None = None
     error: LinkError | None = None
     is_transferring: bool = False
+    channel_id: bytes = b""
 
     def offers(self) -> list[PartOffer]:
         return [each.offer() for each in self.parts]
+
+    def recall_offers(self, broken: bytes) -> None:
+        pass
 
     def carries(self, prefix: Prefix) -> bool:
         return any(each.offered == prefix for each in self.parts)
@@ -175,6 +179,7 @@ class End:
     """One end of a link, as SealedLink puts it together, over a list of records."""
 
     is_transferring = False
+    channel_id = b""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -183,6 +188,7 @@ class End:
         self.arriving: list[bytes] = []  # records that the other end has sent
         self.writer = FrameWriter(16)
         self.writer.offer(list(node.transfers.offers(PEER)))
+        self.writer.await_offers()
         self.reader = FrameReader(
             LinkLimits(), lambda head, sizes: True, node.spare, lambda *sent: node.transfers.take(self, *sent)
         )
@@ -195,6 +201,9 @@ class End:
 
     def offers(self) -> list[PartOffer]:
         return list(self.reader.offers())
+
+    def recall_offers(self, broken: bytes) -> None:
+        pass
 
     def carries(self, prefix: Prefix) -> bool:
         return self.reader.holds(prefix)

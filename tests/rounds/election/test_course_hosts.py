@@ -339,6 +339,6 @@ def test_a_peer_that_only_evaluates_warns_too(monkeypatch):
 def test_the_addresses_of_an_invitation_are_no_list_of_hosts(monkeypatch):
     invitation = SimpleNamespace(addresses=("a:1", "b:1", "c:1"))
     monkeypatch.setattr(listed_seats, "network_secret", lambda file: (None, invitation))
-    node, own = SimpleNamespace(roles=()), ("a:1", "d:1", "e:1")
+    node, own = SimpleNamespace(roles=(), transport=None), ("a:1", "d:1", "e:1")
     assert not listed_seats.users_host_list(node, ProcessOptions(peers=invitation.addresses)).addresses
     assert listed_seats.users_host_list(node, ProcessOptions(peers=own)).addresses == own

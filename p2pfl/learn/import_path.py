@@ -129,7 +129,8 @@ def is_own_file(file: str) -> bool:
     """Whether a file is the user's, and no part of Python, of p2pfl or of an installed package."""
     path = Path(file)
     homes = (sysconfig.get_path("stdlib"), Path(__file__).parents[1])
-    return {"site-packages", "dist-packages"}.isdisjoint(path.parts) and not any(map(path.is_relative_to, homes))
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return not is_installed and not any(path.is_relative_to(home) for home in homes)
 
 
 def load_instance(field: str, path: str, kind: type[KindT]) -> KindT:

@@ -325,7 +325,7 @@ MOVED = {
     "rounds.server.assemble:starred": "algorithms:starred",
     "rounds.server.clients:LATE": "rounds.server.client_stages:LATE",
     "rounds.server.clients:unseen_seats": "rounds.server.client_roster:unseen_seats",
-    "rounds.server.clients:{Cohort,group_numbers}": "rounds.server.cohorts:*",
+    "rounds.server.clients:group_numbers": "rounds.server.cohorts:group_numbers",
     "rounds.server.duties:Duties": "rounds.server.allowed_requests:AllowedRequests",
     "rounds.sums.contributor:SumDesk": "rounds.sums.contributor:SumRouter",
     "rounds.sums.method:Told": "rounds.sums.method:UnmaskedAnswer",

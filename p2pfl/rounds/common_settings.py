@@ -72,7 +72,6 @@ class CommonSettings:
     privacy = Setting("plain")
     server_trains = Setting(False)
     hosts_may_set = Setting[tuple[str, ...]](())
-    robust_rule = Setting("", "robust.rule")
     robust_groups = Setting(0, "robust.groups")
     secagg_adversaries = Setting(0.0, "secagg.adversaries")
     secagg_colluders = Setting(0, "secagg.colluders")

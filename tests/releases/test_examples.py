@@ -25,6 +25,7 @@ from tests.releases.kit import (
     NINTH,
     SECOND,
     SEVENTH,
+    TENTH,
     in_folder,
     old_names,
     p2pfl,
@@ -115,7 +116,7 @@ async def test_the_program_of_a_group_runs_unchanged(release: Path, tmp_path: Pa
     assert others == [first, first] and first == pytest.approx([1, -2, 3], abs=0.1)
 
 
-@releases(SEVENTH, EIGHTH, NINTH, since=SEVENTH)
+@releases(SEVENTH, EIGHTH, NINTH, TENTH, since=SEVENTH)
 def test_the_script_of_the_readme_is_simulated_unchanged(release, tmp_path, monkeypatch, capfd):
     monkeypatch.chdir(unpacked("examples", tmp_path, release) / "examples")
     assert p2pfl("simulate", "train.py", "--nodes", "3") == 0

@@ -20,7 +20,7 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
-from tests.releases.kit import EIGHTH, NINTH, SEVENTH, SIXTH, unpacked
+from tests.releases.kit import EIGHTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -191,7 +191,7 @@ def leaves(value, path=""):
 
 
 @pytest.mark.parametrize("name", ["finish", "8-bits", "overlap", "frozen"])
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH], ids=["6", "7", "8", "9"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=["6", "7", "8", "9", "10"])
 def test_no_stored_field_is_lost_in_reading(name, release, tmp_path):
     """A renamed field with a default raises no error, and few programs show the loss. New fields may be added."""
     run = StoredRun(name, tmp_path, release)

@@ -37,6 +37,7 @@ from tests.releases.kit import (
     SECOND,
     SEVENTH,
     SIXTH,
+    TENTH,
     THIRD,
     in_folder,
     p2pfl,
@@ -124,11 +125,11 @@ class TestARunOfHostsThatWereKilled:
         ("release", "sample"),
         [
             *product([FIRST, SECOND], ["elected"]),
-            *product([FOURTH, SEVENTH, EIGHTH, NINTH], ["masked_peers"]),
+            *product([FOURTH, SEVENTH, EIGHTH, NINTH, TENTH], ["masked_peers"]),
             (FIFTH, "open_peers"),
             *(full(each, "elected") for each in RELEASES[2:]),
             *(full(each, "masked_peers") for each in (FIFTH, SIXTH)),
-            *(full(each, "open_peers") for each in (FOURTH, SEVENTH, EIGHTH, NINTH)),
+            *(full(each, "open_peers") for each in (FOURTH, SEVENTH, EIGHTH, NINTH, TENTH)),
         ],
         ids=lambda value: Path(value).name,
     )
@@ -309,7 +310,7 @@ def test_a_run_keeps_the_reading_of_its_data(name: str, tmp_path: Path, monkeypa
     assert not equal(model(Path("runs/new/model.safetensors")), then)
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH], ids=["6", "7", "8", "9"])
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=["6", "7", "8", "9", "10"])
 @pytest.mark.parametrize("name", ["ratings", "links", "columns"])
 def test_a_run_keeps_the_rows_of_its_ids(name, release, tmp_path, monkeypatch):
     """Format 6 knows things by their places. Format 7 ignores the order of triples and of a party's rows."""
@@ -339,7 +340,7 @@ class TestAFinishedRunOnATable:
     """Its table is gone, so categories, scaling and the values for empty cells come from `data.json`."""
 
     @pytest.fixture(
-        autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH, EIGHTH, NINTH], ids=lambda each: each.name
+        autouse=True, params=[SECOND, THIRD, FOURTH, FIFTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=lambda each: each.name
     )
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("predictions", tmp_path, request.param))
@@ -364,7 +365,9 @@ class TestAFinishedRunOnATable:
 
 
 class TestARunWithAdapters:
-    @pytest.fixture(autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH), full(EIGHTH), full(NINTH)])
+    @pytest.fixture(
+        autouse=True, params=[SECOND, full(THIRD), FOURTH, FIFTH, full(SEVENTH), full(EIGHTH), full(NINTH), full(TENTH)]
+    )
     def home(self, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.chdir(unpacked("adapter", tmp_path, request.param))
 
@@ -380,7 +383,9 @@ class TestARunWithAdapters:
         assert equal(model(Path("runs/killed/model.safetensors")), model(Path("runs/killed/uninterrupted.safetensors")))
 
 
-@pytest.mark.parametrize("release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH], ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "release", [SECOND, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH], ids=lambda each: each.name
+)
 def test_each_algorithm_with_the_defaults_of_a_release_keeps_its_hash(release: Path) -> None:
     defaults, hashes = (json.loads((release / name).read_bytes()) for name in ("defaults.json", "hashes.json"))
     usual = from_mapping({**defaults["tables"], "course": defaults["courses"]["fedavg"]})

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pfl.studies.sites.control import SiteClient
-from tests.releases.kit import NINTH, unpacked
+from tests.releases.kit import NINTH, TENTH, unpacked
 from tests.studies.scripts.kit import ScriptSites
 from tests.studies.scripts.test_jobs import check_run
 
@@ -24,8 +24,10 @@ class StoredSites(ScriptSites):
         return self
 
 
-def test_a_finished_job_is_fetched_and_a_killed_one_goes_on(tmp_path):
-    jobs = json.loads((unpacked("script_jobs", tmp_path, NINTH) / "jobs.json").read_text())
+@pytest.mark.xdist_group("stored-jobs")  # both samples have one address
+@pytest.mark.parametrize("release", [NINTH, pytest.param(TENTH, marks=pytest.mark.full)], ids=["9", "10"])
+def test_a_finished_job_is_fetched_and_a_killed_one_goes_on(release, tmp_path):
+    jobs = json.loads((unpacked("script_jobs", tmp_path, release) / "jobs.json").read_text())
     (tmp_path / "north" / "hold-fold0-0").touch()
     with StoredSites(tmp_path) as sites:
         sites.until(lambda: all(each.sites() for each in sites.values()))

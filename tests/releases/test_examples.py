@@ -82,6 +82,8 @@ def test_a_program_runs_unchanged(
     monkeypatch.setattr(sys, "argv", [name])
     if name == "without_torch.py":  # it shows that torch is not loaded
         subprocess.run([sys.executable, f"examples/{name}"], check=True)
+    elif name.startswith("test_"):  # a user's own test
+        subprocess.run([sys.executable, "-m", "pytest", f"examples/{name}"], check=True)
     elif name == "demo.py":  # it starts five hosts
         with forking_group_leaders(*NODE), pytest.raises(SystemExit) as end:
             runpy.run_path(str(tmp_path / "examples" / name), run_name="__main__")  # Python's __file__ is absolute too

@@ -312,7 +312,7 @@ def check_declaration(name: str, algorithm: Algorithm) -> None:
     require("name" in known, f"{who} has no field 'name'; add one: name: str = {algorithm.name!r}")
     try:
         msgspec.convert(msgspec.to_builtins(settings()), settings)
-    except (TypeError, msgspec.ValidationError) as error:
+    except (TypeError, NameError, msgspec.ValidationError) as error:  # NameError: a type that only mypy imports
         raise ConfigError(
             f"{who} cannot be a table of a course file: {error}; use plain types with defaults"
         ) from error

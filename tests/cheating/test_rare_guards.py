@@ -53,3 +53,14 @@ async def test_no_vector_leaves_for_a_session_that_was_replaced_under_the_same_n
     await member._give(join(member))
     with pytest.raises(SessionOutdated):
         await member._give(replaced)
+
+
+def test_the_error_of_a_replaced_session_does_not_end_the_new_one():
+    member = SumMember(Pledges(None, SiteMinimums()))
+    alarms = []
+    replaced = join(member)
+    with pytest.raises(SessionOutdated), member._watched(SimpleNamespace(emit=alarms.append), 0):
+        newer = join(member)
+        member._still(replaced)
+    assert member._pledge is newer
+    assert not alarms

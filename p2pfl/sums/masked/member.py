@@ -189,10 +189,16 @@ class SumMember(Generic[ClientT]):
 
     @contextmanager
     def _watched(self, node: Node, round: int) -> Iterator[None]:
-        """Leave the session and report it if the protocol is broken."""
+        """Leave the session and report it if the protocol is broken.
+
+        If another session has begun during the block, the error belongs to the one before it, and the new one goes on.
+        """
+        client = None if self._pledge is None else self._pledge.client
         try:
             yield
         except AggregationAborted as error:
+            if self._pledge is not None and self._pledge.client is not client:
+                raise
             self._leave()
             alarm = AggregationLeft.because(round + 1, error)
             if alarm != self._last_alarm:  # a round may be tried often

@@ -187,16 +187,61 @@ def test_the_others_name_a_listed_node_that_runs_no_group():
     run_virtual(scenario())
 
 
-def test_the_others_hear_of_another_model_in_a_loop_of_rounds():
+@pytest.mark.parametrize("seconds", [1, 5])
+def test_the_others_hear_of_another_model_in_a_loop_of_rounds(seconds):
     async def program(group, number):
         await asyncio.sleep(number)
         async for round in group.rounds({"w": np.zeros(2 + (group.node.name == "host3"))}, 3):
-            await asyncio.sleep(5)
+            await asyncio.sleep(seconds)
             await round.average()
 
     hosts = Hosts(4)
     assert isinstance(run_virtual(hosts.run(program))[3], InvalidTree)
     assert hosts.told(HostLeftOut) == [HostLeftOut("host3", "tree")] * 3
+
+
+def with_model_of(size):
+    async def program(group, number):
+        await asyncio.sleep(number)
+        async for round in group.rounds({"w": np.zeros(size)}, 3):
+            await asyncio.sleep(10)
+            await round.average()
+
+    return program
+
+
+@pytest.mark.parametrize("delay", [0, 30])
+def test_nobody_is_left_out_if_all_hosts_start_again_with_another_model(tmp_path, delay):
+    async def scenario():
+        unfinished = Hosts(4, tmp_path, run="first")
+        for number in range(4):
+            unfinished.start(number, with_model_of(2))
+        await asyncio.sleep(20)
+        await stop(unfinished)
+        hosts = Hosts(4, tmp_path, run="first")
+        for number in range(3):
+            hosts.start(number, with_model_of(3))
+        await asyncio.sleep(delay)
+        hosts.start(3, with_model_of(3))
+        assert all(isinstance(outcome, InvalidTree) for outcome in await hosts.outcomes())
+        assert not hosts.told(HostLeftOut)
+
+    run_virtual(scenario())
+
+
+def test_the_others_hear_of_another_model_also_if_no_round_follows(tmp_path):
+    async def program(group, number):
+        if number:
+            await asyncio.sleep(30)
+        await with_model_of(2 if number else 3)(group, number)
+
+    async def scenario():
+        await Hosts(4, tmp_path, run="first").run(with_model_of(2))
+        hosts = Hosts(4, tmp_path, run="first")
+        await hosts.run(program)
+        assert hosts.told(HostLeftOut) == [HostLeftOut("host0", "tree")] * 3
+
+    run_virtual(scenario())
 
 
 def test_a_member_does_not_tell_that_it_refuses_a_sum_for_its_large_weight():

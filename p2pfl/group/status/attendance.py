@@ -26,6 +26,7 @@ __all__ = ["GroupAttendance", "NoteExcuse", "SeatedMember", "own_name"]
 _LOOK_SECONDS = 1.0  # a node changes hundreds of times in a step, and people read less often
 _TELLING_SECONDS = 1.0  # by which an error may be delayed, so that the others hear of it
 _UNLISTED_SECONDS = 600.0  # for which a host is shown that has neither a seat nor a place in the list
+_OWN_CHECK_SECONDS = 10.0  # in which hosts that start together have each compared their model with the run's
 _MAX_EXCUSES = 128  # as many as a masked sum has members
 _USUAL_SECONDS: dict[AbsenceReason, float] = {"unlinked": 10.0, "outside": 10.0, "elsewhere": 10.0, "idle": 60.0}
 """A host that starts or restarts is absent for so long. Afterwards, a step without it is worth a warning."""
@@ -224,12 +225,17 @@ class GroupAttendance:
         present = {(host.id or host.address, str(host.reason)): self._noted(host) for host in others}
         self._absent = {key: self._absent.get(key, now) for key, now in present.items()}
         self._warned_of &= present.keys()
-        if self.is_run_left():
+        if self.is_run_left() or self._is_own_tree_refused():
             return
         for key, now in present.items():
             if key not in self._warned_of and _is_worth_warning(self._absent[key], now):
                 self._warned_of.add(key)
                 self._node.emit(HostLeftOut(now.host.name, now.host.reason))
+
+    def _is_own_tree_refused(self) -> bool:
+        """Whether this host has an error of its own. After an edit of the model, all have one, and none is left out."""
+        excuse = self._excuses.get(self._node.id)
+        return excuse is not None and excuse.host.reason == "tree"
 
 
 def own_name(node: Node) -> str:
@@ -238,5 +244,9 @@ def own_name(node: Node) -> str:
 
 
 def _is_worth_warning(first: _Noted, now: _Noted) -> bool:
+    has_gone_on = now.version > first.version
+    seconds = now.time - first.time
+    if now.host.reason == "tree":  # this host's own model may be about to be refused too
+        return has_gone_on or seconds >= _OWN_CHECK_SECONDS
     usual_seconds = _USUAL_SECONDS.get(now.host.reason)
-    return usual_seconds is None or (now.version > first.version and now.time - first.time >= usual_seconds)
+    return usual_seconds is None or (has_gone_on and seconds >= usual_seconds)

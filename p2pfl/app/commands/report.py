@@ -302,7 +302,7 @@ def _row(one: Summary, folder: str, reached: str) -> dict[str, str]:
         "rounds": str(one.rounds),
         "updates": str(one.updates),
         "MB": _number(None if one.bytes is None else one.bytes / 1e6, 2),
-        "virtual s": _number(one.virtual_seconds, 2),
+        "simulated s": _number(one.virtual_seconds, 2),
         "real s": _number(one.seconds, 2),
         "GFLOP": _number(one.train_flops / 1e9 if one.train_flops else None, 2),
         **{name: _number(one.spread.get(name)) for name in _SHOWN},

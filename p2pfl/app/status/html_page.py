@@ -19,7 +19,7 @@ __all__ = ["document", "grid", "page", "simulation_section", "verdict_section"]
 
 _X: Mapping[str, Callable[[Mapping[str, Any]], float | None]] = {
     "round": lambda row: row["round"],
-    "virtual seconds": lambda row: row.get("virtual_seconds"),
+    "simulated seconds": lambda row: row.get("virtual_seconds"),
     "MB sent": lambda row: row["bytes"] / 1e6 if "bytes" in row and "virtual_seconds" in row else None,
     "MB to and from one host": lambda row: (
         row["bytes"] / 1e6 if "bytes" in row and "virtual_seconds" not in row else None

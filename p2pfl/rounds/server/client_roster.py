@@ -80,7 +80,7 @@ class ClientRoster:
         self._attendance = Attendance(rules.exclude_after)
         self.sampler = rules.sampling.sampler()
         self.contributors = Contributors() if self.strategy.summed else None
-        """Whose states the server's half has added up, if it does."""
+        """The clients whose states the server's half has added up, or None if the algorithm adds no states."""
         self.evaluated_examples: dict[str, int] = {}
         """The number of examples behind the last metrics of clients, by the prefix of their names."""
         self.missing: dict[int, UpdateMissing] = {}

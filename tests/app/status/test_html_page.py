@@ -52,7 +52,7 @@ def test_it_is_whole_and_loads_nothing() -> None:
 def test_there_is_a_chart_for_each_metric_and_each_axis() -> None:
     titles = re.findall("<h2>(.*?)</h2>", made("a", "b"))
     assert titles == [
-        "accuracy by round", "accuracy by virtual seconds", "accuracy by MB sent", "loss by round",
+        "accuracy by round", "accuracy by simulated seconds", "accuracy by MB sent", "loss by round",
         "client_accuracy by round", "client_accuracy_std by round",
     ]  # fmt: skip
 

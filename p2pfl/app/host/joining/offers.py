@@ -254,7 +254,7 @@ def _awaited_words(*, is_named: bool, has_begun: bool) -> str:
         return awaited
     if has_begun:
         return f"{awaited}; if the run has not finished, name a running host in --peers"
-    return f"{awaited}; to start a run here instead, add your script (SCRIPT.py before --peers) or --course FILE"
+    return "a host that has begun a run; to begin one here, add your script (SCRIPT.py before --peers) or --course FILE"
 
 
 async def fetch_course(

@@ -84,6 +84,10 @@ class Plan:
     first: Weights = field(default_factory=dict)
     cohorts: dict[int, list[Turn]] = field(default_factory=lambda: defaultdict(list))
 
+    def backwards(self) -> Plan:
+        """The same trainings, with each round's clients in reverse order. That changes only the rounding of a mean."""
+        return Plan(self.first, {round: cohort[::-1] for round, cohort in self.cohorts.items()})
+
 
 def planned(arguments: dict[str, Any], seed: int) -> Plan:
     plan = Plan()
@@ -150,6 +154,27 @@ def plain_loop(method: str, plan: Plan, arguments: dict[str, Any]) -> tuple[Weig
     return weights, accuracies
 
 
+def _largest_difference(found: Weights, expected: Weights) -> float:
+    distances = torch.cat([(found[name] - each).flatten() for name, each in expected.items()])
+    return distances.abs().nan_to_num(torch.inf).max().item()
+
+
+def rounding(arguments: dict[str, Any], seeds: Iterable[int]) -> list[float]:
+    """For each run, how far the plain loop ends from itself if it adds the updates in another order."""
+    differences = []
+    for seed in seeds:
+        plan = planned(arguments, seed)
+        for method in METHODS:
+            expected, _ = plain_loop(method, plan, arguments)
+            found, _ = plain_loop(method, plan.backwards(), arguments)
+            differences.append(_largest_difference(found, expected))
+    return differences
+
+
+def _spread(differences: list[float]) -> str:
+    return f"by {statistics.median(differences):.0e} in the median run, and at most by {max(differences):.0e}"
+
+
 def compare(arguments: dict[str, Any], seeds: Iterable[int]) -> tuple[float, float, list[float]]:
     """The CPU seconds of the plain loop and of p2pfl, and each run's largest difference between their weights."""
     plain = swept = 0.0
@@ -164,8 +189,7 @@ def compare(arguments: dict[str, Any], seeds: Iterable[int]) -> tuple[float, flo
             swept += time.process_time() - middle
             plain += middle - start
             found = runs.outcomes[method][seed].module().state_dict()
-            distances = torch.cat([(found[name] - each).flatten() for name, each in expected.items()])
-            differences.append(distances.abs().nan_to_num(torch.inf).max().item())
+            differences.append(_largest_difference(found, expected))
     return plain, swept, differences
 
 
@@ -178,11 +202,12 @@ def main() -> None:
     print(f"1,000 clients with state: {peak / 1e6:.0f} MB at the peak (target: below 1,000)", flush=True)
     for model, rounds, epochs in ((MINE["Net"], 20, 1), (LeNet, 10, 1), (LeNet, 3, 5)):
         MINE["EPOCHS"] = epochs
-        plain, swept, differences = compare(arguments_of(model, rounds), range(3))
+        arguments = arguments_of(model, rounds)
+        plain, swept, differences = compare(arguments, range(3))
         print(f"{model.__name__}, {rounds} rounds, {epochs} local epochs:")
         print(f"  plain loop {plain:.1f} s, p2pfl {swept:.1f} s, {swept / plain:.2f} times (target: at most 1.1)")
-        median = statistics.median(differences)
-        print(f"  weights differ by {median:.0e} in the median run, and at most by {max(differences):.0e}", flush=True)
+        print(f"  weights differ {_spread(differences)}")
+        print(f"  in another order, the plain loop's own differ {_spread(rounding(arguments, range(3)))}", flush=True)
 
 
 if __name__ == "__main__":

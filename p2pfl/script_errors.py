@@ -7,24 +7,16 @@ All other errors keep their tracebacks, and so does a program that only imports 
 from __future__ import annotations
 
 import sys
-import sysconfig
 import traceback
 from pathlib import Path
 from types import TracebackType
 
 from p2pfl.errors import CourseError, JournalError, ListenFailed, MethodFailed, P2pflError, UserError
+from p2pfl.users_code import is_users_file
 
-__all__ = ["is_users_file", "refusal_line", "show_refusals_as_lines"]
+__all__ = ["refusal_line", "show_refusals_as_lines"]
 
-_PACKAGE = Path(__file__).parent
 _EXPECTED = (UserError, CourseError, JournalError, ListenFailed)  # their sentences name the cause and the fix
-
-
-def is_users_file(name: str) -> bool:
-    """Whether a file with code belongs to the user, and not to Python, to an installed package or to p2pfl."""
-    path = Path(name)
-    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts) or name.startswith("<frozen")
-    return not (is_installed or path.is_relative_to(sysconfig.get_path("stdlib")) or path.is_relative_to(_PACKAGE))
 
 
 def refusal_line(error: BaseException) -> str:

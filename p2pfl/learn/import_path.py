@@ -9,7 +9,6 @@ import importlib.util
 import inspect
 import os
 import sys
-import sysconfig
 import traceback
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
@@ -21,6 +20,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.users_code import is_users_file
 
 __all__ = [
     "USER_MODULE",
@@ -28,7 +28,6 @@ __all__ = [
     "failure",
     "failure_of",
     "forget_loaded",
-    "is_own_file",
     "load_callable",
     "load_file",
     "load_instance",
@@ -125,14 +124,6 @@ def forget_loaded() -> None:
     _executed.cache_clear()
 
 
-def is_own_file(file: str) -> bool:
-    """Whether a file is the user's, and no part of Python, of p2pfl or of an installed package."""
-    path = Path(file)
-    homes = (sysconfig.get_path("stdlib"), Path(__file__).parents[1])
-    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return not is_installed and not any(path.is_relative_to(home) for home in homes)
-
-
 def load_instance(field: str, path: str, kind: type[KindT]) -> KindT:
     """The object of the class `kind` that an import path names. Raises ConfigError, as `load_callable` does."""
     module, name = _load(field, path)
@@ -193,7 +184,7 @@ def _load(field: str, path: str) -> tuple[ModuleType, str]:
     finally:  # the helpers of a file that fails stay imported, too
         for new in set(sys.modules) - before:
             file = getattr(sys.modules.get(new), "__dict__", {}).get("__file__") or ""
-            if file.endswith(".py") and Path(file).is_absolute() and is_own_file(file):
+            if file.endswith(".py") and Path(file).is_absolute() and is_users_file(file):
                 _imported[new] = file, source_hash(file)
 
 

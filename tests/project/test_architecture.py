@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 CORE = (
+    ("users_code",),
     ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "script_errors", "script_loop", "text"),
     ("wire", "crypto", "topology"),
     ("link",),

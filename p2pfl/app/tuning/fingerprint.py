@@ -22,7 +22,7 @@ import torch
 from blake3 import blake3
 
 from p2pfl.app.tuning.record import UNKNOWN
-from p2pfl.learn.import_path import is_own_file
+from p2pfl.users_code import is_users_file
 
 __all__ = ["fingerprint"]
 
@@ -137,7 +137,7 @@ def _global_names(code: CodeType) -> Iterator[str]:
             is_relative = bool(steps[at - 2].argval)  # the number of dots is loaded first, and then the names
             spec = None if is_relative else importlib.util.find_spec(step.argval.partition(".")[0])
             places = [] if spec is None else spec.submodule_search_locations or [spec.origin or ""]
-            if is_relative or any(place not in ("built-in", "frozen") and is_own_file(place) for place in places):
+            if is_relative or any(place not in ("built-in", "frozen") and is_users_file(place) for place in places):
                 raise ValueError(f"{code.co_name} imports a module of yours only when it runs")
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
@@ -149,7 +149,7 @@ def _is_own(namespace: dict[str, Any]) -> bool:
     name = namespace.get("__name__", "__main__")
     places = [namespace["__file__"]] if namespace.get("__file__") else namespace.get("__path__", ())
     if places:
-        return name == "__main__" or any(map(is_own_file, places))
+        return name == "__main__" or any(map(is_users_file, places))
     parent = sys.modules.get(name.partition(".")[0])  # compiled packages have modules without files
     if "." in name and parent is not None:
         return _is_own(vars(parent))

@@ -7,14 +7,13 @@ import sys
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from p2pfl.compute.modes import ParkedModes
 from p2pfl.modules.stateful import access_to, default_generators
-from p2pfl.script_errors import is_users_file
+from p2pfl.users_code import is_users_file
 
 __all__ = ["ProcessState", "ProcessSwitch", "is_users_file", "is_users_module", "is_users_spec"]
 
@@ -121,7 +120,6 @@ def _load_torch() -> None:
             torch.cuda.init()  # type: ignore[no-untyped-call]  # until then, it keeps only the last member's seed
 
 
-@cache
 def is_users_module(module: object) -> bool:
     """See `is_users_file`."""
     spec = getattr(module, "__dict__", {}).get("__spec__")  # a lazy module would load itself for any attribute

@@ -16,9 +16,12 @@ import pytest
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
+HELPERS = (
+    "atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "script_errors", "script_loop", "text",
+    "users_code",
+)  # fmt: skip
 CORE = (
-    ("users_code",),
-    ("atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "script_errors", "script_loop", "text"),
+    HELPERS,
     ("wire", "crypto", "topology"),
     ("link",),
     ("node", "journal"),

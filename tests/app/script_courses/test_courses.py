@@ -330,7 +330,7 @@ def test_a_report_compares_the_topologies_by_time_and_bytes(tmp_path, capsys):
     assert [row["course"] for row in rows][1:] == ["fedavg on star", "dpsgd on ring"]
     assert all(30 < row["virtual_seconds"] < 40 and row["bytes"] > 10_000 and row["updates"] == 12 for row in rows)
     page = (tmp_path / "page.html").read_text()
-    assert "loss by virtual" in page and "loss by MB" in page and "sites in the mean by round" in page
+    assert "loss by simulated" in page and "loss by MB" in page and "sites in the mean by round" in page
 
 
 def test_the_noise_of_a_course_reaches_the_model_and_sites_are_told_that_they_count_equally(caplog):

@@ -64,7 +64,7 @@ def test_a_job_whose_first_site_fails_gives_its_rounds_and_goes_on_after_a_fix(s
     following = sites["anna"].continue_job(job.id)
     sites.until(lambda: sites[first_site].job(following).needs_approval)
     assert "code has changed" in sites[first_site].job(following).objections[0]
-    assert [*sites["anna"].job(following).waits_for] == [first_site]
+    sites.until(lambda: [*sites["anna"].job(following).waits_for] == [first_site])  # the others accept by themselves
     sites[first_site].approve(following)
     printed = sites.command("anna", "jobs", "continue", job.id[:8])  # it finds the job that is under way
     whole = sites.home / "anna" / printed.rpartition("run folder ")[2]

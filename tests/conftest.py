@@ -9,6 +9,7 @@ import logging
 import os
 import random
 import secrets
+import signal
 import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -156,6 +157,14 @@ def preloaded_python(request: pytest.FixtureRequest) -> Iterator[None]:
         return
     with forking(*mark.args, **mark.kwargs):
         yield
+
+
+@pytest.fixture
+def ctrl_c() -> Iterator[None]:
+    """Let SIGINT raise KeyboardInterrupt. A shell lets its background jobs ignore the signal."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
 
 
 @pytest.fixture

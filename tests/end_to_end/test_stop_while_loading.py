@@ -14,6 +14,7 @@ import pytest
 
 from p2pfl.app.host.service.event_loop import run_until_stopped
 from p2pfl.app.host.service.process import loop_factory
+from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
 
 pytestmark = pytest.mark.slow
@@ -92,3 +93,16 @@ def test_the_handler_is_back_between_two_runs(name):
         assert exits_on_sigterm()
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.parametrize("name", ["asyncio", "uvloop"])
+def test_ctrl_c_and_the_supervisor_stop_a_node_between_two_runs(name, ctrl_c):
+    async def run():
+        for number in (signal.SIGINT, PASSED_ON):
+            asyncio.get_running_loop().add_signal_handler(number, print)
+
+    before = signal.getsignal(PASSED_ON)
+    run_until_stopped(run(), loop_factory(name))
+    assert signal.getsignal(PASSED_ON) is before
+    with pytest.raises(KeyboardInterrupt):
+        signal.raise_signal(signal.SIGINT)

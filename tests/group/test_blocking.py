@@ -67,14 +67,6 @@ def test_errors_reach_the_script_and_a_left_group_refuses_calls():
         pass
 
 
-@pytest.fixture
-def ctrl_c():
-    """A shell lets its background jobs ignore the signal."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("is_handed_over", [False, True])
 def test_ctrl_c_at_the_start_of_a_call_leaves_nothing_running(is_handed_over, monkeypatch):

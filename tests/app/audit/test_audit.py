@@ -219,13 +219,9 @@ def test_time_limits_the_simulation_and_the_attacks(name: str, caplog: pytest.Lo
     assert {audit.run(each).outcome for each in audit.attacks} == {"ran out of time", "does not apply"}
 
 
-def test_an_interrupt_leaves_no_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_leaves_no_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ctrl_c: None) -> None:
     monkeypatch.setattr(Audit, "_check", lambda self: signal.raise_signal(signal.SIGINT))
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
-    try:
-        assert main(["audit", "digits", "--to", str(tmp_path / "a.html")]) == Exit.INTERRUPTED
-    finally:
-        signal.signal(signal.SIGINT, before)
+    assert main(["audit", "digits", "--to", str(tmp_path / "a.html")]) == Exit.INTERRUPTED
     assert not [*tmp_path.iterdir()]
 
 

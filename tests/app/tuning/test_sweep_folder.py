@@ -40,7 +40,7 @@ def begun(monkeypatch):
     return seeds
 
 
-def test_an_interrupted_sweep_ends_as_an_uninterrupted_one(tmp_path, begun, monkeypatch):
+def test_an_interrupted_sweep_ends_as_an_uninterrupted_one(tmp_path, begun, monkeypatch, ctrl_c):
     best = {"course.keep": "best", "train.lr": 30.0, "course.rounds": 4}
     algorithms = {"best": best, "../own": {"train.function": fill}, "personal": "ditto"}
     whole, simulate = sweep(None, algorithms), api.simulate_setup

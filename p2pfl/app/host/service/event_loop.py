@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 import threading
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, TypeVar
 
-from p2pfl.app.terminal.early_stop import exit_on_sigterm, exits_on_sigterm
+from p2pfl.app.host.service.supervisor import PASSED_ON
+from p2pfl.app.terminal.early_stop import exits_on_sigterm
 from p2pfl.app.terminal.exit_codes import Exit
 
 __all__ = ["run_until_stopped"]
@@ -28,15 +30,26 @@ def run_until_stopped(
     A thread that still loads data or a model cannot be cancelled. A node's own process then ends without it.
     """
     is_own_process = exits_on_sigterm()
+    with _handlers_restored(), asyncio.Runner(loop_factory=loop_factory) as runner:
+        result = runner.run(main)
+        if result is None and is_own_process:
+            _close_or_exit(runner)
+        return result
+
+
+@contextmanager
+def _handlers_restored() -> Iterator[None]:
+    """Put back the handlers of the signals that stop a node, since it may load again for another run.
+
+    A closed loop of asyncio leaves the default handlers. One of uvloop leaves its own, which drop the signal.
+    """
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, PASSED_ON)}
     try:
-        with asyncio.Runner(loop_factory=loop_factory) as runner:
-            result = runner.run(main)
-            if result is None and is_own_process:
-                _close_or_exit(runner)
-            return result
+        yield
     finally:
-        if is_own_process:  # a closed loop leaves no handler, and the node may load again for another run
-            exit_on_sigterm()
+        for number, handler in before.items():
+            if handler is not None:  # Python cannot restore one that C code has set
+                signal.signal(number, handler)
 
 
 def _close_or_exit(runner: asyncio.Runner) -> None:

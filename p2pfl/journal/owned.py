@@ -10,6 +10,7 @@ import logging
 import os
 import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Literal
 
@@ -63,7 +64,8 @@ def close_to_others(folder: Path) -> None:
     _close_to_others(folder)
     for path in folder.iterdir():
         if path.is_file() and not path.is_symlink():
-            _close_to_others(path)
+            with suppress(FileNotFoundError):  # a tracker opens the folder while the run renames its temporary files
+                _close_to_others(path)
 
 
 def _close_to_others(path: Path) -> None:

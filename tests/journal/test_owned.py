@@ -60,6 +60,20 @@ def test_what_was_readable_is_closed_when_it_is_written_again(tmp_path: Path) ->
     assert (mode(old), old.read_bytes()) == (0o600, b"content")
 
 
+def test_a_file_may_be_renamed_while_its_folder_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rename_and_deny(path: Path) -> bool:
+        if path.suffix == ".part":
+            path.rename(path.with_suffix(""))
+        return False
+
+    (tmp_path / "report.json.part").touch(0o600)
+    (tmp_path / "events").touch()
+    (tmp_path / "events").chmod(0o644)
+    monkeypatch.setattr(Path, "is_symlink", rename_and_deny)
+    close_to_others(tmp_path)
+    assert {path.name: mode(path) for path in tmp_path.iterdir()} == {"report.json": 0o600, "events": 0o600}
+
+
 def test_a_folder_of_somebody_else_is_told_of(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

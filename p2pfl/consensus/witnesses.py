@@ -21,13 +21,15 @@ from p2pfl.consensus.driver import ConsensusDriver, Deposed
 from p2pfl.consensus.objections import LeaderRefused
 from p2pfl.errors import AggregationAborted
 from p2pfl.node.node import Node
+from p2pfl.node.peer import Peer
+from p2pfl.node.waits.relinking import RelinkedReplies, relink_due
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["Testify", "Testimony", "TooFewWitnesses", "Witnessed", "collect_witnesses"]
 
-_WAIT_SECONDS = 30.0  # for members that hang, besides the time for the bytes; a lost one is not waited for
+_WAIT_SECONDS = 30.0  # for members that hang, besides the time for the bytes; a lost one has only a moment to return
 _SLOWEST = 1 << 20  # assumed lowest rate at which a member derives a state, in bytes per second
 
 
@@ -89,10 +91,10 @@ async def collect_witnesses(
     statement = testimony.statement
     signatures = {node.id: signer.sign(statement)}
     refusing = []
-    asked = [peer for peer in consensus.members() if peer.id in testimony.members]
+    request = Testify(testimony.round, testimony.state)
     with suppress(TimeoutError):
         async with asyncio.timeout(_WAIT_SECONDS + nbytes / _SLOWEST):
-            async with node.ask_all(asked, Testify(testimony.round, testimony.state)) as replies:
+            async with RelinkedReplies(node, dict.fromkeys(_reachable(node, consensus, testimony), request)) as replies:
                 async for peer, reply in replies:
                     if reply.signature and signer.verifies(peer.id, statement, reply.signature):
                         signatures[peer.id] = reply.signature
@@ -105,3 +107,11 @@ async def collect_witnesses(
     node.emit(LeaderRefused(testimony.round + 1, tuple(sorted(refusing))))
     consensus.resign()
     raise Deposed(f"the members of the sum get another result for round {testimony.round}")
+
+
+def _reachable(node: Node, consensus: ConsensusDriver, testimony: Testimony) -> list[Peer]:
+    """The sum's other members that are linked, or whose links have just broken. A break must not cost the whole sum."""
+    linked = set(consensus.members())
+    now = asyncio.get_running_loop().time()
+    others = [node.peer(member) for member in testimony.members if member != node.id]
+    return [peer for peer in others if peer in linked or relink_due(peer) > now]

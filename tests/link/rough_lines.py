@@ -35,6 +35,7 @@ class RoughLines:
         self.hosts = {}
         self.tasks = set()
         self.writers = set()
+        self.connections = []  # of the host `rough`
         advance = FrameWriter._advance
 
         def counted(writer, queue, *arguments):
@@ -55,11 +56,18 @@ class RoughLines:
         near, far = _Socket(), _Socket()
         near.other = far
         far.other = near
+        if self.rough in names:
+            self.connections.append((near, far))
         if self.rough in names and math.isfinite(self.lasts_seconds):
             # All connections break at the same moments, as when a router restarts.
             loop = asyncio.get_running_loop()
             loop.call_later(self.lasts_seconds - loop.time() % self.lasts_seconds, self._break, near, far)
         return near, far
+
+    def break_all(self):
+        """Break the connections of the host `rough` now."""
+        for near, far in self.connections:
+            self._break(near, far)
 
     def _break(self, near, far):
         self.breaks += not near.is_over

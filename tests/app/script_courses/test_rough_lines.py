@@ -9,11 +9,12 @@ import pytest
 
 import p2pfl
 from p2pfl.app.script_courses.missed_end import EndWatch
+from p2pfl.consensus import replica
 from p2pfl.node.settings import OF_HOSTS
 from p2pfl.studies.training.plan import TrainingOutcome
 from p2pfl.studies.training.published import FetchPart, FilePart, download, fingerprint, read_part
 from p2pfl.sums.sliced import pieces
-from tests.link.rough_lines import BYTES_PER_SECOND, RoughLines
+from tests.link.rough_lines import BYTES_PER_SECOND, DELAY_SECONDS, RoughLines
 
 pytestmark = pytest.mark.slow
 SITES, WEIGHTS = 4, 1_500_000
@@ -133,6 +134,26 @@ async def test_a_site_catches_up(column, tmp_path, monkeypatch):
     assert run.lines.sent[COLUMNS[column][2]] >= MODEL_BYTES
     assert 2 not in run.counted["site2"]
     assert run.counted["site2"][6]
+
+
+@pytest.mark.costly(but=["asked"])
+@pytest.mark.parametrize("is_asked", [False, True], ids=["not-asked", "asked"])
+async def test_a_sum_is_kept_if_the_line_breaks_before_its_members_have_signed_it(is_asked, tmp_path, monkeypatch):
+    lines = RoughLines("site0", math.inf, monkeypatch)
+    collect_witnesses = replica.collect_witnesses
+
+    async def collect_with_a_break(*arguments):
+        if not lines.breaks:
+            asyncio.get_running_loop().call_later(DELAY_SECONDS / 2, lines.break_all)
+            if not is_asked:
+                await asyncio.sleep(DELAY_SECONDS)
+        return await collect_witnesses(*arguments)
+
+    monkeypatch.setattr(replica, "collect_witnesses", collect_with_a_break)
+    await Run("peers", lines, tmp_path, rounds=1).play()
+    assert lines.breaks >= SITES - 1
+    # Each of the leader's links carries a slice of an update and one of the sum, in both directions.
+    assert lines.sent["MaskedSlice"] == pytest.approx((SITES - 1) * 4 * MODEL_BYTES / SITES, rel=0.01)
 
 
 async def test_the_result_of_a_job_arrives(tmp_path, monkeypatch):

@@ -53,6 +53,13 @@ class Peer(LoggedHost):
         text = self.log.read_text()
         return text.count('"PeerJoined"') - text.count('"PeerLost"')
 
+    def has_linked_directly(self, other: Peer) -> bool:
+        """A relayed link has become direct, or its relay has died first, and the next link needed none."""
+        name = re.findall(r'"id": ?"(\w{10})', other.log.read_text())[0]
+        text = self.log.read_text()
+        needed_no_relay = text.count(f"{name} joined") > text.count(f"the link to {name} is relayed")
+        return needed_no_relay or f"the link to {name} is direct now" in text
+
     def neighbours(self) -> int:
         changes = re.findall(r'"NeighboursChanged".*?"text": ?"(.*?)"', self.log.read_text())
         return len(re.findall(r"\d+", changes[-1])) if changes else 0
@@ -112,6 +119,8 @@ def test_six_peers_behind_four_routers_outlive_a_relay(
     print(f"three neighbours after {linked:.0f} s, and again within {healed:.0f} s of the warning")
     reports = [json.loads(file.read_text()) for peer in peers for file in peer.home.glob("runs/*/report.json")]
     assert [report["model_hash"] for report in reports] == [reports[0]["model_hash"]] * 6
+    for near, far in ((peers[2], peers[5]), (peers[5], peers[2])):
+        assert near.has_linked_directly(far), "behind one router, even a symmetric one, the link is direct"
+    assert not peers[3].has_linked_directly(peers[2]), "two symmetric routers leave only a relay"
     texts = [peer.log.read_text() for peer in peers]
-    assert all("direct now" in texts[n] for n in (2, 5)), "behind one router, even a symmetric one, the link is direct"
     assert not any("PeerMisbehaved" in text for text in texts)

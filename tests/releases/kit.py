@@ -27,7 +27,7 @@ SIXTH = SAMPLES / "0d1d0296"  # 0.6.0, whose formats have the version 6
 SEVENTH = SAMPLES / "b6a50ddf"  # 0.7.0, whose formats have the version 7
 EIGHTH = SAMPLES / "6aaa190f"  # 0.8.0, whose formats have the version 8
 NINTH = SAMPLES / "0c5b4165"  # 0.9.0, whose formats have the version 9
-TENTH = SAMPLES / "257f20e0"  # 0.10.0, whose formats have the version 10
+TENTH = SAMPLES / "55aaaf26"  # 0.10.0, whose formats have the version 10
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH)
 
 old_names = pytest.mark.filterwarnings(r"ignore:\S+ (has moved to|is now) :DeprecationWarning")

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-RELEASE = "257f20e0"
+RELEASE = "55aaaf26"
 """The commit of the last release."""
 ROOT = Path(__file__).parents[3]
 _PARTS = ("p2pfl", "examples", "topologies")

@@ -24,7 +24,7 @@ CORE = (
     HELPERS,
     ("wire", "crypto", "topology"),
     ("link",),
-    ("node", "journal"),
+    ("node", "journal", "formats"),
     ("host",),
     ("modules",),  # needs torch, so the core imports it only for a program that has loaded torch
     ("sums",),
@@ -67,7 +67,8 @@ LEARNING = {
 CONFINED = {  # library -> folders or modules that may import it
     # The journal loads torch only for a state that has its tensors.
     "torch": {"journal.state", "modules", "integrations", *LEARNING},
-    "numpy": {"wire.arrays", "topology", "journal", "modules", "sums", "privacy", "consensus", "group", *LEARNING},
+    "numpy": {"wire.arrays", "topology", "journal", "formats", "modules", "sums", "privacy", "consensus", "group"}
+    | LEARNING,
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},

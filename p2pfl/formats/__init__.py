@@ -1,0 +1,1 @@
+"""The stored formats of earlier releases. No code outside this folder knows of them; `door.py` is the way in."""

@@ -1,0 +1,5 @@
+"""Migrates the folders of courses and searches."""
+
+__all__ = ["STEPS"]
+
+STEPS = ()

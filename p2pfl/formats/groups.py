@@ -1,0 +1,5 @@
+"""Migrates the folders of scripts."""
+
+__all__ = ["STEPS"]
+
+STEPS = ()

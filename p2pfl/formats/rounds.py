@@ -1,0 +1,5 @@
+"""Migrates the states of a course's roles."""
+
+__all__ = ["STEPS"]
+
+STEPS = ()

@@ -1,0 +1,5 @@
+"""Migrates the folders of standing sites."""
+
+__all__ = ["STEPS"]
+
+STEPS = ()

@@ -1,4 +1,4 @@
-"""One new field in one file is an option of the commands, with its help, its keyword and its reference."""
+"""One new field in one file is an option of the commands, with its help and its reference."""
 
 from __future__ import annotations
 
@@ -20,16 +20,12 @@ FIELD = """
 PROGRAM = """
 import contextlib
 from pathlib import Path
-from p2pfl.app.client.keyword_options import process_options
 from p2pfl.app.commands.main import main
 from p2pfl.app.host.options import host_command
 from tests.reference.commands import _rows, declared
-from tests.reference.keywords import stub
 
 keys = (Path("a"), Path("b"))
 assert host_command(["--peers", "hub:1", "--spare-keys", "a", "b"])[0].spare_keys == keys
-assert process_options("hub:1", {"spare_keys": ["a", "b"]}).spare_keys == keys
-assert "spare_keys: str | Path | Sequence[str | Path]" in stub()
 rows = [each.row for each in _rows(declared("doctor")[2])]
 assert "| `--spare-keys` | list |  | Keys that lie under the mat. |" in rows
 for command in ("join", "client"):

@@ -40,8 +40,6 @@ class PlannedRound:
 
     first: int
     """The trainer's step count when the round begins."""
-    schedule: int
-    """The step of the learning-rate schedule then. It is beyond `first` if the run is too short for all steps."""
     end: int | None = None
     """The step count at the exchange; None if that comes at the end of the epoch."""
 
@@ -49,14 +47,11 @@ class PlannedRound:
 class StepPlanner:
     """Gives each round its steps. The trainer only ever moves forward, since a loop cannot get its epochs back."""
 
-    def __init__(self, length: TrainerLength, rounds: int, *, by_epoch: bool, trains_all: bool) -> None:
-        """`rounds`: those of the run. `by_epoch`: whether a round of the usual length is an epoch. `trains_all`:
-        whether rounds grow until they cover all steps of the trainer.
-        """
+    def __init__(self, length: TrainerLength, rounds: int, *, by_epoch: bool) -> None:
+        """`rounds`: those of the run. `by_epoch`: whether a round of the usual length is an epoch."""
         self._length = length
         self._rounds = rounds
         self._by_epoch = by_epoch
-        self._trains_all = trains_all
         self._is_fitted = length.depends_on_data and length.rounds not in (None, rounds)
         self._origin_round = 0
         self._origin_step = 0
@@ -68,19 +63,16 @@ class StepPlanner:
         is_repeated = number == self._number
         self._number = number
         if self._length.round_steps is None:
-            return PlannedRound(step, step)
+            return PlannedRound(step)
         is_ahead = is_repeated or (is_first and step >= self._first_step(number + 1))
         is_out_of_reach = self._length.steps is not None and self._first_step(number) >= self._length.steps
         if is_ahead or is_out_of_reach:
             self._origin_round = number
             self._origin_step = step
         first = max(step, self._first_step(number))
-        schedule = first
-        if self._is_fitted and self._has_step_for_each_round:
-            schedule = max(first, self._even_step(number))
         if self._by_epoch and not self._is_even:
-            return PlannedRound(first, schedule)
-        return PlannedRound(first, schedule, max(first + 1, self._first_step(number + 1)))
+            return PlannedRound(first)
+        return PlannedRound(first, max(first + 1, self._first_step(number + 1)))
 
     def rounds_within_reach(self, step: int) -> int | None:
         """The rounds for which a trainer at `step` has steps left; None if that is all of the run's, or unknown."""
@@ -95,7 +87,7 @@ class StepPlanner:
 
     def steps_before(self, number: int) -> int:
         """The count of a trainer that has made so many rounds."""
-        assert self._length.steps is not None, "a group has no other trainers"
+        assert self._length.steps is not None, "a group refuses a trainer without an end"
         return min(self._length.steps, self._first_step(number))
 
     def _first_step(self, number: int) -> int:
@@ -127,7 +119,7 @@ class StepPlanner:
         own_rounds = self._length.rounds
         if steps is None or own_rounds is None or not self._has_step_for_each_round:
             return False
-        if self._is_fitted and self._trains_all:
+        if self._is_fitted:
             return True
         is_set_too_short = own_rounds < self._rounds and not self._length.depends_on_data
         return self._usual_step(self._rounds - 1) >= steps and not is_set_too_short

@@ -8,24 +8,23 @@ from hypothesis import strategies as st
 from p2pfl.integrations.pace import PlannedRound, StepPlanner, TrainerLength
 
 
-def played(length: TrainerLength, rounds: int, numbers: list[int], *, trains_all: bool = False) -> list[PlannedRound]:
-    pace = StepPlanner(length, rounds, by_epoch=False, trains_all=trains_all)
+def played(length: TrainerLength, rounds: int, numbers: list[int]) -> list[PlannedRound]:
+    pace = StepPlanner(length, rounds, by_epoch=False)
     plans = [pace.plan(numbers[0], 0)]
     for number in numbers[1:]:
         plans.append(pace.plan(number, plans[-1].end))
     return plans
 
 
-@given(st.integers(1, 30), st.integers(0, 300), st.integers(1, 9), st.booleans())
-def test_sites_of_any_size_are_at_one_fraction_of_their_schedules(rounds, spare, every, trains_all):
+@given(st.integers(1, 30), st.integers(0, 300), st.integers(1, 9))
+def test_sites_of_any_size_are_at_one_fraction_of_their_schedules(rounds, spare, every):
     steps = rounds + spare
-    plans = played(TrainerLength(steps, every, True, "epochs"), rounds, list(range(rounds)), trains_all=trains_all)
+    plans = played(TrainerLength(steps, every, True, "epochs"), rounds, list(range(rounds)))
     for number, plan in enumerate(plans):
-        assert plan.first <= plan.schedule < steps
+        assert plan.first < steps
         assert plan.first < plan.end
-        assert abs(plan.schedule - steps * number / rounds) <= every
-        assert trains_all or plan.end - plan.first <= every
-    assert not trains_all or plans[-1].end >= steps
+        assert abs(plan.first - steps * number / rounds) <= every
+    assert plans[-1].end >= steps
 
 
 def test_a_repeated_round_takes_its_steps_from_those_that_follow():
@@ -39,6 +38,6 @@ def test_a_trainer_with_steps_to_spare_repeats_a_round_in_full():
 
 
 def test_a_trainer_keeps_its_count_in_a_round_that_it_could_never_reach():
-    pace = StepPlanner(TrainerLength(30, 10, False, "max_steps"), 10**12, by_epoch=False, trains_all=False)
-    assert pace.plan(5000, 0) == PlannedRound(0, 0, 10)
+    pace = StepPlanner(TrainerLength(30, 10, False, "max_steps"), 10**12, by_epoch=False)
+    assert pace.plan(5000, 0) == PlannedRound(0, 10)
     assert pace.rounds_within_reach(0) == 3

@@ -124,6 +124,4 @@ def _hooks(work: Fit, tensors: Callable[[], dict[str, Tensor]]) -> CorrectedStep
     spec = work.spec
     drift = {} if work.drift is None else ArrayLayout(work.model.layout.schema).views(work.drift.cpu().numpy())
     kind = CorrectedSteps if work.by_step_length and spec.momentum else MeasuredSteps
-    hooks = kind(tensors, drift, spec.proximal, work.lr if work.by_step_length else None, spec.momentum)
-    hooks.settings = "spec"
-    return hooks
+    return kind(tensors, drift, spec.proximal, work.lr if work.by_step_length else None, spec.momentum)

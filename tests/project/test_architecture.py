@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
 HELPERS = (
-    "atomic", "bounds", "capacity", "errors", "forks", "moved", "offload", "script_errors", "script_loop", "text",
+    "atomic", "bounds", "capacity", "errors", "forks", "offload", "script_errors", "script_loop", "text",
     "users_code",
 )  # fmt: skip
 CORE = (
@@ -99,7 +99,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "Objection", "PrivacyAnswer", "Resilience",
     "_ELSEWHERE.get", "form.partition", "Decision", "Declared", "HelpPage", "Metric", "Preset", "Versions",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
-    "formerly", "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
+    "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
     "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
     "CATALOGUE.items", "_BY_MESSAGE.get", "_BY_RESULT.get",  # views of it
     "rules_where",  # a view of the robust rules
@@ -111,8 +111,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "_Catalogue",  # of names
     "default_modes",  # a decorator
     "internal",  # imports a private member of torch
-    "sys.meta_path.insert",  # an exception: the finder of moved modules
-    "adopt_given_loop", "adopt_short_refusals",  # the others: they act only in a script that a command has started
+    "adopt_given_loop", "adopt_short_refusals",  # exceptions: they act only in a script that a command has started
 }  # fmt: skip
 
 EVASIVE_CLASS = re.compile(

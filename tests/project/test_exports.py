@@ -60,6 +60,13 @@ def test_names_load_no_more_than_they_need(code, allowed) -> None:
     assert loaded_by(code) <= allowed
 
 
+@pytest.mark.slow
+def test_the_import_installs_no_hook() -> None:
+    hooks = "(list(sys.meta_path), list(sys.path_hooks), builtins.__import__)"
+    program = f"import builtins, sys; before = {hooks}; import p2pfl, p2pfl.algorithms; assert before == {hooks}"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
 async def test_representations_are_one_line() -> None:
     network = MemoryNetwork()
     async with (

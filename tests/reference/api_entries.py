@@ -10,11 +10,9 @@ from functools import cache
 from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-import p2pfl
-from tests.reference.api_names import INTERNAL, OPAQUE, RETURNED, TABLES, UNBUILT, public
+from tests.reference.api_names import INTERNAL, OPAQUE, TABLES, UNBUILT
 
 
 class Entry(NamedTuple):
@@ -22,30 +20,6 @@ class Entry(NamedTuple):
 
     signature: str
     text: str
-
-
-class Promise(NamedTuple):
-    """The page's entry for a name: whether a program may call it, and its members."""
-
-    is_called: bool
-    members: tuple[str, ...] = ()
-
-
-def promises() -> dict[str, Promise]:
-    """All that the page shows, by `module:name`. An inherited member belongs to its base, if that is on the page."""
-    paths = [f"{module}:{name}" for module, names in public().items() for name in names]
-    callbacks = [path for path in paths if path.startswith("p2pfl.integrations.")]  # they need their libraries
-    values = {path: resolve_name(path) for path in (*paths, *RETURNED.values()) if path not in callbacks}
-    listed = {each for each in values.values() if is_our_class(each)}
-    settings = [f"{each.settings.__module__}:{each.settings.__name__}" for each in p2pfl.ALGORITHMS.values()]
-    found = dict.fromkeys((*callbacks, *settings), Promise(is_called=True))
-    for path, value in values.items():
-        if is_our_class(value):
-            has_signature = not constructor(path.partition(":")[2], value).signature.startswith("class ")
-            found[path] = Promise(has_signature and path not in RETURNED.values(), tuple(members(value, listed)))
-        else:
-            found[path] = Promise(is_called=inspect.isfunction(value))
-    return found
 
 
 def is_our_class(value: object) -> bool:

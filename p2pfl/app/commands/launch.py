@@ -22,7 +22,7 @@ from p2pfl.app.terminal.script_file import python_words
 from p2pfl.app.terminal.words import command_line
 from p2pfl.capacity import allow_open_files, gpu_share, thread_share
 from p2pfl.crypto.identity import NetworkKey
-from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.errors import CourseError, require
 from p2pfl.forks import handle_signals
 from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.host.launched import Launched
@@ -37,7 +37,7 @@ _OWN_OPTIONS = ("--course", "--unmasked", "--fresh", "--run")  # beside those of
 
 @dataclass(frozen=True, slots=True)
 class LaunchOptions(TopologyChoice):
-    """Run a script with a Group or p2pfl.join as several local processes. This command's options come before SCRIPT."""
+    """Run a script with a Group as several local processes. This command's options come before SCRIPT."""
 
     nodes: Positional[int]
     """The number of processes; each finds its rank in P2PFL_RANK."""
@@ -62,10 +62,7 @@ def launch_command(arguments: list[str]) -> int:
     if options.course:
         from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - --help needs none of it
 
-        try:
-            check_file(options.course, settings)
-        except ConfigError as error:  # keeps the released exit code, that of a failed script
-            raise CourseError(str(error)) from error
+        check_file(options.course, settings)
     loop = loop_environment()
     _tell_of_late_options(options)
     allow_open_files(options.nodes, _FILES_OF_SCRIPT)
@@ -104,7 +101,7 @@ def _tell_of_late_options(options: LaunchOptions) -> None:
 
 
 def _group_folder(options: LaunchOptions) -> Path:
-    """The folder in which the members of a group make theirs. A script with `p2pfl.join` does not use it."""
+    """The folder in which the members of a group make theirs."""
     chosen = (options.course, *map(options.course_settings.get, ("topology.family", "topology.file", "course.name")))
     words = "".join(f"-{Path(each).stem}" for each in chosen if each) or "-course" * bool(options.course_settings)
     stem = options.script.name if options.is_module else options.script.stem

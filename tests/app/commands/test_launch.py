@@ -95,8 +95,8 @@ def test_the_same_traceback_is_shown_once(capsys: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("line", "code"), [("launch --course {} 2 train.py", 1), ("node train.py --course {}", 2)])
-def test_a_bad_course_file_is_named_before_the_script_starts(line, code, tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("line", ["launch --course {} 2 train.py", "node train.py --course {}"])
+def test_a_bad_course_file_is_named_before_the_script_starts(line, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "execve", lambda *_: pytest.fail("the script starts"))
     Path("train.py").touch()
@@ -105,7 +105,7 @@ def test_a_bad_course_file_is_named_before_the_script_starts(line, code, tmp_pat
     Path("b.toml").write_text("privacy.epsilom = 3")
     words = {"a.yaml": "federatedscope.md", "a.toml": "course.roundz", "b.toml": "epsilom", "none.toml": "none.toml"}
     for file, word in words.items():
-        assert main(line.format(file).split()) == code
+        assert main(line.format(file).split()) == 2
         assert word in capsys.readouterr().err
 
 

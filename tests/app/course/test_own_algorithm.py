@@ -50,7 +50,7 @@ class Odd(FedAvgSettings):
     pull: Learner = None
 
 LOST, LONELY, ODD = (server_algorithm("mine", kind, strategy) for kind in (Undecorated, Lonely, Odd))
-NAMELESS = mixing("mine", Nameless, lambda place: Adapt(place.learner.parts))
+NAMELESS = gossip_algorithm("mine", Nameless, lambda place: Adapt(place.learner.parts))
 LATE = server_algorithm("late", Settings, lambda learner, settings: learner.modle)
 """
 

@@ -18,7 +18,7 @@ P2pflError
 │   │   └── LinkToSelf        the dialled address is that of this node
 │   ├── HandshakeFailed       the handshake failed: garbage, another network key, a wrong signature
 │   │   ├── UntrustedPeer     the trust policy rejects the peer's identity
-│   │   └── VersionMismatch   the two ends share no protocol version
+│   │   └── VersionMismatch   the two ends have different protocol numbers
 │   └── RemoteProtocolError   the peer broke the protocol
 ├── MessageError              this node cannot send the message (its type, a field, its size)
 ├── ImpossibleValue           a value of a message that no version of a program can send
@@ -58,8 +58,9 @@ from typing import Literal
 
 from p2pfl.text import plain, printable
 
-LinkFault = Literal["goodbye", "closed", "truncated", "silent", "refused", "timeout", "no_route", "other"]
-"""The way in which a link ended, or a dial failed. "goodbye": the peer has closed it. "closed": this node has."""
+LinkFault = Literal["goodbye", "closed", "truncated", "silent", "refused", "timeout", "no_route", "protocol", "other"]
+"""The way in which a link ended, or a dial failed. "goodbye": the peer has closed it. "closed": this node has.
+"protocol": one of the two hosts must upgrade p2pfl."""
 DiskFault = Literal["full", "failing", ""]
 """The state of a disk that has caused an error; empty if the error has another cause."""
 _SQLITE_IOERR = 10
@@ -201,7 +202,9 @@ class UntrustedPeer(HandshakeFailed):
 
 
 class VersionMismatch(HandshakeFailed):
-    """The two ends share no protocol version."""
+    """The two ends have different protocol numbers. The message says which one must upgrade."""
+
+    fault: LinkFault = "protocol"
 
 
 class RemoteProtocolError(LinkError):

@@ -6,7 +6,7 @@ import platform
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
-from p2pfl.link.encrypted.handshake import VERSIONS
+from p2pfl.link.encrypted.handshake import PROTOCOL
 from p2pfl.node.diagnostics.probe import Software
 
 __all__ = ["own_software"]
@@ -16,7 +16,7 @@ def own_software() -> Software:
     """Read the versions from the packages' metadata, without importing slow packages."""
     return Software(
         p2pfl=_version("p2pfl-aio"),
-        protocol=str(VERSIONS).partition(" ")[2],
+        protocol=str(PROTOCOL),
         python=platform.python_version(),
         torch=_version("torch"),
         platform=f"{platform.system()} {platform.release()} {platform.machine()}",  # more would need a subprocess

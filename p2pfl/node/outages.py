@@ -138,6 +138,9 @@ class Outages:
         if not is_relayed and (self._is_listed(event.address) or not has_listed_failure):
             outage.failure = event
         seconds = _now() - outage.since
+        if event.fault == "protocol" and outage.is_new_cause(event.reason):  # no wait and no other way will mend that
+            outage.is_told = True
+            return True
         if outage.was_linked and seconds < _RESTART_SECONDS:
             return False
         if not is_down and outage.is_new_cause(event.reason):

@@ -204,7 +204,7 @@ class Relay:
         except TimeoutError as error:
             raise PeerUnreachable(f"{relay.label} opened no tunnel in time; try again later") from error
         except RemoteError as error:
-            raise PeerUnreachable(f"{error}; upgrade p2pfl there, or link to another node that relays") from error
+            raise PeerUnreachable(f"{error}; link to another node that relays") from error
         if tunnel.refusal or not 0 < tunnel.window <= MAX_WINDOW or (relay_id, tunnel.number) in self.ends:
             why = tunnel.refusal[:200] or "its offer is invalid"
             mend = "let one of the two ends listen, or link both to a node that does"

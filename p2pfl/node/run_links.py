@@ -20,7 +20,7 @@ from typing import Protocol
 from p2pfl.errors import PeerUnreachable, require
 from p2pfl.link.base import ALL_RUNS, OWN_RUN, Link, Shareable, Transport
 
-__all__ = ["ANY_RUN", "ARCHIVE", "COURSE", "Guest", "InOtherRun", "RunLinks"]
+__all__ = ["ANY_RUN", "ARCHIVE", "COURSE", "COURSE_CAPS", "Guest", "InOtherRun", "RunLinks"]
 
 _ANY = "*"
 _MOST_RUNS = 32  # their tags must fit into a handshake
@@ -29,6 +29,8 @@ ARCHIVE = "archive"
 """The tag of the archive guest. Those of runs are hexadecimal."""
 COURSE = "course"
 """The tag of the guest that gets the links of a course."""
+COURSE_CAPS: dict[str, object] = {"course": True}
+"""The caps that only the nodes of a course have."""
 ANY_RUN: dict[str, object] = {OWN_RUN: _ANY}
 """The caps of a node that only examines others, and so links with them whatever their run is."""
 
@@ -175,8 +177,7 @@ class RunLinks:
         if runs or link.remote_caps.get(OWN_RUN):
             return InOtherRun("it is in another run; if it does not come to this one, give all hosts the same run=")
         return PeerUnreachable(
-            "it is running, but has not entered the group; if it runs a course, give this script that --course; if it "
-            "never enters, upgrade p2pfl there"
+            "it is running, but has not entered the group; if it runs a course, give this script that --course"
         )
 
 

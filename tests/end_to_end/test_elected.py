@@ -13,13 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.app.host.service.site_access import OUTDATED
-from p2pfl.crypto.identity import Identity
-from p2pfl.link.trust import Open
-from p2pfl.link.web.websocket import WebSocketTransport
-from p2pfl.node.access.guard import AccessGuard
-from p2pfl.node.node import Node
 from tests.end_to_end.process import Running, node
+from tests.link.other_protocols import HELLOS, say_hello
 from tests.preloaded import NODE
 from tests.releases.kit import in_folder, p2pfl
 
@@ -194,15 +189,11 @@ async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
         await sites.end()
 
 
-async def test_nodes_of_earlier_releases_are_told_to_upgrade(sites: Sites) -> None:
-    """Their handshakes lack entries, like that of a bare node."""
+async def test_a_host_says_who_must_upgrade_and_goes_on(sites: Sites) -> None:
     await sites.begin(OPEN, sites=1)
     while not (sites.home / "0/runs/run/kept-agreement.safetensors").exists():  # noqa: ASYNC110 - another process
         await asyncio.sleep(0.05)
-    releases = [({}, "elections"), ({"elections": 3}, "elections"), ({"elections": 4}, "sums")]
-    for caps, lacking in (*releases, ({"elections": 4, "sums": 2}, "sums")):
-        older = Node(transport=WebSocketTransport(Identity.generate(), trust=Open(), caps=caps), peers=sites.author)
-        guard = AccessGuard(older)
-        async with older:
-            assert OUTDATED[lacking] in str(await guard.barred())
-        assert await sites.running[0].row("event", OUTDATED[lacking]) and sites.running[0].alive
+    for hello, who in HELLOS:
+        assert (await say_hello(sites.author, hello)).status == 426
+        assert await sites.running[0].row("event", who)
+        assert sites.running[0].alive

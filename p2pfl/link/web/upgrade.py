@@ -15,7 +15,7 @@ from aiohttp.client_proto import ResponseHandler
 
 from p2pfl.errors import HandshakeFailed, LinkError, LinkFault, LinkRefused, PeerUnreachable
 from p2pfl.link.address import Address
-from p2pfl.link.encrypted.handshake import Versions, choose_subprotocol, offered_subprotocols
+from p2pfl.link.encrypted.handshake import choose_subprotocol, offered_subprotocols
 from p2pfl.link.tcp.peer_addresses import guarded_socket, resolve_heard
 from p2pfl.link.tcp.sockets import connect_to, socket_for
 from p2pfl.link.web.binary import CLOSE_SECONDS, MAX_MESSAGE
@@ -61,14 +61,14 @@ class Upgrade:
     async def _refuse_redirect(self, *_: object) -> None:
         raise HandshakeFailed(f"{self._target} redirects to another address; dial that address if you trust it")
 
-    async def open(self, versions: Versions, seconds: float) -> aiohttp.ClientWebSocketResponse[bool]:
+    async def open(self, seconds: float) -> aiohttp.ClientWebSocketResponse[bool]:
         """Connect, and ask for the upgrade. Raises LinkError."""
         target = self._target
         try:
             async with asyncio.timeout(seconds):
                 return await self.session.ws_connect(
                     str(target),
-                    protocols=offered_subprotocols(versions),
+                    protocols=offered_subprotocols(),
                     compress=0,
                     max_msg_size=MAX_MESSAGE,
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
@@ -87,7 +87,7 @@ class Upgrade:
         except aiohttp.ClientConnectorError as error:
             raise _unconnected(target, error.os_error) from error
         except aiohttp.WSServerHandshakeError as error:
-            raise _declined(target, error, versions) from error
+            raise _declined(target, error) from error
         except aiohttp.ClientError as error:
             raise HandshakeFailed(
                 f"the server at {target} is not a p2pfl node, or closed the connection ({error}); correct the address, "
@@ -150,7 +150,7 @@ def _unconnected(target: Address, error: OSError) -> LinkError:
     return PeerUnreachable(f"{target}: {system_words(error)}", remedy=remedy, fault=fault)
 
 
-def _declined(target: Address, error: aiohttp.WSServerHandshakeError, versions: Versions) -> LinkError:
+def _declined(target: Address, error: aiohttp.WSServerHandshakeError) -> LinkError:
     """The error for an HTTP status in place of the upgrade."""
     if error.status in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.TOO_MANY_REQUESTS):
         return LinkRefused(f"{target} accepts no more links now ({HTTPStatus(error.status).phrase}); try again later")
@@ -177,9 +177,9 @@ def _declined(target: Address, error: aiohttp.WSServerHandshakeError, versions: 
                 f"behind a proxy, {PASS_UPGRADE}"
             )
         try:
-            choose_subprotocol(spoken, versions)
+            choose_subprotocol(spoken)
         except HandshakeFailed as mismatch:
-            return type(mismatch)(f"{target}: {mismatch}")
+            return mismatch
     return HandshakeFailed(f"{target} answered with HTTP {error.status}, not with an upgrade; correct the address")
 
 

@@ -39,7 +39,6 @@ from p2pfl.link.address import PATH, Address, is_loopback, parse_address
 from p2pfl.link.base import TRIAL, CloseCode, Link, LinkLimits, MessageSocket
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import (
-    VERSIONS,
     Handshake,
     SecuritySettings,
     TunnelLink,
@@ -107,7 +106,6 @@ class WebSocketTransport:
         self.refused: Callable[[str, LinkError], None] | None = None
         self.pages = Pages()
         self.limits = limits or LinkLimits()
-        self.versions = VERSIONS
         self._security = SecuritySettings(
             identity=identity, trust=trust, network_key=network_key, network_name=network_name, caps=caps or {}
         )
@@ -203,10 +201,10 @@ class WebSocketTransport:
         security = self._security
         if label is None:
             security = replace(security, caps={**security.caps, TRIAL: True})
-        offered = offered_subprotocols(self.versions)
+        offered = offered_subprotocols()
         upgrade = Upgrade(target, self._tls, named=label is not None, near=near)
         try:
-            ws = await upgrade.open(self.versions, self.limits.upgrade_seconds)
+            ws = await upgrade.open(self.limits.upgrade_seconds)
             wire = BinarySocket(ws, self._established, self._buffers, upgrade.session)
             endpoints = None if upgrade.proxy else Endpoints.of(wire.transport)
             if ws.protocol is None:
@@ -276,7 +274,7 @@ class WebSocketTransport:
             return HttpRefusal(turned.status)
         except HandshakeFailed as error:
             self._tell_refused(visitor, error)
-            return _refusal_for(error, offered_subprotocols(self.versions))
+            return _refusal_for(error)
         if link is None:
             return None
         try:
@@ -292,7 +290,7 @@ class WebSocketTransport:
             check_visitor(visitor.headers, visitor.peer, self._security.at_the_door)
             # An ASGI server delivers only whole messages, so a link would seem silent while a bulk trickles in.
             takes_bulks = isinstance(visitor, _Request)
-            chosen = choose_subprotocol(visitor.offered, self.versions, takes_bulks=takes_bulks)
+            chosen = choose_subprotocol(visitor.offered, takes_bulks=takes_bulks)
             wire = await visitor.upgrade(chosen)
             handshake = Handshake(self._security, initiator=False, offered=visitor.offered, chosen=chosen)
             try:
@@ -471,12 +469,13 @@ class _Request:
         return BinarySocket(ws, self._established, self._buffers)
 
 
-def _refusal_for(error: HandshakeFailed, spoken: Iterable[str]) -> HttpRefusal:
+def _refusal_for(error: HandshakeFailed) -> HttpRefusal:
     """The HTTP answer to a request that is rejected before the upgrade."""
     if isinstance(error, Unwelcome):
         return HttpRefusal(HTTPStatus.FORBIDDEN, reason=error.reason)
     if isinstance(error, VersionMismatch):
-        return HttpRefusal(HTTPStatus.UPGRADE_REQUIRED, {hdrs.SEC_WEBSOCKET_PROTOCOL: ", ".join(spoken)})
+        spoken = ", ".join(offered_subprotocols())  # so that the other end can say who must upgrade
+        return HttpRefusal(HTTPStatus.UPGRADE_REQUIRED, {hdrs.SEC_WEBSOCKET_PROTOCOL: spoken})
     return HttpRefusal(HTTPStatus.BAD_REQUEST)
 
 

@@ -109,8 +109,6 @@ class AccessGuard:
         """Gets each new statement, to store it. A restarted node passes the stored ones to `learn`."""
         self.is_new: Callable[[], bool] = lambda: not self.entries.author
         """Whether no node has admitted this one yet. Then it believes the refusal of a node that it has dialled."""
-        self.objection: Callable[[Link], str] = lambda link: ""
-        """A further reason to refuse a link, once the course is known; empty if there is none."""
         self.unconfirmed: list[Removal] = []
         """At the author: the removals by former managers that only other nodes have witnessed."""
         self._due: dict[Peer, dict[Entry, None]] = {}
@@ -241,7 +239,7 @@ class AccessGuard:
             return ""
         if link.initiator and self._may_admit_later(link):
             return ""
-        return self.entries.why_refused(link.remote, _shown(link), now) or self.objection(link)
+        return self.entries.why_refused(link.remote, _shown(link), now)
 
     def _may_admit_later(self, link: Link) -> bool:
         """Whether a peer's inviter is unknown, but may be named by the course that this node has yet to get."""

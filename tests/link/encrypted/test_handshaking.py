@@ -7,13 +7,14 @@ import asyncio
 import pytest
 
 from p2pfl.crypto.identity import Identity, NetworkKey
-from p2pfl.errors import HandshakeFailed, LinkTruncated, UntrustedPeer
+from p2pfl.errors import HandshakeFailed, LinkTruncated, UntrustedPeer, VersionMismatch
 from p2pfl.link.base import CloseCode
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import MAX_GREETING, Handshake, greet, offered_subprotocols, return_greeting, shake
 from p2pfl.link.trust import AllowList
 from tests.link.carrying import ALICE, BOB, LIMITS, security, tunnel
 from tests.link.encrypted.kit import seal, unseal
+from tests.link.other_protocols import HELLOS
 
 MALLORY = Identity.from_seed(bytes([3]) * 32)
 
@@ -70,7 +71,7 @@ async def test_trust_decides_in_a_tunnel_as_anywhere() -> None:
     assert isinstance(b, UntrustedPeer)
 
 
-@pytest.mark.parametrize("greeting", [b"", b"hello", b"\xff\xfe", b"p2pfl.v2.aesgcm" * 100, b"p2pfl.v2.rot13"])
+@pytest.mark.parametrize("greeting", [b"", b"hello", b"\xff\xfe", b"p2pfl.v2.aesgcm" * 100, b"p2pfl.v4.rot13"])
 async def test_garbage_for_a_greeting(greeting: bytes) -> None:
     near, far, _, back = tunnel()
     await near.send(greeting)
@@ -79,7 +80,7 @@ async def test_garbage_for_a_greeting(greeting: bytes) -> None:
     assert back.codes == [CloseCode.HANDSHAKE]
 
 
-@pytest.mark.parametrize("choice", [b"", b"p2pfl.v2.rot13", b"p2pfl.v3.aesgcm", bytes(MAX_GREETING + 1)])
+@pytest.mark.parametrize("choice", [b"", b"p2pfl.v4.rot13", b"p2pfl.v3.aesgcm", bytes(MAX_GREETING + 1)])
 async def test_garbage_for_a_choice(choice: bytes) -> None:
     near, far, out, _ = tunnel()
     await far.send(choice)
@@ -88,9 +89,24 @@ async def test_garbage_for_a_choice(choice: bytes) -> None:
     assert out.codes == [CloseCode.HANDSHAKE]
 
 
+@pytest.mark.parametrize(("hello", "who"), HELLOS)
+async def test_both_ends_of_a_tunnel_say_who_must_upgrade(hello: str, who: str) -> None:
+    near, far, _, back = tunnel()
+    await near.send(hello.encode())
+    with pytest.raises(VersionMismatch, match=who):
+        await return_greeting(far, security(BOB), LIMITS, ALICE.peer_id)
+    assert back.carried == [offered_subprotocols()[0].encode()]
+    assert back.codes == [CloseCode.HANDSHAKE]
+
+    near, far, _, _ = tunnel()
+    await far.send(hello.partition(",")[0].encode())
+    with pytest.raises(VersionMismatch, match=who):
+        await greet(near, security(ALICE), LIMITS, BOB.peer_id)
+
+
 async def test_who_carries_cannot_talk_the_ends_into_a_weaker_cipher() -> None:
     near, far, out, _ = tunnel()
-    out.change = lambda message: b"p2pfl.v2.chachapoly" if message.startswith(b"p2pfl") else message
+    out.change = lambda message: offered_subprotocols()[-1].encode() if message.startswith(b"p2pfl") else message
     results = await both(
         greet(near, security(ALICE), LIMITS, BOB.peer_id),
         return_greeting(far, security(BOB), LIMITS, ALICE.peer_id),

@@ -25,7 +25,7 @@ from p2pfl.errors import (
 from p2pfl.link.base import CloseCode, LinkLimits, error_of_close
 from p2pfl.link.encrypted import sealed
 from p2pfl.link.encrypted.channel import SecureChannel
-from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, Versions, offered_subprotocols
+from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import Open
@@ -34,6 +34,7 @@ from p2pfl.wire.frame import MAX_RECORD, FrameReader, Have, OversizeError
 from p2pfl.wire.message import Message
 from p2pfl.wire.packet import Packet
 from p2pfl.wire.transfer import LARGE_PACKET
+from p2pfl.wire.writer import FrameWriter
 from tests.link.encrypted.kit import seal
 from tests.link.kit import Inbox, pattern, same
 
@@ -42,8 +43,8 @@ class Answer(Message):
     text: str
 
 
-def channels(version: int = 3) -> tuple[SecureChannel, SecureChannel]:
-    offered = offered_subprotocols(Versions(2, version))
+def channels() -> tuple[SecureChannel, SecureChannel]:
+    offered = offered_subprotocols()
     a, b = (
         Handshake(
             SecuritySettings(identity=Identity.from_seed(bytes([seed]) * 32), trust=Open()),
@@ -177,10 +178,11 @@ class EagerSocket(PipeEnd):
 
 
 @pytest.mark.slow
-async def test_a_large_packet_gives_way_to_the_loop_though_the_socket_never_makes_it_wait() -> None:
+async def test_a_large_packet_gives_way_to_the_loop_though_the_socket_never_makes_it_wait(monkeypatch) -> None:
+    monkeypatch.setattr(FrameWriter, "await_offers", lambda self: None)  # so buffers leave before the far end starts
     out, into = EagerSocket(), EagerSocket()
     out.other, into.other = into, out
-    ends = zip((out, into), channels(2), strict=True)  # in version 2, buffers leave before the other end has started
+    ends = zip((out, into), channels(), strict=True)
     near, far = (SealedLink(end, channel, LinkLimits()) for end, channel in ends)
     near.start(Inbox())
     model = Packet(b"model", (pattern(20_000_000),))
@@ -641,12 +643,11 @@ class Relinked:
 
     limits: LinkLimits = field(default_factory=LinkLimits)
     transfers: tuple[Transfers, Transfers] = field(default_factory=lambda: (Transfers(), Transfers()))
-    version: int = 3
 
     def link(self, kept: int = 1_000_000) -> tuple[SealedLink, SealedLink, Inbox, Inbox]:
         """A new link, of whose records from near to far so many come through before it breaks."""
         a, b = pipe()
-        b.records_let_through = kept + (self.version > 2)  # the offers come first
+        b.records_let_through = kept + 1  # the offers come first
         put = b.put
 
         def cut(record: bytes) -> None:
@@ -657,7 +658,7 @@ class Relinked:
         b.put = cut  # type: ignore[method-assign]  # on this one
         links = [
             SealedLink(end, channel, self.limits, transfers=transfers)
-            for end, channel, transfers in zip((a, b), channels(self.version), self.transfers, strict=True)
+            for end, channel, transfers in zip((a, b), channels(), self.transfers, strict=True)
         ]
         inboxes = Inbox(), Inbox()
         for link, inbox in zip(links, inboxes, strict=True):
@@ -803,18 +804,6 @@ async def test_a_packet_that_has_arrived_after_a_break_is_not_sent_again(head: b
         sent.append(near.statistics.bytes_sent > MAX_RECORD)
         assert near.statistics.transfers_resumed == far.statistics.transfers_resumed == 0, "a repetition is no progress"
     assert sent == [True, True, not is_kept]
-
-
-async def test_a_node_of_version_2_gets_no_offers_and_starts_anew() -> None:
-    nodes = Relinked(version=2)
-    near, _, _, inbox = nodes.link(kept=10)
-    near.send(Packet(b"", MODEL))
-    await inbox.closed()
-    near, far, _, inbox = nodes.link()
-    near.send(Packet(b"", MODEL))
-    assert same((await inbox.received(1))[0], Packet(b"", MODEL))
-    assert far.statistics.bytes_sent == nodes.transfers[1].reserved == 0
-    await near.close()
 
 
 async def test_who_has_forgotten_says_so_and_gets_it_all() -> None:

@@ -35,4 +35,4 @@ async def test_a_dialler_that_hangs_up_during_the_upgrade_gets_no_answer(monkeyp
     application.router.add_get("/p2pfl/v1", transport.handler(print))
     async with TestClient(TestServer(application)) as client:
         with pytest.raises(ServerDisconnectedError):
-            await client.ws_connect("/p2pfl/v1", protocols=list(offered_subprotocols(transport.versions)))
+            await client.ws_connect("/p2pfl/v1", protocols=list(offered_subprotocols()))

@@ -13,11 +13,9 @@ from aiohttp.test_utils import RawTestServer
 
 from p2pfl.crypto.aead import aes_available
 from p2pfl.link.address import parse_address
-from p2pfl.link.encrypted import sealed
 from p2pfl.node.node import Node
 from p2pfl.node.settings import NodeSettings
 from p2pfl.sums.sliced.messages import MOST_PIECE_WORDS
-from p2pfl.wire.frame import MAX_BULK
 from tests.node.test_relay import Scales, host, marked
 
 pytestmark = [pytest.mark.sockets, pytest.mark.skipif(not aes_available(), reason="bulks need AES instructions")]
@@ -80,9 +78,3 @@ async def sizes_through_proxy(limit: int, *, is_relayed: bool) -> list[int]:
 async def test_a_large_tensor_passes_a_proxy_with_the_usual_limit(is_relayed: bool) -> None:
     sizes = await sizes_through_proxy(MIB, is_relayed=is_relayed)
     assert is_relayed or max(sizes) > 4 * MOST_PIECE_WORDS  # a piece of a masked sum needs only one message
-
-
-@pytest.mark.costly
-async def test_the_longer_messages_of_a_release_are_understood(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sealed, "_BULK_ROOM", MAX_BULK)
-    assert max(await sizes_through_proxy(2 * MIB, is_relayed=False)) > MIB

@@ -29,11 +29,10 @@ from p2pfl.errors import (
     PeerUnreachable,
     RemoteProtocolError,
     UntrustedPeer,
-    VersionMismatch,
 )
 from p2pfl.link.base import CloseCode, Link, LinkLimits
 from p2pfl.link.encrypted.channel import SecureChannel
-from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, Versions, offered_subprotocols
+from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.tcp import congestion
 from p2pfl.link.trust import AllowList, Open, Tofu, TrustPolicy
@@ -574,16 +573,6 @@ async def test_network_names_must_match() -> None:
             await transport(ALICE, network_name="banks").dial(door.address)
 
 
-@pytest.mark.parametrize(("near", "far"), [((2, 3), (1, 1)), ((1, 1), (2, 3))])
-async def test_versions_that_do_not_meet(near: tuple[int, int], far: tuple[int, int]) -> None:
-    dialler, listener = transport(ALICE), transport(BOB)
-    dialler.versions, listener.versions = Versions(*near), Versions(*far)
-    async with listening(listener) as door:
-        with pytest.raises(VersionMismatch, match="upgrade p2pfl"):
-            await dialler.dial(door.address)
-        assert door.links.empty()
-
-
 async def test_a_recorded_session_is_worth_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     recorded: list[bytes] = []
     send = BinarySocket.send
@@ -615,7 +604,7 @@ async def test_a_subprotocol_of_ours_is_mandatory() -> None:
     async with listening(transport(BOB)) as door:
         assert await status_of(door) == (400, "")
         assert await status_of(door, "chat") == (400, "")
-        assert await status_of(door, "p2pfl.v2.rot13") == (400, "")
+        assert await status_of(door, "p2pfl.v4.rot13") == (400, "")
         assert await status_of(door, "p2pfl.v9.aesgcm") == (426, ", ".join(offered_subprotocols()))
         assert await status_of(door, *offered_subprotocols(), path="/") == (404, "")
         assert await status_of(door, *offered_subprotocols()) == (101, "")

@@ -85,7 +85,7 @@ def _about_trouble(finding: Finding, trouble: Problem, here: Here) -> Advice:
         Problem.UNTRUSTED: f"this host does not trust it: {why}",
         Problem.TURNED_AWAY: f"it does not trust this host; add {here.peer_id} to its --allow or --allow-file, or use "
         "an identity that it knows with --identity FILE",
-        Problem.VERSION: f"the two hosts have no protocol version in common: {why}",
+        Problem.VERSION: why,
         Problem.SELF: f"it has the same identity as this command ({why}); use another --identity",
         Problem.FULL: f"it accepts no more links at the moment ({why}); try again in a minute, or raise its limits",
         Problem.LOST: f"the link was lost ({why}); read the log there, and try again",

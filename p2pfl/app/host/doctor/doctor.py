@@ -14,7 +14,6 @@ from p2pfl.app.host.doctor.examination import Examination, Hearsay, Place, Thoro
 from p2pfl.app.host.doctor.finding import Finding
 from p2pfl.app.host.doctor.reach import Knock, knock
 from p2pfl.app.host.service.network_access import accept, accepted_last, as_arguments
-from p2pfl.app.host.service.site_access import REVISIONS
 from p2pfl.app.terminal.console import Display, table
 from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Flat
@@ -115,8 +114,7 @@ def _as_invited(links: IdentityOptions) -> IdentityOptions:
 
 async def check_links(options: DoctorOptions, course: str, display: Display) -> int:
     """Run the command in a running loop. `course`: the hash that all nodes should have; empty: that of most nodes."""
-    # A node in a run takes a visitor without the revisions for an outdated one, and turns it away.
-    transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN | REVISIONS)
+    transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN)
 
     async def knock_at(address: str) -> Sequence[Knock] | None:
         target = parse_address(address, tls=options.links.tls is not None)

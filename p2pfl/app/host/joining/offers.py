@@ -16,7 +16,7 @@ from p2pfl.app.course.identity import agreed_hash, check_names
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.site_access import access_of, appoint_managers, refuse_outdated
+from p2pfl.app.host.service.site_access import access_of, appoint_managers
 from p2pfl.app.policy.search import AnnouncedTrial
 from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import finished_trials
@@ -241,8 +241,6 @@ async def fetch_offer(
         )
     course = await _trusted(node, offered, begun(options, node.id, run=offered.run), drafts=drafts)
     check(course)
-    if (course.run, course.hash) != known:
-        refuse_outdated(node.peer(course.hub), course.terms)
     appoint_managers(node, course.hub, course.text, course.run)
     return course
 

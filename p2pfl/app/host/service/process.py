@@ -22,7 +22,7 @@ from p2pfl.app.host.service.folder_identities import KeyOwner
 from p2pfl.app.host.service.logs import StderrLog
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
-from p2pfl.app.host.service.site_access import REVISIONS, SiteAccess
+from p2pfl.app.host.service.site_access import SiteAccess
 from p2pfl.app.host.service.supervisor import PASSED_ON
 from p2pfl.app.runs.run_folder import RunFolder, read_mark
 from p2pfl.app.runs.script_folders import course_home, is_course_run
@@ -43,6 +43,7 @@ from p2pfl.link.address import Address, parse_address
 from p2pfl.node.events import Listening, RoundEnded, RoundStarted
 from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
+from p2pfl.node.run_links import COURSE_CAPS
 from p2pfl.node.waiting import Patience
 
 __all__ = ["HostProgram", "NextProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
@@ -89,7 +90,7 @@ class NodeProcess:
             fresh, who = options.fresh, identity.peer_id
             self._remembered = {} if fresh else remembered(options.runs, who, options.run, options.peers)
             self._host = open_host(
-                identity, security, addresses, name=options.name, caps=REVISIONS, transport_type=transport_type
+                identity, security, addresses, name=options.name, caps=COURSE_CAPS, transport_type=transport_type
             )
             self.node: Node = self._host.node
             self.node.dispatch.private = (Exception,)

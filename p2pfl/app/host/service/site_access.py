@@ -9,7 +9,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,28 +17,20 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.consensus.voter_chain import chained_name
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
-from p2pfl.errors import ConfigError, CourseError, NotAdmitted, UntrustedPeer
+from p2pfl.errors import ConfigError, NotAdmitted, UntrustedPeer
 from p2pfl.host.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.host.link_options import IdentityOptions
-from p2pfl.link.base import Link
 from p2pfl.link.successors import Successors
 from p2pfl.link.trust import AllowList
 from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.credentials.invitation import network_secret, shared_key
 from p2pfl.node.node import Node
-from p2pfl.node.peer import Peer
-from p2pfl.rounds.secure_settings import HOOD, PRIVACY
+from p2pfl.node.run_links import COURSE_CAPS
 
-__all__ = ["OUTDATED", "REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run", "refuse_outdated"]
+__all__ = ["REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run"]
 
-REVISIONS = {"elections": 4, "sums": 3, "controls": 2}
-"""Part of each host's handshake: the revisions of those protocols that all nodes of a run must have in common."""
-OUTDATED = {
-    "elections": "a run with an elected leader cannot mix p2pfl 0.5.0 or older with newer releases; upgrade all nodes",
-    "sums": "a run with masked sums cannot mix p2pfl 0.6.0 or older with newer releases; upgrade all nodes",
-    "controls": "scaffold with this compression cannot mix p2pfl 0.4.0 or older with newer releases; upgrade all nodes",
-}
+REVISIONS = COURSE_CAPS
 
 log = logging.getLogger("p2pfl.app")
 _LOOK_SECONDS = 0.25
@@ -66,7 +57,7 @@ class _ToldCourse:
 def new_run() -> str:
     """The name of a new run. It ends with a number that is higher than those of all runs that began in this folder.
 
-    The number is part of the name, because older releases pass on only the fields of a course that they know.
+    An invitation names the lowest number that it accepts, and the author's signature covers the name.
     """
     earlier = (card.since for card in AccessFiles.cards(ACCESS) if card.id == card.author)
     return f"{chained_name()}-{max(int(time.time()), max(earlier, default=0) + 1)}"
@@ -89,20 +80,6 @@ def appoint_managers(node: Node, author: str, course: str, run: str = "") -> Non
         except msgspec.DecodeError:  # the reader of the course reports that
             return
         access.appoint(author, told.topology.managers, run, CourseShape(told))
-
-
-def refuse_outdated(peer: Peer, shape: CourseShape) -> None:
-    """Raise CourseError if a linked host is too old for a run of this course."""
-    if access_of(peer.node) is not None and peer.connected and (why := _why_outdated(shape, peer.connection().link)):
-        raise CourseError(f"{peer.label} has an older p2pfl: {why}")
-
-
-def _why_outdated(shape: CourseShape, link: Link) -> str:
-    has_secure_sums = shape.settings.privacy in (*PRIVACY[1:], HOOD)
-    codes_controls = shape.entry.has_controls and (shape.up_memory == "ef21" or not shape.up_feedback)
-    needed = {"elections": shape.settings.is_elected, "sums": has_secure_sums, "controls": codes_controls}
-    lacking = (name for name in REVISIONS if needed[name] and link.remote_caps.get(name) != REVISIONS[name])
-    return next((OUTDATED[name] for name in lacking), "")
 
 
 class SiteAccess:
@@ -164,7 +141,6 @@ class SiteAccess:
             self._check_author(author)
         self._has_course = self._looked = True
         self._since, self.run, self._admits = _number_of(run), run, shape.is_hubless
-        self._guard.objection = partial(_why_outdated, shape)
         self._guard.entries.appoint(author, managers)
         self._guard.entries.witness(self._files.read(again=True))  # before any link is judged
         if author == self._node.id:

@@ -28,7 +28,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.host.link_options import IdentityOptions
 from p2pfl.host.version_info import own_software
 from p2pfl.link.base import LinkLimits
-from p2pfl.link.encrypted.handshake import Versions
 from p2pfl.link.tcp import congestion
 from p2pfl.link.trust import AllowList, Open
 from p2pfl.link.web.tls import TlsSettings
@@ -39,6 +38,7 @@ from p2pfl.node.node import Node
 from tests.end_to_end.process import free_port
 from tests.group.members import all_of
 from tests.link import certificates
+from tests.link.other_protocols import HELLOS, other_listener
 
 DIGITS = Path(__file__).parents[4] / "examples" / "digits.toml"
 HUB = Identity.from_seed(bytes([1]) * 32)
@@ -265,12 +265,12 @@ async def test_pins(doctor: Any, home: Path) -> None:
     assert "if the peer has changed its key" in third.sentences
 
 
-async def test_another_protocol_version(doctor: Any) -> None:
-    async with patient() as hub:
-        hub.transport.versions = Versions(4, 4)  # type: ignore[attr-defined]  # of a WebSocketTransport
-        found = await doctor(hub.addresses[0])
+@pytest.mark.parametrize(("hello", "who"), HELLOS)
+async def test_another_protocol_version(doctor: Any, hello: str, who: str) -> None:
+    async with other_listener(hello) as listener:
+        found = await doctor(listener.address)
     assert found.only["link"] == "other protocol"
-    assert "upgrade p2pfl on this host" in found.sentences
+    assert who in found.sentences
 
 
 async def test_other_software_and_a_clock_that_is_off(doctor: Any) -> None:

@@ -8,14 +8,12 @@ import time
 from contextlib import AsyncExitStack, chdir, suppress
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from p2pfl.app.course.config import from_mapping, to_mapping
 from p2pfl.app.host.joining.offers import CourseServer, CourseText, fetch_offer, store_course
 from p2pfl.app.host.joining.resume import begin, begun
-from p2pfl.app.host.service import site_access
 from p2pfl.app.host.service.network_access import HUB_IDENTITY, HUB_KEY, accept, hub_key
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.service.process_options import ProcessOptions
@@ -214,12 +212,3 @@ async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_pa
         options = ("--peers", shared.address, "--course", "course.toml", "--dry-run")
         async with in_folder(tmp_path, "join", of_another.text, *options) as site:
             assert await site.end() == 0, site.stderr
-
-
-@pytest.mark.smoke
-@pytest.mark.parametrize("privacy", [{}, {"mode": "ddp", "epsilon": 8.0}], ids=["without noise", "with shared noise"])
-def test_a_node_with_the_masks_of_an_earlier_release_is_told_to_upgrade(privacy):
-    course = {"name": "fedavg", "privacy": "secagg", "weights": "equal"}
-    shape = from_mapping({"course": course, "privacy": privacy}).shape
-    assert site_access._why_outdated(shape, SimpleNamespace(remote_caps={})) == site_access.OUTDATED["sums"]
-    assert not site_access._why_outdated(shape, SimpleNamespace(remote_caps=site_access.REVISIONS))

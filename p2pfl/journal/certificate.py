@@ -63,7 +63,7 @@ class Certificate:
         return replace(self, signatures={**self.signatures, peer: signature})
 
     def plain(self) -> dict[str, Any]:
-        """Convert the certificate to JSON values. Fields that releases lack are left out if empty, as they sign it."""
+        """Convert the certificate to JSON values. Optional fields are left out if empty, and it is signed so."""
         found: dict[str, Any] = msgspec.to_builtins(self)
         return {name: value for name, value in found.items() if value or name not in _OPTIONAL}
 

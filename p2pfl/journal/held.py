@@ -20,7 +20,6 @@ from p2pfl.journal.state import HUGE_BYTES, State, dumped, nbytes, parse
 __all__ = ["HELD_FILE", "HeldFiles", "array_key"]
 
 HELD_FILE = re.compile(r"kept-held-(.+)\.safetensors")
-"""The names have numbers. In formats 1 to 4 they have the hash of the state."""
 _SHARED_BYTES = 1 << 16  # a smaller array is written again, so that it does not keep a large file from being reused
 _SPARE_FILES = 2  # a new file takes a second sync
 
@@ -35,7 +34,7 @@ def _model_in(keys: Mapping[str, str]) -> str:
 
 
 def _is_wanted(models: Collection[str] | None, read: tuple[str, tuple[State, dict[str, str]]]) -> bool:
-    """A file of formats 1 to 4 has no keys."""
+    """A file without keys may have any model."""
     _, (state, keys) = read
     return models is None or not keys or nbytes(state) < HUGE_BYTES or _model_in(keys) in models
 

@@ -57,7 +57,7 @@ def make_owned_folder(path: Path, *, exist_ok: bool = True) -> None:
 
 
 def close_to_others(folder: Path) -> None:
-    """Make a folder and its files private, because earlier versions left them readable for others.
+    """Make a folder and its files private, since a user who has made or copied them may have left them open.
 
     The folder comes first, so that nobody else can replace a file by a link meanwhile.
     """

@@ -54,7 +54,7 @@ class SentFile:
     def __init__(self, folder: Path, *, is_shared: bool = False) -> None:
         """`is_shared`: other processes may add lines too, so that none of them can rotate it. Raises OSError."""
         if not is_shared:
-            rotate_if_full(folder)  # a release may have left a long one
+            rotate_if_full(folder)  # a shared use, or a rotation that failed, may have left it full
             _update_totals(folder)
         self.closed = False
         self._path = folder / SENT

@@ -8,6 +8,8 @@ from itertools import groupby
 
 import msgspec
 
+from p2pfl.formats.journal_files import is_sent_total
+
 __all__ = ["MAX_RECIPIENTS", "SentItem", "SentTotal", "items_in", "merge_sent", "totals_of"]
 
 MAX_RECIPIENTS = 10_000
@@ -30,10 +32,7 @@ class SentItem(msgspec.Struct, kw_only=True):
 
 
 class SentTotal(SentItem, kw_only=True):
-    """The sum of several items of one kind. `time` and `round` are those of the last one.
-
-    In an endless course, releases up to 0.5.0 have replaced the oldest lines of sent.jsonl by such totals.
-    """
+    """The sum of several items of one kind. `time` and `round` are those of the last one."""
 
     kind: str
     since: float
@@ -62,7 +61,7 @@ def items_in(lines: Iterable[bytes]) -> Iterator[SentItem]:
 def _decoded(lines: Iterable[bytes]) -> Iterator[SentItem]:
     for line in lines:
         with suppress(msgspec.DecodeError):  # cut by a crash or a full disk
-            yield msgspec.json.decode(line, type=SentTotal if b',"first_round":' in line else SentItem)
+            yield msgspec.json.decode(line, type=SentTotal if is_sent_total(line) else SentItem)
 
 
 def totals_of(items: Iterable[SentItem]) -> list[SentTotal]:

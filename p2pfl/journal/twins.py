@@ -69,7 +69,7 @@ class TwinFiles:
         for part in (content[:half], content[half:]):
             with suppress(JournalError):
                 found.append(_parsed(part))
-        return found or [_parsed(content)]  # formats 1 to 4 have it once
+        return found or [_parsed(content)]  # this raises the error for the whole file
 
     async def keep(self, state: State, *, durable: bool) -> None:
         """Save a state; see Journal.keep."""

@@ -3,9 +3,6 @@
 A course cannot choose which ledger is charged. Neither its seed, which selects the part of the data for a node, nor its
 name, nor the working folder matters. If a user's nodes do not name their data, they all share one ledger.
 Epsilons for single examples do not add up with those for a whole node, so each unit has a ledger of its own.
-
-Earlier versions kept a ledger for each part of the data, in the working folder. They did not record the body of data.
-So their charges count for every body of data that is charged from that folder.
 """
 
 from __future__ import annotations
@@ -17,14 +14,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
+from p2pfl.formats.ledgers import former_data_ledgers, former_run_ledger
 from p2pfl.privacy.ledger import Limit, PrivacyLedger
 from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["USUAL_DATA", "HostLedgers", "usual_folder"]
 
 USUAL_DATA = "default"
-_OLDER_FOLDER = Path(".p2pfl/privacy")
-_OLDER = re.compile(r"[0-9a-f]{32}\.ledger")  # the name is a fingerprint of the examples
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -63,26 +59,22 @@ class HostLedgers:
     def of_run(self, run: str) -> PrivacyLedger:
         """The ledger of a server that adds noise to the clients' updates. The clients also charge their own ledgers."""
         name = f"run-{run}"
-        path, older = (folder / f"{name}.ledger" for folder in (self._folder, _OLDER_FOLDER))
+        path = self._folder / f"{name}.ledger"
         ledger = PrivacyLedger(name, path, self.limit)
-        if older.exists() and not older.samefile(path):
-            ledger.adopt(older)
+        if (former := former_run_ledger(path)) is not None:
+            ledger.adopt(former)
         return ledger
 
     def adopt_older(self) -> Iterator[str]:
-        """Charge all rounds that earlier versions recorded in the working folder, and in `folder`. Yields a sentence
-        for each folder with new ones. Raises ConfigError and JournalError.
+        """Copy the charges that the door finds. Yields a sentence for each folder with new ones.
+
+        Raises ConfigError and JournalError.
         """
-        for folder in dict.fromkeys(path.resolve() for path in (_OLDER_FOLDER, self._folder)):
-            files = sorted(path for path in folder.glob("*.ledger") if _OLDER.fullmatch(path.name))
-            if not files:
-                continue
+        for folder, files in former_data_ledgers(self._folder).items():
             with self.of_data(seat=0) as ledger:
-                if rounds := sum(ledger.adopt(path) for path in files):
-                    yield (
-                        f"{rounds} rounds that an earlier p2pfl charged in {folder} now count in the privacy ledger "
-                        f"{ledger.path}"
-                    )
+                rounds = sum(ledger.adopt(path) for path in files)
+            if rounds:
+                yield f"{rounds} rounds that were charged in {folder} now count in the privacy ledger {ledger.path}"
 
     @property
     def _folder(self) -> Path:

@@ -54,7 +54,7 @@ class Charge(msgspec.Struct, frozen=True, omit_defaults=True):
     mu_squared: float
     curve: tuple[float, ...]
     before: str  # the hash of the previous line; in the first line, of the data's name
-    seat: int | None = None  # of the node that was charged; older ledgers do not have it
+    seat: int | None = None  # of the node that was charged; None counts for every seat
     copied: str = ""  # the hash of the line that was copied from another ledger
     steps: tuple[Steps, ...] = ()  # of DP-SGD: the sampling rate, the noise multiplier, and their number
     person: str = ""  # the column whose persons the noise protects; empty: single rows, or the node in its own ledger
@@ -146,12 +146,12 @@ class PrivacyLedger:
                 parts[each.person] = parts.get(each.person, Spent()) + each.spent
         return parts
 
-    def adopt(self, older: Path) -> int:
-        """Copy all charges from an older ledger, each line once. Returns the number of new ones.
+    def adopt(self, other: Path) -> int:
+        """Copy all charges from another ledger, each line once. Returns the number of new ones.
 
         Raises JournalError if that ledger cannot be read, or is still being written.
         """
-        return self._merge(_lines_of(older))
+        return self._merge(_lines_of(other))
 
     def keep_copy(self, home: Path) -> None:
         """Write further charges to a run's folder too, and take over those that only it has, as in a new container."""
@@ -288,15 +288,14 @@ class PrivacyLedger:
 
 
 def _lines_of(path: Path) -> list[tuple[Charge, bytes]]:
-    """The lines of an older ledger, whose name is its file's name. The file is not changed. Raises JournalError."""
+    """The lines of another ledger, whose name is its file's name. The file is not changed. Raises JournalError."""
     try:
         with path.open("rb") as file:
             lock_file(file, "shared")
             content = file.read()
     except BlockingIOError as error:
         raise JournalError(
-            f"the privacy ledger {path} is in use by a process of an earlier p2pfl, which spends the same budget; end "
-            "that process first"
+            f"the privacy ledger {path} is in use by another process, which spends the same budget; end that one first"
         ) from error
     except OSError as error:
         raise JournalError(f"the privacy ledger {path} cannot be read: {error.strerror or error}") from error

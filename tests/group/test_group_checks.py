@@ -152,7 +152,7 @@ def tally(commits, state, recipe):
 
 
 def no_tally(commits, state, recipe):
-    return replace(state, tally=None), recipe
+    return replace(state, tally=commits.state.tally), recipe
 
 
 def stored_result(commits, state, recipe):

@@ -10,7 +10,7 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserError
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
-from p2pfl.group.status.notices import OlderRelease, ResultsForgotten, RunJoined, StartReplaced
+from p2pfl.group.status.notices import ResultsForgotten, RunJoined, StartReplaced
 from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
@@ -228,15 +228,15 @@ async def test_a_member_that_enters_the_run_before_is_warned():
 
 
 @pytest.mark.smoke
-async def test_a_host_with_an_older_release_is_named_and_gets_no_seat():
+async def test_a_host_that_asks_for_another_run_gets_no_seat():
     hosts = Hosts(1, masked=False)
     hosts.start(0, counting(30))
     await at_step(hosts, 1)
-    async with Node(transport=hosts.network.transport(), peers="host0") as old:
-        (peer,) = await old.linked()
-        assert (await peer.ask(Admit(masked=False))).seat is None
+    async with Node(transport=hosts.network.transport(), peers="host0") as other:
+        (peer,) = await other.linked()
+        assert (await peer.ask(Admit(masked=False, run_tag="another"))).seat is None
     await hosts.outcomes()
-    assert [type(event) for event in hosts.troubles] == [OlderRelease]
+    assert not hosts.troubles
 
 
 async def test_a_node_of_your_own_keeps_no_role_and_no_seat_of_its_group():

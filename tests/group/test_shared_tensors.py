@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl import InvalidTree
+from p2pfl import InvalidTree, load_run
 from p2pfl.group.loop import models
-from p2pfl.group.loop.program import Program
 from p2pfl.group.status.notices import ModelShared, VarianceNegative
+from p2pfl.modules import kinds
 from tests.group.members import Hosts
 from tests.modules.quantized import adapted
 from tests.sweeps import full
@@ -37,25 +37,29 @@ async def test_the_scales_of_a_quantized_layer_are_compared_and_not_sent():
     assert "frozen" in str(odd)
 
 
-async def test_a_stored_run_keeps_its_tensors_also_for_a_new_member(tmp_path, monkeypatch):
+async def test_a_stored_loop_with_other_tensors_is_refused_and_a_new_run_goes_on_from_its_model(tmp_path, monkeypatch):
     hosts = Hosts(3, tmp_path)
     with monkeypatch.context() as former:
-        former.setattr(Program, "resumes_former_loop", True)
-        former.setattr(models, "meanings_of", lambda *_: None)
+        former.setattr(kinds, "_of_quantized_layers", lambda state: {})
         await hosts.run(tuning(lambda _: adapted()))
-    assert not any(b"meanings" in file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()), "as in 0.6.0"
-    hosts.start(3, tuning(lambda _: adapted(), 2))
-    found = await hosts.run(tuning(lambda _: adapted(), 2))
-    assert [names for names, _ in found] == [["adapter", "base.qweight", "base.scales"]] * 4
+    for error in await hosts.run(tuning(lambda _: adapted(), 2)):
+        assert isinstance(error, InvalidTree) and "p2pfl.load_run" in str(error)
+
+    def loaded(number):
+        model = adapted()
+        model.load_state_dict(load_run(tmp_path / str(number)), strict=False)
+        return model
+
+    assert await Hosts(3).run(tuning(loaded)) == [(["adapter"], 4)] * 3
 
 
-async def test_a_stored_run_keeps_its_statistics(tmp_path, monkeypatch):
+async def test_a_stored_loop_with_other_statistics_is_refused(tmp_path, monkeypatch):
     hosts = Hosts(3, tmp_path)
     with monkeypatch.context() as former:
         former.setattr(models, "named_statistics", lambda _: ())
-        former.setattr(models._Tree, "meanings", lambda _: None)
-        found = await hosts.run(shrinking("moving_variance", momentum=0.9))
-    assert await hosts.run(shrinking("moving_variance", momentum=0.9)) == found
+        await hosts.run(shrinking("moving_variance", momentum=0.9))
+    for error in await hosts.run(shrinking("moving_variance", momentum=0.9)):
+        assert isinstance(error, InvalidTree) and "buffers" in str(error) and "p2pfl.load_run" in str(error)
 
 
 @pytest.mark.costly

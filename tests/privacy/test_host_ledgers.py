@@ -40,7 +40,7 @@ def test_the_charges_of_an_earlier_version_count(tmp_path: Path, older: Path) ->
     for data in ("default", "patients"):
         ledgers = HostLedgers(tmp_path / "new", data, Limit(50.0))
         (sentence,) = ledgers.adopt_older()
-        assert sentence.startswith("3 rounds that an earlier p2pfl charged in ")
+        assert sentence.startswith("3 rounds that were charged in ")
         assert not list(ledgers.adopt_older())
         with ledgers.of_data(3) as ledger:
             assert ledger.spent == Spent(2.0, curve)

@@ -12,12 +12,14 @@ import numpy as np
 import pytest
 
 from p2pfl import Identity, InvalidTree, UserError
-from p2pfl.consensus.snapshots import saved_snapshot
+from p2pfl.consensus.snapshots import Snapshot, saved_snapshot
 from p2pfl.consensus.voter import VOTE, Voter
+from p2pfl.formats.group_states import as_proposed, is_beyond_checks
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.commits import stored_state
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.results import GroupState
+from p2pfl.group.calls.succession import successor
 from p2pfl.group.member.runs import KeptRun
 from tests.group.members import Hosts
 from tests.releases.kit import EIGHTH, NINTH, SEVENTH, SIXTH, TENTH, unpacked
@@ -162,6 +164,33 @@ async def test_a_mean_that_was_only_endorsed_is_committed(tmp_path):
     assert len({voter.rounds for voter in voters}) == 1
     assert sum(voter.accepted is not None for voter in voters) >= 2
     assert_models(await run.restart(), expected(4, 6, 0.5))
+
+
+@pytest.mark.parametrize("release", [SIXTH, SEVENTH, TENTH], ids=["6", "7", "10"])
+def test_a_voter_accepts_the_state_that_only_others_have_endorsed(release, tmp_path):
+    """It builds the state anew, and must arrive at the very bytes that the release has proposed."""
+    run = StoredRun("endorsed", tmp_path, release)
+    number = next(number for number in range(3) if run.voter(number).accepted is not None)
+    voter = run.voter(number)
+    base, proposed = (
+        saved_snapshot(run.journal(number), ByteArrays(), each.state) for each in (voter.committed, voter.accepted)
+    )
+    claimed = GroupState.of(proposed.state)
+    members = [identity.peer_id for identity in run.hosts.identities.values()]
+    honest = replace(successor(GroupState.of(base.state), claimed, members), lineage=claimed.lineage)
+
+    def manifest_of(state):
+        return Snapshot.of(ByteArrays(), as_proposed(state.held(), base.state, proposed.state)).manifest
+
+    assert manifest_of(honest) == proposed.manifest
+    assert manifest_of(replace(honest, step=honest.step + 1)) != proposed.manifest
+
+
+def test_a_leader_cannot_drop_the_tally_by_naming_an_old_format():
+    honest = GroupState().held()
+    proposed = {name: value for name, value in honest.items() if name != "tally"} | {"format": 6}
+    assert "tally" in as_proposed(honest, honest, proposed)
+    assert not is_beyond_checks(honest, {})
 
 
 async def test_a_module_goes_on_with_its_frozen_parameter_and_its_buffer(tmp_path):

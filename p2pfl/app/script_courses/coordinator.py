@@ -20,7 +20,6 @@ from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.script_folders import COURSE_RUN, course_home
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.finished_runs import FinishedRuns
-from p2pfl.app.script_courses.meeting import ScriptWarning
 from p2pfl.app.script_courses.messages import ScriptSeated, SeatScript
 from p2pfl.app.script_courses.options import with_course_settings
 from p2pfl.app.script_courses.record import RunHome, homes_in
@@ -31,6 +30,7 @@ from p2pfl.app.terminal.parser import values_of
 from p2pfl.app.terminal.words import command_line
 from p2pfl.errors import ConfigError, CourseError, JournalError, require
 from p2pfl.group.places.variables import COURSE_TABLES
+from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.status.words import number
 from p2pfl.host.tracker_processes import tracked

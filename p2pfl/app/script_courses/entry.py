@@ -16,6 +16,7 @@ from p2pfl.app.script_courses.messages import ScriptStage
 from p2pfl.app.script_courses.neighbours import Neighbours
 from p2pfl.app.script_courses.place import CoursePlace, launched_links
 from p2pfl.app.script_courses.program import CourseProgram
+from p2pfl.app.script_courses.record import upgrade_runs
 from p2pfl.app.script_courses.seat import ScriptSeat, at_home
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.group.loop.noise import GroupNoise, NoiseSite
@@ -176,6 +177,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
     async def _coordinate(self, launched: Launched, seat: int, has_ended: asyncio.Event) -> None:
         name = coordinator_name(seat)
         folder = Path(launched.folder, name, self._place.folder.name)
+        upgrade_runs(folder)  # The lock of this site's folder covers those of its servers.
         options = NodeOptions(name=name, identity=folder / MEMBER_KEY, **launched_links(launched, seat, self._course))
         options = at_home(options, course_home(folder, self._options.run))
         await coordinate_trial(self._course, options, self._place.process)

@@ -12,7 +12,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.host.service.contact import remembered
 from p2pfl.app.host.service.process import NodeProcess
-from p2pfl.app.host.service.site_access import REVISIONS
 from p2pfl.app.script_courses.record import RunHome, digest_of
 from p2pfl.app.status.monitor import Monitor
 from p2pfl.app.terminal.console import LoggedDisplay
@@ -25,7 +24,7 @@ from p2pfl.node.diagnostics.probe import Probed
 from p2pfl.node.guests import new_guest
 from p2pfl.node.node import Node
 from p2pfl.node.ports import Ports
-from p2pfl.node.run_links import COURSE
+from p2pfl.node.run_links import COURSE, COURSE_CAPS
 from p2pfl.node.waits.deadlines import wait_while
 
 __all__ = ["GuestProcess"]
@@ -45,7 +44,7 @@ class GuestProcess(NodeProcess):
         self.node = new_guest(owner)
         if not is_dialled:
             self.node.ports = Ports(())
-        self.node.runs.confine_to_course(REVISIONS)
+        self.node.runs.confine_to_course(COURSE_CAPS)
         self.node.dispatch.expecting = True  # its roles follow once it knows its place in a run
         self.node.dispatch.private = (Exception,)
         self.node.observe(QuietLog(self.node, options.peers, lambda: self.node.seat is not None))
@@ -96,7 +95,7 @@ class GuestProcess(NodeProcess):
                 node.dialler.want_address(address)
             dial_remembered(node, remembered(self._options.runs, node.id, self._options.run, self._options.peers))
             if self._is_dialled:
-                held.enter_context(owner.runs.diverting_course(REVISIONS))
+                held.enter_context(owner.runs.diverting_course(COURSE_CAPS))
                 await self._dismiss_early_callers()
             yield node
 

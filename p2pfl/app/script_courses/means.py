@@ -159,7 +159,7 @@ class StoredMeans:
     def _mean_of(self, seat: int, round: int) -> MeanRecord:
         empty = MeanRecord(rounds=self.rounds)
         if (own := self._entries.get((self.server_of(seat), round))) is None:
-            return self._without_entry(round)
+            return empty
         top = own
         while self._course.has_server and top.maker and (top.round + 1) % self._edge_rounds == 0:
             above = self._entries.get((self.server_of(top.maker), top.round // self._edge_rounds))
@@ -167,9 +167,6 @@ class StoredMeans:
                 return empty
             top = above
         return MeanRecord(own.seats, own.ids, self._sites_in(top), top.weight, self.rounds)
-
-    def _without_entry(self, round: int) -> MeanRecord:
-        return MeanRecord(rounds=self.rounds)
 
     def _sites_in(self, entry: _Entry) -> int:
         last_of_edges = (entry.round + 1) * self._edge_rounds - 1
@@ -224,10 +221,6 @@ class MeanBook(StoredMeans):
         if self._course.has_server and self._meeting.seat:
             return await self._meeting.ask_hub(AskRecord(round))
         return self.record_for(self._meeting.seat, round)
-
-    def _without_entry(self, round: int) -> MeanRecord:
-        seats = self._results.seats_in_mean(round)  # format 8 has only the history
-        return MeanRecord(seats, self._ids_at(seats), rounds=self.rounds)
 
     def _ids_at(self, seats: tuple[int, ...]) -> tuple[str, ...]:
         return tuple(member.id for member in map(self._node.members.last_at, seats) if member is not None)

@@ -16,7 +16,7 @@ from p2pfl.app.host.joining.listed_seats import users_host_list
 from p2pfl.app.host.joining.seats import Join, SeatAllocator
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.script_courses.course import ScriptCourse
-from p2pfl.app.script_courses.messages import PROTOCOL, RunNews, ScriptSeated, SeatScript
+from p2pfl.app.script_courses.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.app.script_courses.record import RunHome
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
@@ -30,12 +30,11 @@ from p2pfl.node.waits.deadlines import change_by, wait_while
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["ANEW", "ScriptMeeting", "ScriptWarning", "keep_told", "objection_to"]
+__all__ = ["ANEW", "ScriptMeeting", "keep_told", "objection_to"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _ASK_SECONDS = 1.0  # A peer is asked again after so long, since it may become the hub without any change of links.
 _RUN_BYTES = 12  # The id of a run is so many random bytes, so that no two runs share one.
-_UPGRADE = "has an older release of p2pfl; upgrade it there, and start it again, and the run resumes"
 ANEW = "begin a new run, with another --run at all sites"
 
 
@@ -58,8 +57,6 @@ async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Messa
 
 def objection_to(request: SeatScript, settings: dict[str, str]) -> str:
     """The reason why a node can have no seat in any run with these settings; empty if it can."""
-    if request.protocol < PROTOCOL:
-        return f"the host that asks for a seat {_UPGRADE}"
     said = disagreement(request.settings, settings)
     if said:
         return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
@@ -171,7 +168,7 @@ class ScriptMeeting:
                 self._found(name)
             else:
                 former = self.home.former_seat()
-                request = SeatScript(self.course.settings, name, self._options.name, wanted, former, PROTOCOL)
+                request = SeatScript(self.course.settings, name, self._options.name, wanted, former)
                 await self._ask_for_seat(request)
         if self.seat == 0:
             journal = Journal(self.home.disk, self.home.facts.run)
@@ -266,7 +263,7 @@ class ScriptMeeting:
         A site that has its final model may still need the server for a pooled call, unless that `is_needless`.
         """
         facts = self.home.facts
-        request = SeatScript(facts.settings, name, self._options.name, facts.seat, None, PROTOCOL, facts.run)
+        request = SeatScript(facts.settings, name, self._options.name, facts.seat, None, facts.run)
 
         def is_due() -> bool:
             return self.hub.connected and not (self.is_here(self.hub) or is_needless() or self.home.facts.has_left)
@@ -408,7 +405,6 @@ class ScriptMeeting:
             run=facts.run,
             rounds=facts.rounds,
             end=facts.end,
-            protocol=PROTOCOL,
             patience=patience,
             is_over=self.is_over,
             is_closed=self.is_closed,
@@ -443,9 +439,6 @@ class ScriptMeeting:
             self.node.notify_change()
         if news.run != facts.run:
             return  # `call_server` and `EndWatch` find out whether the hub still has this run.
-        if news.protocol < PROTOCOL:  # Its news of an end may mean only that one site has left; see `PROTOCOL`.
-            self._warn_about(peer, _UPGRADE)
-            return
         if is_hub:
             self.is_over_at_hub = news.is_over
             self.is_closed = news.is_closed

@@ -21,7 +21,6 @@ from p2pfl.wire.tensor import Tensors
 __all__ = [
     "MOST_LEAVES",
     "MOST_NUMBERS",
-    "PROTOCOL",
     "AnswerCall",
     "AskOutcome",
     "CallOutcome",
@@ -40,9 +39,6 @@ __all__ = [
     "Verdict",
 ]  # fmt: skip
 
-PROTOCOL = 2
-"""The version of these messages. 0.8.0 sends none, and ends a run for all when one site leaves its loop. 0.9.0 has 1,
-and adds with sites to which the server has told other things."""
 MOST_NUMBERS = 16_384
 """Of a pooled pytree. That holds a confusion matrix of 128 classes, and the adder stores it as JSON."""
 MOST_LEAVES = 256
@@ -180,7 +176,6 @@ class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="admit this
     seat: int | None
     former: int | None = None
     """My seat in my last run, which I prefer."""
-    protocol: int = 0
     resumes: str = ""
     """The id of the run in which I have `seat` already. I then only ask the server to be in that run."""
 
@@ -191,7 +186,6 @@ class RunNews(Message, reveals=Reveals.NOTHING):
     run: str
     rounds: int | None
     end: int | None
-    protocol: int = 0
     patience: float | None = 0.0
     """The largest that the sender has heard of. None stands for infinity, which JSON lacks."""
     is_over: bool = False

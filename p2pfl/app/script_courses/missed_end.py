@@ -15,12 +15,13 @@ import msgspec
 
 from p2pfl.app.script_courses.finished_runs import AskRunEnd, EndTaken, FetchFinal, FetchRecord, FetchResults, RunEnd
 from p2pfl.app.script_courses.means import MeanRecord
-from p2pfl.app.script_courses.meeting import ANEW, ScriptMeeting, ScriptWarning
+from p2pfl.app.script_courses.meeting import ANEW, ScriptMeeting
 from p2pfl.app.script_courses.messages import CallOutcome
 from p2pfl.app.script_courses.model_desk import FetchedModel
 from p2pfl.app.script_courses.results import ScriptResults, unpacked
 from p2pfl.app.script_courses.whereabouts import Whereabouts
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready, UnknownRequest, require
+from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by

@@ -15,6 +15,7 @@ from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.runs.script_folders import MEMBER_KEY, course_home
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.guest import GuestProcess
+from p2pfl.app.script_courses.record import upgrade_runs
 from p2pfl.app.script_courses.seat import at_home, make_home
 from p2pfl.crypto.identity import is_peer_id, written_id
 from p2pfl.crypto.keyfile import try_to_lock
@@ -76,6 +77,7 @@ class CoursePlace:
                 self._try_to_lock(held.enter_context(ExitStack())),
                 f"folder: {folder} is in use by a running group; give each group a folder of its own",
             )
+        upgrade_runs(folder)
 
     def _try_to_lock(self, held: ExitStack) -> bool:
         """The lock of the identity would not do, since a node of the user's own has its key elsewhere."""

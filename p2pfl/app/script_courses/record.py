@@ -15,10 +15,11 @@ import msgspec
 from p2pfl.app.host.joining.seats import stored_holders
 from p2pfl.app.runs.script_folders import course_home
 from p2pfl.errors import JournalError
+from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 
-__all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in"]
+__all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in", "upgrade_runs"]
 
 KeptT = TypeVar("KeptT")
 _FACTS = "script.json"
@@ -154,6 +155,13 @@ def homes_in(folder: Path) -> list[Path]:
     """The folders of a node's runs, the latest first."""
     files = course_home(folder, "").parent.glob(f"*/{_FACTS}")
     return [file.parent for file in sorted(files, key=lambda file: file.stat().st_mtime, reverse=True)]
+
+
+def upgrade_runs(folder: Path) -> None:
+    """Bring all runs of a node to the newest format, since it answers for finished ones too. Raises JournalError."""
+    upgraded(folder).save()
+    for home in reversed(homes_in(folder)):  # The oldest comes first, so that rewritten facts keep their order.
+        upgraded(home).save()
 
 
 def digest_of(*values: object) -> str:

@@ -43,7 +43,7 @@ class UnendedRound:
         await self._home.disk.write(_FILE, round.to_bytes(_ROUND_BYTES), *pieces)
 
     def asks_of(self, round: int) -> OptimizerAsks | None:
-        """Those of the stored round; None if its algorithm had none, or if 0.9.0 has stored it. Raises JournalError."""
+        """Those of the stored round; None if its algorithm had none. Raises JournalError."""
         kept = self._home.disk.read(_ASKS)
         if kept is None:
             return None

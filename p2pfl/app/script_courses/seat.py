@@ -120,7 +120,7 @@ class ScriptSeat:
         self.home.on_unsaved = self._tell_of_unsaved
         self.was_finished = self.home.facts.has_left
         """Whether this node had finished the run before it was started."""
-        if not self.home.facts.run:  # A run that an earlier release has begun must resume, even if it is refused now.
+        if not self.home.facts.run:  # This check only spares the start of a run, so it never stops one.
             refusal = why_not_script(course.config())
             if refusal:
                 raise ConfigError(refusal)

@@ -15,7 +15,7 @@ from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.finished_runs import FinishedRuns
 from p2pfl.app.script_courses.meeting import ANEW, objection_to
 from p2pfl.app.script_courses.messages import RunNews, ScriptSeated, SeatScript
-from p2pfl.app.script_courses.record import RunHome, homes_in
+from p2pfl.app.script_courses.record import RunHome, homes_in, upgrade_runs
 from p2pfl.app.script_courses.seat import make_home
 from p2pfl.consensus.settings import disagreement
 from p2pfl.errors import ConfigError, JournalError, require
@@ -40,13 +40,7 @@ class ServerRuns:
         homes = homes_in(folder)
         if is_fresh and homes and all(RunHome(home).facts.is_done for home in homes):
             sys.stderr.write(f"{folder} has an earlier run, now in {folder.rename(name_aside(folder, 'earlier'))}\n")
-        self._name_former_run()
-
-    def _name_former_run(self) -> None:
-        """0.8.0 has kept a server's only run in the place of the run without a name."""
-        former = self.named("")
-        if former.facts.name:
-            former.path.rename(course_home(self.folder, former.facts.name))
+        upgrade_runs(folder)
 
     def named(self, name: str) -> RunHome:
         return RunHome(course_home(self.folder, name))
@@ -94,7 +88,7 @@ class ServerRuns:
         """The run of the server; None if that has ended, since sites then need no edge. Raises ConfigError."""
         if news.is_over or news.is_closed:
             return None
-        stored = map(RunHome, homes_in(self.folder))  # 0.8.0 has stored no name at an edge
+        stored = map(RunHome, homes_in(self.folder))  # The id tells a run, also one without a stored name.
         home = next((each for each in stored if each.facts.run == news.run), self.named(name))
         if home.facts.run not in ("", news.run):
             require(self.is_fresh, f"the server has begun the run in {home.path} anew; add --fresh here too")

@@ -60,7 +60,7 @@ class CourseVector:
             values = arrays[leaf.name].reshape(-1)
             for chunk in chunks_of(len(entries)):
                 values[chunk] = values_of(entries[chunk], leaf.dtype)
-        meanings = self._terms.meanings or {}
+        meanings = self._terms.meanings
         trained = len(self._trained)
         return FirstModel(self.layout.entries, trained, self._terms.frozen, params, (), meanings, normalising)
 
@@ -70,7 +70,7 @@ class CourseVector:
         require(course.layout == self.layout.entries, "the course's model has other buffers; build both the same way")
         frozen = "the model has other frozen parameters than the first site's; load the same ones everywhere"
         require(course.frozen == self._terms.frozen, frozen)
-        difference = meanings_difference(self._terms.meanings or {}, course.meanings)
+        difference = meanings_difference(self._terms.meanings, course.meanings)
         require(not difference or course.terms.has_local_layers, difference)
 
     def content(self, weights: Mapping[str, Floats]) -> TreeBytes:

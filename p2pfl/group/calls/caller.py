@@ -268,7 +268,7 @@ class GroupCaller(CallAdder):
     def _standing(self) -> ScriptStanding:
         """The script's part in the group, from which `MissWatch` finds the reason for a miss."""
         state = self._commits.state
-        has_left_loop = state.tally is not None and self.position.stage > state.tally.stage
+        has_left_loop = self.position.stage > state.tally.stage
         if self.steps.is_leaving or has_left_loop or self.is_absent:
             return "staying out"
         if not self._has_entered:

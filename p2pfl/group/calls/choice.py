@@ -102,7 +102,7 @@ class CallChoice:
         for call in sorted(self._callers, key=lambda call: (call == self.call, self._support(call))):
             terms = next(iter(self._callers[call].values())).terms
             if terms is not None and call.layout == self.call.layout:
-                found |= terms.meanings or {}
+                found |= terms.meanings
         return found
 
     @property

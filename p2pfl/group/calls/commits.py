@@ -36,6 +36,7 @@ from p2pfl.consensus.replica import (
 )
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.errors import AggregationAborted, JournalError, P2pflError, RemoteProtocolError
+from p2pfl.formats.group_states import as_proposed, is_beyond_checks
 from p2pfl.group.calls.byte_arrays import ByteArrays
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.lineage import STAMP_BYTES, Lineage, Stamp, extended
@@ -351,7 +352,7 @@ class Commits:
         base = proposed.base.manifest
         if manifest == base and certificate is not None:  # only the members change
             return []
-        if "format" not in base.values and "format" not in manifest.values:  # 0.5.0 has proposed it before an upgrade
+        if is_beyond_checks(base.values, manifest.values):
             return []
         step = proposed.derivation.step
         if step is not None and step.base != base.hash:
@@ -364,7 +365,8 @@ class Commits:
             if wrong:
                 return wrong
         # The state is built anew from the one change that it claims. Any further change then shows in the manifest.
-        honest = await self.replica.snapshot(self._honest_state(before, state, result).held())
+        held = self._honest_state(before, state, result).held()
+        honest = await self.replica.snapshot(as_proposed(held, base.values, manifest.values))
         if honest.manifest != manifest:
             return ["the step or the stored results"]
         if result is not None:

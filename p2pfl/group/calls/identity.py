@@ -117,7 +117,7 @@ class CallId:
             return loop_key(self.position.stage)
         key = f"{'sum' if self.operation == 'sum' else 'mean'}-{self.layout}"
         if self.scope == (0, ""):
-            return key  # as in format 5
+            return key
         scope = msgspec.json.encode([self.scope, self.repeat if self.is_in_round else None])
         return f"{key}-{hashlib.blake2b(scope, digest_size=8).hexdigest()}"
 

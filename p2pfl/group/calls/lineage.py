@@ -33,7 +33,7 @@ def extended(lineage: Lineage, stamp: Stamp) -> Lineage:
 
 
 def stamp_of(lineage: Lineage, version: int) -> Stamp | None:
-    """None for a version from before the lineage, such as one that 0.7.0 has committed."""
+    """None for a version from before the first stamp that the lineage has."""
     return next((Stamp(version, first.name) for first in reversed(lineage) if first.version <= version), None)
 
 

@@ -79,14 +79,14 @@ class MissWatch:
         reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
         if reason in ("cut off", "late"):
             self._setback = reason
-        if state.tally is not None and self._tally is not None:
+        if self._tally is not None:
             missed = self._count_misses(self._tally, state.tally)
             if call is not None and call.is_watching:  # that explains one miss
                 missed -= 1
             if missed > 0 and reason is not None and not self._is_told:
                 self._is_told = True
                 self._node.emit(MeanMissed(_latest(state, state.tally.stage, missed), reason))
-        self._tally = state.tally or MeanTally()
+        self._tally = state.tally
         self._links = {peer: peer.active for peer in self._commits.consensus.members()}
 
     def _count_misses(self, before: MeanTally, tally: MeanTally) -> int:

@@ -27,8 +27,6 @@ def successor(base: GroupState, state: GroupState, members: Iterable[str] = ()) 
         loop = result.loop if result.call.operation == "rounds" else None
         velocity = None if result.call.is_start else result.velocity
         after = base.after(replace(result, start=None, loop=loop, velocity=velocity))
-        if base.tally is None and state.tally is None:  # 0.6.0 has proposed it before an upgrade
-            return after
         return after.counting(result.call, members)
     if state.version == base.version:
         return base

@@ -84,7 +84,7 @@ class LocalObjects:
                 f"same order, or {cure}"
             )
         present = self._devices or ["cpu"]
-        moves = dict(zip(about.get("devices", ()), cycle(present)))  # 0.7.0 has saved none
+        moves = dict(zip(about["devices"], cycle(present)))
         unpacker = Unpacker(arrays, tensors, moves, present[0])
         for number, (packed, each) in enumerate(zip(about["objects"], self._objects, strict=True)):
             try:

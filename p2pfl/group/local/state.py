@@ -126,7 +126,7 @@ class LocalState:
         self._first_settings = saved.about["settings"]
         if goes_on:
             self._tell_of_replaced(given)
-        self._seen = saved.about.get("seen", saved.about["rounds"])  # 0.7.0 has not counted them
+        self._seen = saved.about["seen"]
         lacking = rounds - saved.about["rounds"]
         if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
             self._tell_of_distance(rounds)

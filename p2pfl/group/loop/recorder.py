@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.lineage import Lineage, is_replaced, stamp_of
 from p2pfl.group.calls.results import StepResult
+from p2pfl.group.calls.tally import MeanTally
 from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.counts import member_names
 from p2pfl.group.status.curves import PooledCurves
@@ -137,11 +138,11 @@ class HistoryRecorder:
         reader.update()
         self.history = PooledHistory(reader.history.results)
         state = self._member.state
-        had_none = state.tally is None or not state.step  # 0.6.0 had no tally either
+        has_counted = state.step > 0 and state.tally != MeanTally()  # until then, no file can be missed
         fault = reader.fault
         if state.loops and self._member.node.seat in (common := state.loops[-1]).seats:  # so it has not missed them
             fault = reader.lack(common.call.position.stage, common.rounds)
-        if fault and (reader.path.exists() or not had_none):
+        if fault and (reader.path.exists() or has_counted):
             self._member.node.emit(HistoryIncomplete(fault))
         return not reader.fault and not reader.history.thinnings
 

@@ -53,8 +53,6 @@ async def _as_member(
     attendance = GroupAttendance(hosts, admitter.is_elsewhere)
     script = ScriptProgress()
     node.add(admitter, attendance)
-    watching = node.spawn(admitter.report_older_releases())
-    watching.add_done_callback(lambda task: task.cancelled() or task.exception())  # it fails when the node stops
     try:
         async with _shown(site, hosts, attendance, script, is_masked=is_masked):
             survivors = f"all survivors to have gone={site.run.gone} (add any host that is lost, or that another names)"
@@ -64,7 +62,6 @@ async def _as_member(
             async with member.running(own, end_search):
                 yield member
     finally:
-        watching.cancel()
         node.remove(admitter, attendance, admitter.founding)
 
 

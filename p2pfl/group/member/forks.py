@@ -11,7 +11,7 @@ import asyncio
 import math
 from dataclasses import dataclass
 
-from p2pfl.errors import CourseError, P2pflError, RequestOutdated, UnknownRequest
+from p2pfl.errors import CourseError, P2pflError, RequestOutdated
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.lineage import Lineage, Stamp, is_replaced, stamp_of
 from p2pfl.journal.certificate import Certificate
@@ -191,8 +191,6 @@ class ForkWatch:
             first = self._own.commits
             try:
                 past = await self._ask(peer)
-            except UnknownRequest:  # it has an earlier release
-                return
             except P2pflError:
                 await asyncio.sleep(_ASKING_SECONDS)
                 continue

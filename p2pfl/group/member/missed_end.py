@@ -225,7 +225,7 @@ class EndSearch:
                 guest.spawn(guest.dialler.identify(address))
 
     def _warn(self, holder: Peer, error: Exception) -> None:
-        """A broken link passes by itself, and so does a node that is starting or has an earlier release."""
+        """A broken link passes by itself, and so does a node that is starting. One without a group knows no ends."""
         is_link_broken = isinstance(error, LinkError) and not isinstance(error, RemoteProtocolError)
         if is_link_broken or isinstance(error, TimeoutError | RemoteUnready | UnknownRequest):
             return

@@ -104,6 +104,9 @@ class QuietLog(Observer):
             sys.stderr.write(f"{event}\n")  # without logging, Python shows only warnings
 
     def _unreached(self, event: PeerUnreached) -> None:
+        if event.fault == "protocol":  # it may never show in a wait, since a run can go on without that host
+            self._log(logging.WARNING, event)
+            return
         # A host that answers with a wrong key is worth a line even where none was expected.
         is_listed = event.address in self._listed if event.fault == "other" else self._is_expected(event.address)
         if is_listed and self._is_terminal:

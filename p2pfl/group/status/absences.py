@@ -36,8 +36,8 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
     ),
     "elsewhere": AbsenceWords(
         "another run",
-        "it takes part in another run, or has another release of p2pfl",
-        "give all hosts the same run and release",
+        "it takes part in another run",
+        "give all hosts the same run",
     ),
     "settings": AbsenceWords(
         "other settings", "its settings or its folder do not fit this group", "give all hosts the same masked= and run="

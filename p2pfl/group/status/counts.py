@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from p2pfl.consensus.host_list import HostList
 from p2pfl.group.calls.tally import tally_key
 from p2pfl.group.status.attendance import SeatedMember
-from p2pfl.group.status.round_record import latest_sum
 from p2pfl.node.events import Event
 from p2pfl.node.naming import known_name
 from p2pfl.text import joined, plain
@@ -45,7 +44,7 @@ class MeansCounted(Event):
         for name, count in sorted(self.counts.items()):
             names[count].append(name)
         parts = (f"{joined(names[count], _MAX_NAMED)} in {count} of {self.total}" for count in sorted(names))
-        unit = self.unit.replace("means", "rounds")  # programs may compare the field, so it keeps its value
+        unit = self.unit.replace("means", "rounds")
         return f"{unit}: {'; '.join(parts)}"
 
     def __str__(self) -> str:
@@ -66,10 +65,7 @@ def means_counted(hosts: HostList, seated: SeatedMember) -> MeansCounted:
     """The committed tally, with names, and with the hosts that were in no mean."""
     state = seated.commits.state
     unit = "means" if state.has_loops else "steps"
-    if (tally := state.tally) is None:
-        return MeansCounted(0, {}, unit)
-    if tally.total < latest_sum(state)[0]:
-        unit += " since the upgrade"
+    tally = state.tally
     seats = seated.commits.consensus.seats
     addresses = seated.departures.addresses
     known = {tally_key(peer_id): peer_id for peer_id in (*addresses, *seats)}

@@ -42,7 +42,7 @@ class HistoryReader:
         try:
             lines = self._new_lines()
         except FileNotFoundError:
-            self.fault = f"{self.path} is missing. Runs of p2pfl 0.6.0 or earlier have none. If it was lost, {_CURE}"
+            self.fault = f"{self.path} is missing; if it was lost, {_CURE}"
             return
         except OSError as error:
             self.fault = f"{self.path} cannot be read ({error.strerror}); check its owner and its permissions"

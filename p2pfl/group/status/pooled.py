@@ -51,7 +51,7 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     absent: tuple[str, ...] = ()
     """The names of the members that are not in it."""
     stamp: Stamp | None = None
-    """None in the lines of 0.7.0, and in those of a course."""
+    """None for a result that no leader has stamped, as in a course."""
     is_of_changed_model: bool = False
     """Whether one of its sites had changed the shared weights since the end of the last loop."""
 

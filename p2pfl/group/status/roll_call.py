@@ -31,7 +31,7 @@ _ANSWER_SECONDS = 10.0  # twice the silence that ends a link
 
 
 class AttendanceNoted(Message, tag="group/attendance", reveals=Reveals.NOTHING):
-    """The answer to NoteRoll and NoteExcuse. These are requests, which older releases decline without a complaint."""
+    """The answer to NoteRoll and NoteExcuse. These are requests, so that their sender knows when they have arrived."""
 
 
 class NoteRoll(Request[AttendanceNoted], tag="group/roll", reveals=Reveals.NODE):
@@ -56,7 +56,7 @@ class _Mark(NamedTuple):
 
 
 async def tell_quietly(peer: Peer, request: Request[AttendanceNoted]) -> None:
-    """Send a note to a peer that may be gone or frozen, or may run an older release."""
+    """Send a note to a peer that may be gone or frozen."""
     with suppress(P2pflError, TimeoutError):
         async with asyncio.timeout(_ANSWER_SECONDS):
             await peer.ask(request)

@@ -10,7 +10,6 @@ import p2pfl
 from p2pfl.app.script_courses.call_sum import CallSum
 from p2pfl.app.script_courses.finished_runs import FetchFinal
 from p2pfl.app.script_courses.means import AskRecord
-from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import (
     AnswerCall,
     AskOutcome,
@@ -23,9 +22,8 @@ from p2pfl.app.script_courses.messages import (
 from p2pfl.app.script_courses.model_desk import FetchMean
 from p2pfl.app.script_courses.results import packed
 from p2pfl.errors import AggregationAborted, P2pflError, TooFewMembers
-from p2pfl.sim.loop import Stalled
 from p2pfl.sums.trees.flat import FlatTree
-from tests.app.script_courses.test_courses import RING, STAR, counting, run, within
+from tests.app.script_courses.test_courses import RING, STAR, run, within
 from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
@@ -111,18 +109,3 @@ def test_a_server_cannot_have_the_values_rounded(monkeypatch):
     monkeypatch.setattr(CallSum, "masked", as_integer)
     with pytest.raises(TooFewMembers, match="narrower types"):
         run(POOLING, STAR)
-
-
-def test_a_host_with_an_older_release_gets_no_seat(monkeypatch):
-    ask = ScriptMeeting._ask_for_seat
-    monkeypatch.setattr(ScriptMeeting, "_ask_for_seat", lambda self, request: ask(self, replace(request, protocol=0)))
-    with pytest.raises(p2pfl.ConfigError, match="upgrade"):
-        run(counting, STAR)
-
-
-def test_a_server_with_an_older_release_is_named_and_not_obeyed(monkeypatch, caplog):
-    news = ScriptMeeting.own_news
-    monkeypatch.setattr(ScriptMeeting, "own_news", lambda self: replace(news(self), protocol=self.seat))
-    with pytest.raises(Stalled):
-        run(counting, STAR)
-    assert "older release" in caplog.text

@@ -22,33 +22,12 @@ from collections.abc import Collection
 from itertools import combinations
 
 import numpy as np
-import numpy.typing as npt
 
 from p2pfl.topology.graph import Topology
 
-__all__ = ["correlated_mu", "view_mu", "worst_mu"]
+__all__ = ["correlated_mu", "worst_mu"]
 
-Matrix = npt.NDArray[np.float64]
-
-_TOLERANCE = 1e-9  # largest part of a signal that may lie outside the noise, relative to the signal
 _MAX_WORK = 1e9  # multiplications: about a second
-
-
-def view_mu(signal: Matrix, noises: Matrix, sensitivity: float = 1.0) -> float:
-    """mu of the node whose input enters the messages as `signal` (messages,). `noises` is (messages, draws).
-
-    >>> view_mu(np.array([1.0, 1.0]), np.eye(2))  # the same input twice, with a draw for each
-    1.4142135623730951
-    """
-    size = float(np.linalg.norm(signal))
-    if size == 0:
-        return 0.0
-    if not noises.size:
-        return math.inf
-    draws, *_ = np.linalg.lstsq(noises, signal, rcond=None)
-    if np.linalg.norm(noises @ draws - signal) > _TOLERANCE * size:
-        return math.inf
-    return sensitivity * float(np.linalg.norm(draws))
 
 
 def correlated_mu(

@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError, RemoteProtocolError
-from p2pfl.privacy.fixed_grid import SCALARS, Encoding
 from p2pfl.sums.encoding import Ring
+from tests.sums.fixed_grid import SCALARS, Encoding
 
 SEED = b"d" * 32
 

@@ -1,4 +1,4 @@
-"""The fixed grid of the masked sums of releases up to 0.4.0, for programs that use it. Courses no longer do.
+"""A simple encoding on a fixed grid, with which tests drive the protocols of masked sums.
 
 An entry x of an update with weight w in [0, 1] becomes floor((clip(x w) + c) (2^b - 1) / 2c + u), with u uniform in [0,
 1). On average this is exact. Three numbers come before the entries, on a scale from 0 to 1: the weight, the loss times

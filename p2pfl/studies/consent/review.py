@@ -20,7 +20,6 @@ from p2pfl.studies.jobs.job_limits import excess_work
 from p2pfl.studies.jobs.jobs import StudyJob
 from p2pfl.studies.jobs.objections import Objection
 from p2pfl.studies.jobs.runner import JobRunner, LocalJob
-from p2pfl.studies.jobs.script_request import is_script
 from p2pfl.studies.jobs.store import JobRecord
 from p2pfl.studies.rows.row_record import RowSets
 from p2pfl.studies.rows.served_data import ServedData
@@ -68,7 +67,7 @@ def check_offer(job: StudyJob, own: str, served: Mapping[str, ServedData]) -> Se
     _demand(
         shape.entry.revision == job.revision,
         f"it has revision {shape.entry.revision} of {shape.algorithm}, and the job has revision {job.revision}; "
-        "upgrade p2pfl where it is older, and submit again",
+        "submit again",
     )
     return data
 
@@ -99,13 +98,6 @@ def member_objections(
     if job.leader == job.submitter != own and not rules.submitter_may_lead:
         leads = "the submitter would add the sums, and see small counts that the result hides"
         yield from unless_budget(Objection("submitter_may_lead", leads))
-    joined = [each for each in of_data if own in each.keys and (each.is_accepted or each.ending is None)]
-    # A job of an earlier release waits as it did then, and its stored approval keeps its meaning. See consent.py.
-    is_older = job.left_out is None and not is_script(job.tables)
-    if is_older and joined and {*job.sites} != (last := {*joined[-1].job.sites}):
-        differing = ", ".join(sorted(map(name_of, last ^ {*job.sites})))
-        shown = f"the last job had other sites, and the two results can show the share of {differing}"
-        yield Objection("sites", shown, "covered")
 
 
 def party_terms(job: StudyJob, name_of: Callable[[str], str], runner: JobRunner) -> tuple[str, ...]:
@@ -187,19 +179,12 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     sets = None if policy.epsilon_rules else replace(data.sets_of(local.config), job=record.id)
     if sets is not None:
         objections += data.rows.objections(sets)
-        objections += (each for each in _held_by_a_release(record) if each.text not in {own.text for own in objections})
+    found_again = {each.text for each in objections}
+    objections += (Objection.of(text) for text in record.stored.held_for if text not in found_again)
     facts = replace(facts, reads_later=facts.rows is None)
     lines = terms_page(terms, facts, data.rules.policy, None, [*found, *excused], ())[1:-2]
     lines += _misfit_lines(data.table(local.config)) if terms.has_noisy_tables else []
     return JobReview(replace(local, policy=policy), key, tuple(lines), tuple(objections), sets, lifts)
-
-
-def _held_by_a_release(record: JobRecord) -> Iterator[Objection]:
-    """Releases before 0.5.0 guessed at sets of rows that are now judged later. A job that they held stays held."""
-    for text in record.stored.objections if record.job.left_out is None else ():
-        rule, _, sentence = text.partition(": ")  # they stored only texts
-        if rule == "min_rows":
-            yield Objection(rule, sentence)
 
 
 def _misfit_lines(table: SiteTable) -> list[str]:

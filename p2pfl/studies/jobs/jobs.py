@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
+from p2pfl.formats.studies import upgraded_job_text
 from p2pfl.host.status.words import counted, number
 
 __all__ = [
@@ -97,8 +98,8 @@ class StudyJob(Struct, frozen=True):
     """Whether it asks a person at each site to allow sums over rare values."""
     study: _Name = ""
     """The id of the study that it belongs to, if any. Each site checks that it lies within that study."""
-    left_out: Annotated[tuple[LeftOut, ...], Meta(max_length=200)] | None = None
-    """The other sites that serve these data. They get the job, but not its result. None before 0.5.0."""
+    left_out: Annotated[tuple[LeftOut, ...], Meta(max_length=200)] = ()
+    """The other sites that serve these data. They get the job, but not its result."""
     replaces: _Name = ""
     """The id of the job for the same question from which a site has stood aside."""
 
@@ -112,7 +113,7 @@ class StudyJob(Struct, frozen=True):
     @property
     def absent(self) -> set[str]:
         """The ids of the sites that it leaves out."""
-        return {each.site for each in self.left_out or ()}
+        return {each.site for each in self.left_out}
 
     @property
     def leader(self) -> str:
@@ -162,7 +163,7 @@ class SiteDecision(Struct, frozen=True):
     wants_rare_cells: bool = False
     """With `failed`: whether the same question can succeed as a job with `rare_cells`."""
     time: _Time = 0.0
-    """By the member's own clock. It is only shown, and 0.9.0 gives none."""
+    """By the member's own clock. It is only shown."""
 
 
 class StudyDecision(SiteDecision, frozen=True):
@@ -170,7 +171,7 @@ class StudyDecision(SiteDecision, frozen=True):
 
 
 class SignedText(Struct, frozen=True):
-    """A value as its author wrote it, so that the signature also covers fields that this release does not know."""
+    """A value as its author wrote it, so that its signature and its id do not depend on the encoder."""
 
     text: str
     author: str
@@ -191,10 +192,11 @@ class SignedText(Struct, frozen=True):
         """The value. With a signer, this checks the signature. Raises CourseError."""
         if signer is not None and not signer.verifies(self.author, _statement(kind, self.text), self.signature):
             raise CourseError(f"the signature of a {kind.__name__} is wrong")
+        text = upgraded_job_text(self.text) if kind is StudyJob else self.text
         try:
-            return msgspec.json.decode(self.text, type=kind)
+            return msgspec.json.decode(text, type=kind)
         except (msgspec.DecodeError, RecursionError) as error:
-            raise CourseError(f"a {kind.__name__} cannot be read ({error}); upgrade p2pfl") from error
+            raise CourseError(f"a {kind.__name__} cannot be read ({error})") from error
 
 
 def _statement(kind: type, text: str) -> bytes:

@@ -23,6 +23,12 @@ class Objection:
     rows: bytes = b""
     """The rows of the persons whom it could show, as a set of the record of rows; empty if they are not known."""
 
+    @classmethod
+    def of(cls, text: str) -> Objection:
+        """The objection with this `text`."""
+        rule, _, sentence = text.partition(": ")
+        return cls(rule, sentence)
+
     @property
     def text(self) -> str:
         """The form that is shown and stored. An approval holds for exactly this text."""

@@ -1,4 +1,4 @@
-"""The course of a job that names a script. It has the form of a course, so that any release can list the job."""
+"""The course of a job that names a script. It has the form of a course, so that it is listed like any other job."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class ScriptRequest(Struct, frozen=True, omit_defaults=True, tag_field="name", t
             request = msgspec.convert(job.tables, _Tables).course
             shlex.split(request.arguments)
         except ValueError as error:
-            raise ConfigError(f"the job cannot be read ({error}); install the same p2pfl on all hosts") from error
+            raise ConfigError(f"the job cannot be read ({error}); submit it again") from error
         is_whole = len(request.digests) == len(request.names) == len(job.sites)
         require(is_whole and not job.study, "the job does not have the form of one for a script; submit it again")
         return request
@@ -110,8 +110,7 @@ def script_sites(views: Sequence[SiteView], name: str, at: Sequence[str]) -> dic
         require(site in known, f"{site!r} is no member; `p2pfl sites` lists them")
         require(
             known[site] in offers,
-            f"{site} does not offer the script {script}; it needs [scripts.{script}] in its site.toml, and a later "
-            "release than 0.8.0",
+            f"{site} does not offer the script {script}; it needs [scripts.{script}] in its site.toml",
         )
     if at:
         chosen = {known[site] for site in at}

@@ -108,7 +108,7 @@ def without(record: JobRecord, now: float) -> StudyJob:
         sites=tuple(versions),
         versions=tuple(versions.values()),
         created=now,
-        left_out=(*(job.left_out or ()), ending.aside),
+        left_out=(*job.left_out, ending.aside),
         replaces=record.id,
     )
 
@@ -139,7 +139,7 @@ def reason_of(absent: LeftOut) -> str:
 
 def reasons_of(job: StudyJob, name_of: Callable[[str], str]) -> dict[str, str]:
     """The sites that a job leaves out by name, each with its reason."""
-    return {name_of(each.site): reason_of(each) for each in job.left_out or ()}
+    return {name_of(each.site): reason_of(each) for each in job.left_out}
 
 
 def refusal_of(absent: LeftOut) -> str:

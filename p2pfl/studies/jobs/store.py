@@ -14,6 +14,7 @@ import msgspec
 from p2pfl.app.course.run_files import SENT
 from p2pfl.atomic import sync, whole_file
 from p2pfl.errors import CourseError, JournalError, require
+from p2pfl.formats.door import upgraded
 from p2pfl.journal.json_lines import ends_within_a_line
 from p2pfl.journal.sent import SentItem
 from p2pfl.journal.sent_files import rotate_if_full
@@ -34,7 +35,7 @@ __all__ = [
 ]
 
 FORMAT = 1
-"""The format of a service's folder. Raise it only for a change that older releases would misread."""
+"""The format of a service's folder. Raise it if the code so far would misread the folder after a change."""
 _JOB, _RESULT, _AUDIT = "job.json", "result.json", "audit.jsonl"
 StoredT = TypeVar("StoredT")
 RecordT = TypeVar("RecordT", bound="SignedRecord")
@@ -80,6 +81,8 @@ class StoredJob(msgspec.Struct, frozen=True):
     decisions: tuple[SignedText, ...] = ()
     terms: tuple[str, ...] = ()
     objections: tuple[str, ...] = ()
+    held_for: tuple[str, ...] = ()
+    """Objections that need a person's approval even if a further review does not find them."""
     approved: tuple[str, ...] = ()
     """The objections that a person has read and overruled."""
     approved_rows: bytes = b""
@@ -251,6 +254,7 @@ class JobStore:
         except OSError as error:
             raise JournalError(f"{folder} cannot be written ({error.strerror}); {remedy_for(error)}") from error
         folder.chmod(0o700)
+        upgraded(folder).save()  # the service has locked its key, and the folder belongs to that key
         self.records = read_records(folder / "jobs", JobRecord)
         self.studies = read_records(folder / "studies", StudyRecord)
 

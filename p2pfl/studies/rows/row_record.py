@@ -61,7 +61,7 @@ class _Answered(msgspec.Struct, frozen=True):
     """The content of a .sets file."""
 
     version: int
-    columns: frozenset[str]
+    columns: frozenset[str] | None
     sets: list[bytes]
     repeated: list[bytes] = []
     """The digests of further sets, which another file has."""
@@ -89,10 +89,11 @@ class _Reason(NamedTuple):
 
 @dataclass(frozen=True)
 class _Reading:
-    """The cells that a job has read. The records of releases before 0.5.0 do not say which columns."""
+    """The cells that a job has read."""
 
-    version: int = 0
-    columns: frozenset[str] | None = None
+    version: int
+    columns: frozenset[str] | None
+    """None: any of them."""
 
     def has(self, column: str) -> bool:
         return self.columns is None or column in self.columns
@@ -108,9 +109,6 @@ class RowRecord:
         self._bytes = 0
         self._first_jobs = dict[int, str]()
         try:
-            for file in path.glob("*.rows"):
-                sets = msgspec.msgpack.decode(file.read_bytes(), type=list[bytes])
-                self._note(map(int.from_bytes, sets), _Reading())
             repeated = []
             for file in path.glob("*.sets"):
                 answered = msgspec.msgpack.decode(file.read_bytes(), type=_Answered)

@@ -56,8 +56,7 @@ class _Version(msgspec.Struct, frozen=True):
     """The number of each row in the record of rows. A row keeps it in later versions, also if it is corrected."""
     size: int
     """The number of places that all versions have used."""
-    dictionary: DataDictionary | None = None
-    """Releases before 0.5.0 had none."""
+    dictionary: DataDictionary = msgspec.field(default_factory=DataDictionary)
     edits: dict[str, dict[int, bytes]] = {}
     """By column and version: the places whose cell has changed, as a bitmap."""
     first_names: dict[str, str] = {}
@@ -124,9 +123,9 @@ class ServedData:
         """Read the frozen copy. A change of site.toml or of the dictionary makes a new version of it."""
         kept, given = self._kept, self._given()
         cells = self._cells(file := self.folder / kept.file, given)
-        stored = completed(kept.dictionary or DataDictionary(), file, cells, kept.export, kept.person, settles=False)
+        stored = completed(kept.dictionary, file, cells, kept.export, kept.person, settles=False)
         old = FrozenTable.read(file, cells, stored, kept.export, kept.person)
-        if kept.dictionary is None and not self.dictionary_file.exists():
+        if not self.dictionary_file.exists():  # a missing file changes no reading
             given = stored
         is_same = (kept.export, kept.person) == (self.rules.export, self._person(given))
         if is_same and given == stored:
@@ -144,7 +143,7 @@ class ServedData:
         return self._advance(old, self._read(file, cells, stored, settles=False), is_same_file=True, shows=False)
 
     def _given(self) -> DataDictionary:
-        return read_dictionary(self.dictionary_file) or self._kept.dictionary or DataDictionary()
+        return read_dictionary(self.dictionary_file) or self._kept.dictionary
 
     def _person(self, dictionary: DataDictionary) -> str:
         mine, theirs = dictionary.person, self._policy.person
@@ -270,7 +269,8 @@ class ServedData:
     def table(self, config: Config[Any]) -> SiteTable:
         """All rows of the columns that a localised course reads."""
         config = with_cell_uses(config)
-        is_sound = not self._frozen.has_total or config.data.cell_uses is not None  # earlier releases froze such files
+        # `publish` refuses such a file, but a dictionary that is corrected later can reveal the total.
+        is_sound = not self._frozen.has_total or config.data.cell_uses is not None
         require(is_sound, f"the last line of {self.file.name} looks like a total; remove it, and publish")
         key = reading_spec(config.data), columns_read(config)
         parsed = self._parsed  # another thread may replace it

@@ -39,7 +39,7 @@ from p2pfl.studies.training.plan import (
     ScriptPlan,
     TrainingOutcome,
 )
-from p2pfl.studies.training.script_project import ProjectReader, digest_of_file
+from p2pfl.studies.training.script_project import ProjectReader
 from p2pfl.sums.sum_record import SumRecord
 
 __all__ = ["host_of", "main"]
@@ -143,7 +143,7 @@ def _failure(error: BaseException, log: Path) -> TrainingOutcome:
 def _edit_since_approval(plan: ScriptPlan) -> str:
     """A sentence if the code is not the one that the site has agreed to run; otherwise empty."""
     try:
-        digest = digest_of_file(Path(plan.file)) if plan.project is None else ProjectReader(plan.project).digest()
+        digest = ProjectReader(plan.project).digest()
     except ConfigError as error:
         return str(error)
     return "" if digest == plan.digest else f"{plan.file} or a file of its project has been edited since the approval"

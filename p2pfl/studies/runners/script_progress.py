@@ -94,7 +94,7 @@ class ScriptProgressBook:
             save(record.folder / _HEARD, warnings)
 
     async def _ask(self, record: JobRecord, site: str) -> SiteProgress | None:
-        """None if it is away, or has 0.9.0."""
+        """None if it is away, or has not heard of the job."""
         with suppress(LinkError, RemoteError, TimeoutError, ConfigError):
             if site == self._node.id:
                 return self._own(record)

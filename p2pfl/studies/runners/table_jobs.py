@@ -19,6 +19,7 @@ from p2pfl.data.names import matches
 from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import SiteSpec
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError, PolicyError, PrivacySpent, require
+from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.sent import kind_of
@@ -162,6 +163,7 @@ class TableJobs(SumRouter):
         with ExitStack() as held:
             if setup.budgets is not None:
                 held.callback((budgets := setup.budgets.kept(local.ledgers)).close)
+                upgraded(local.folder).save()
                 setup, journal = replace(setup, budgets=budgets), Journal(Folder(local.folder), local.id)
             if is_masked:
                 floors = replace(floors, record=local.ledgers.sums(local.id, node.id))

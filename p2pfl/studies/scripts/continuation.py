@@ -95,7 +95,7 @@ def take_over(record: JobRecord, records: Mapping[str, JobRecord]) -> None:
     if holder is None:
         raise CourseError("the run to continue has been removed; submit anew")
     if holder.keys != record.keys:
-        raise CourseError("a site has begun anew in place of continuing, as 0.9.0 does; upgrade it")
+        raise CourseError("a site has another key than in the run to continue; submit anew")
     try:
         # The outcome goes first. After a crash in between, it would otherwise pass for that of the new job.
         (holder.folder / OUTCOME).unlink(missing_ok=True)

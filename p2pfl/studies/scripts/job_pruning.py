@@ -19,7 +19,7 @@ _LOOK_SECONDS = 1.0  # the end of a job's task causes no event
 
 
 def mark_for_pruning(record: JobRecord) -> None:
-    """Call this before a job's script starts. Jobs that ended under 0.9.0 have no mark, and so keep all their files."""
+    """Call this before a job's script starts. A job without the mark keeps all its files."""
     save(record.folder / UNPRUNED, b"")
 
 

@@ -57,7 +57,7 @@ _KINDS = {
     "RunForked": "the sites' results contradict each other",
     "HistoryIncomplete": "the curves at {sites} lack some numbers",
 }
-_OF_LATER_RELEASE = "{sites} has a warning that this release does not know; see training.log there"
+_UNKNOWN_KIND = "{sites} has a warning of an unknown kind; see training.log there"
 # These tell something of one site's own update or weight, which masks and noise are to hide.
 _ABOUT_OWN_DATA = ("OwnIsOutlier", "ZeroUpdate", "WeightDominates")
 
@@ -116,7 +116,7 @@ def sentences_of(by_site: Mapping[str, Iterable[RunWarning]]) -> tuple[str, ...]
 
 
 def _sentence(run: str, kind: str, rounds: Mapping[str, int]) -> str:
-    words = _KINDS.get(kind, _OF_LATER_RELEASE).format(sites=joined(sorted(rounds), most=5))
+    words = _KINDS.get(kind, _UNKNOWN_KIND).format(sites=joined(sorted(rounds), most=5))
     first = min(rounds.values())
     when = f"from round {first + 1} on" if first else "since a start of the script"  # it may have resumed in any round
     where = f"in the run {run!r}, " if run else ""

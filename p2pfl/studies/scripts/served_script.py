@@ -30,7 +30,6 @@ from p2pfl.sums.thresholds import plan
 __all__ = ["EDITED", "ScriptReview", "ServedScript", "project_of"]
 
 EDITED = "its script has been edited since the job was submitted; submit again"
-_OF_ONE_FILE = "Its SHA-256 is {digest}. That does not cover the modules and files that it reads."  # the term of 0.9.0
 
 
 def project_of(rules: ScriptRules, folder: Path) -> ScriptProject:
@@ -60,7 +59,7 @@ class ScriptReview:
     objections: tuple[Objection, ...]
     difference: str
     """See `ScriptRequest.difference`."""
-    project: ScriptProject | None
+    project: ScriptProject
     """See `ScriptPlan.project`."""
 
 
@@ -161,10 +160,7 @@ class ServedScript:
             raise OpenRefusal(str(error)) from error
         self.check_policy(job, federation)
         digest = request.digests[job.sites.index(federation.signer.peer_id)]
-        # A job that this site has reviewed with 0.9.0 keeps its terms. No submitter can choose the weaker digest.
-        is_of_one_file = _OF_ONE_FILE.format(digest=digest) in "\n".join(record.stored.terms)
-        project = None if is_of_one_file else self._reader.project
-        if digest != (digest_of_file(self.file) if is_of_one_file else self._reader.digest()):
+        if digest != self._reader.digest():
             raise OpenRefusal(EDITED)
         if job.submitter not in federation.ids_of(self.rules.approved_for):
             sentence = f"site.toml does not approve {self.name} for {federation.name_of(job.submitter)}"
@@ -172,9 +168,8 @@ class ServedScript:
         mark = request.first_job(record.id)[:8]  # a continued job keeps its folder
         arguments = (*(word.replace(JOB_MARK, mark) for word in self.rules.fixed), *given)
         difference = request.difference([federation.name_of(site) for site in job.sites])
-        covered = _OF_ONE_FILE.format(digest=digest) if is_of_one_file else self._term_of_digest(digest)
-        terms = self._terms(job, federation, covered, arguments, difference)
-        return ScriptReview(self, request, arguments, terms, tuple(objections), difference, project)
+        terms = self._terms(job, federation, self._term_of_digest(digest), arguments, difference)
+        return ScriptReview(self, request, arguments, terms, tuple(objections), difference, self._reader.project)
 
     def check_policy(self, job: StudyJob, federation: Federation) -> None:
         """Raise OpenRefusal unless the present policy allows sums of a job's sites. To the script, these are all."""

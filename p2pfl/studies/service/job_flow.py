@@ -240,7 +240,7 @@ class JobFlow:
         """Let the question go on without this site, or else refuse it with a cure."""
         job, why, name_of = record.job, error.why, self._federation.name_of
         fewest = self._runner(job.tables).fewest_sites(CourseShape(job.tables), len(job.sites))
-        if self._node.id in job.absent or job.left_out is None:
+        if self._node.id in job.absent:
             self.say(record, "refused", refusal_of(why), objections=(str(error),))
         elif len(job.sites) > fewest:
             self.say(record, "aside", reason_of(why), aside=why, objections=(str(error),))

@@ -147,7 +147,7 @@ class JobExchange:
         try:
             news = msgspec.msgpack.decode(bytes_of(wrapped), type=StudyNews)
         except msgspec.DecodeError as error:
-            raise CourseError(f"the news of a study cannot be read ({error}); upgrade p2pfl") from error
+            raise CourseError(f"the news of a study cannot be read ({error})") from error
         if news.study is not None:
             self._take_study(news.study, news.study_decisions, sender)
         if news.job is None:

@@ -61,8 +61,8 @@ class ScriptPlan(Struct, frozen=True, kw_only=True):
     ledger_name: str
     module: str = ""
     """If it is given, `file` runs under this name, as with `python -m`."""
-    project: ScriptProject | None = None
-    """The files that `digest` covers. None in a job of 0.9.0, where it covers only `file`."""
+    project: ScriptProject
+    """The files that `digest` covers."""
 
 
 class TrainingOutcome(Struct, frozen=True, omit_defaults=True):

@@ -137,7 +137,7 @@ class ProjectReader:
         """The digest of the whole project. Raises ConfigError."""
         others = self._digests_by_path()
         of_script = others.pop(self.project.file)
-        if not others:  # as in 0.9.0, so that sites of both releases agree on a script of one file
+        if not others:  # so that `sha256sum` gives the digest of a script of one file
             return of_script
         # The script's own name is left out, since each site chooses its `path`.
         lines = [of_script, *(f"{digest} {name}" for name, digest in self._by_name(others).items())]

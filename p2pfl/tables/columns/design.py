@@ -70,7 +70,10 @@ class Feature(Struct, kw_only=True, omit_defaults=True):
 
 
 class Design(Struct, kw_only=True):
-    """All that a model needs to read a table. It has no counts of values, so it can be published."""
+    """All that a model needs to read a table. It has no counts of values, so it can be published.
+
+    A question of `kmeans` with noise contains it. Sites record those by their hash, so other fields stop such a run.
+    """
 
     features: list[Feature]
     label: Feature | None = None
@@ -83,7 +86,7 @@ class Design(Struct, kw_only=True):
     strict: bool = False
     """Whether the policy of a site forbids totals of single rows."""
     graded: bool = False
-    """Whether all sites know grids of time that follow the quantiles. Earlier releases do not."""
+    """Whether a grid of times follows their quantiles. With noise it does not, as these are not known."""
     site_count: int = 0
     min_rows: int = 0
     """The highest limit of the course and of the sites' policies."""

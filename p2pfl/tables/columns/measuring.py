@@ -136,5 +136,5 @@ def _units(reals: _Reals) -> Numbers | None:
 def _checked(totals: Sequence[float] | Numbers, size: int) -> Numbers:
     found = np.array(totals, np.float64)
     if found.shape != (size,) or not np.isfinite(found).all():
-        raise CourseError("the totals of the metrics are malformed; install the same p2pfl on all hosts")
+        raise CourseError("the totals of the metrics are malformed")
     return found

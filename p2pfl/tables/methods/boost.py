@@ -46,7 +46,7 @@ class RowBoostSettings(TreeSettings):
     """Stop when so many trees have not lowered the loss on the held-out rows, and keep the best number. 0: never."""
 
     def __post_init__(self) -> None:
-        if self.depth or self.bins:  # such a course keeps the hash and the trees that it had in earlier releases
+        if self.depth or self.bins:
             object.__setattr__(self, "depth", self.depth or USUAL_DEPTH)
             object.__setattr__(self, "bins", self.bins or USUAL_BINS)
         TreeSettings.__post_init__(self)

@@ -102,8 +102,7 @@ def compared_inputs(sites: Sequence[SiteNames], *, is_dealt: bool) -> list[str]:
             check_units(versions[0].name, (each.unit for each in versions), CourseError)
             notes += unit_notes(versions[0].name, [each.unit for each in versions])
         notes += difference_notes(inputs)
-    if all(inputs):  # an earlier release tells none
-        notes += absence_notes(inputs, max(site.min_rows for site in sites))
+    notes += absence_notes(inputs, max(site.min_rows for site in sites))
     return list(dict.fromkeys(notes))
 
 

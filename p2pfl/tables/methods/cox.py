@@ -104,7 +104,7 @@ class CoxSettings(RegressionSettings):
 
 def _counts_rounded(asked: FitQuestion) -> bool:
     """Whether sites count the times that the grid rounds. With `min_rows`, all are merged anyway."""
-    return asked.design.graded and asked.design.min_rows <= 1
+    return asked.design.min_rows <= 1
 
 
 def site_curvature(rows: FitRows) -> tuple[Curvature, bool]:

@@ -181,8 +181,7 @@ class KaplanMeierLearner(OutcomeLearner):
         counts = {name: np.concatenate([each[name] for each in found]) for name in found[0]}
         if persons is not None:
             counts["persons"] = np.array([persons_in(persons, rows) for rows in (*members, ~used & ~np.isnan(events))])
-        if design.graded:
-            counts["rounded"] = np.array(grid.rounded(times[used], None if persons is None else persons[used]))
+        counts["rounded"] = np.array(grid.rounded(times[used], None if persons is None else persons[used]))
         if not self.settings.weight:
             return Summand(counts)
         if (width := size * kinds * grid.size) > _MAX_WEIGHTED:
@@ -225,7 +224,7 @@ def _result(asked: _CurveQuestion, grid: TimeGrid, total: Total, settings: Kapla
     if not kept:
         raise CourseError(f"no group has {least} rows with a value in data.time; fill in the times, or add rows")
     weights = _weights(total, counts.shape, kept, least, settings.weight) if settings.weight else {}
-    changes = rounded_times(design, grid, totals["rounded"].tolist() if design.graded else None, whole=whole)
+    changes = rounded_times(design, grid, totals["rounded"].tolist(), whole=whole)
     if sizes[kept].sum() < sizes.sum():  # the count would tell the rows of the small groups
         changes = [dataclasses.replace(each, count=None) for each in changes]
     if left := design.rows - int(counts[kept].sum()):

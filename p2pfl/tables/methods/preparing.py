@@ -72,10 +72,6 @@ __all__ = ["PreparedMethod", "TableLearner", "Wanted", "learning_algorithm"]
 _PREPARING, _LEARNING = b"p", b"l"  # the first byte of each question and state
 _MAX_NUMBERED = 20  # classes
 _MAX_UNNAMED = 0.5  # the share of rows whose class or category is too rare to be named
-_UNCOUNTED = (
-    "a site's policy forbids totals of single rows, but a host has an earlier p2pfl, which cannot count rare cells; "
-    "install the same one on all hosts, or let that site allow it with --single-rows"
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,8 +150,8 @@ class _SiteColumns(Struct):
 
     names: list[str]
     classes: bool  # whether its labels can be classes
-    strict: bool = False
-    truths: list[str] = []  # the conditions and logical columns of a formula
+    strict: bool
+    truths: list[str]  # the conditions and logical columns of a formula
 
 
 class _Preparation(Struct, kw_only=True):
@@ -269,13 +265,13 @@ class PreparedMethod:
             return level_summand(enquiry, view, complete=wanted.products)
         joint = self.learner.formula.interactions
         if (table.strict or joint) and table.min_rows > 1 and wanted.products and not asked.guarded:
-            raise CourseError(_UNCOUNTED)
+            raise CourseError("this site adds to such a regression only after its rare cells have been counted")
         if enquiry.stage in COUNTING and wanted.products and (wanted.by_site or not enquiry.sites):
             if enquiry.stage == "pairs" and (table.strict or joint) and self.settings.privacy == "plain":
                 check_own_cells(enquiry, view, self._roles.get("time", ""), joint)
             return cell_summand(enquiry, view, joint)
         own = (screening_summand if enquiry.stage in SCREENING else summand_of)(enquiry, view, "")
-        if enquiry.stage != "counts" or not enquiry.graded:
+        if enquiry.stage != "counts":
             return own
         amounts = [name for role, name in self._roles.items() if role not in ("label", "by")]
         counts = codings_of([each for each in enquiry.columns if each.name not in amounts], view)
@@ -363,8 +359,6 @@ class PreparedMethod:
             column.values = column.values and self.learner.formula.ordered(column.name, column.values, CourseError)
         asked.octaves &= self.learner.wanted.bins > 0
         prepared.guarded &= asked.min_rows > 1
-        if prepared.guarded and asked.stage != "spread":
-            raise CourseError(_UNCOUNTED)
         if prepared.classes and not self.data.labels:
             label = next(each for each in asked.columns if each.name == self.data.label)
             prepared.guessed = _unnamed_numbers(label.values or [])
@@ -453,7 +447,7 @@ class PreparedMethod:
             rows=rows,
             by_person=known.persons > 0,
             strict=prepared.strict,
-            graded=known.asked.graded,
+            graded=True,
             site_count=known.site_count,
             min_rows=least,
             complete=self.data.missing == "drop",

@@ -88,14 +88,10 @@ class Enquiry(Struct, kw_only=True):
     """Whether the rows outside these groups form one more. Otherwise they are left out."""
     paired: list[str] = []
     """The columns whose products are added."""
-    graded: bool = False
-    """Whether all sites are `graded`; see SiteNames."""
     octaves: bool = False
     """Whether the stage `products` also counts the values between the powers of two."""
     weight_units: tuple[_Unit, _Unit] | None = None
     """With course.weight: the units in which weights and their loads are counted; see weighing.py."""
-    code_ranges: bool = False
-    """Whether the stage `counts` has those of shifted_codes.py."""
 
     @property
     def size(self) -> int:
@@ -131,16 +127,10 @@ class SiteNames(Struct, kw_only=True):
 
     min_rows: int
     columns: list[NamedColumn]
-    screens: bool = False
-    """Whether it knows the stages of screening.py and rare_cells.py. Earlier releases do not."""
-    graded: bool = False
-    """Whether it knows cells and times that follow the quantiles, and the counts of codings.py. The same holds."""
-    inputs: Annotated[tuple[InputColumn, ...], Meta(max_length=2500)] = ()
+    inputs: Annotated[tuple[InputColumn, ...], Meta(max_length=2500)]
     """The columns that the expressions of the course read."""
-    whole: list[NamedColumn] | None = None
+    whole: list[NamedColumn] | None
     """With a subset: the columns of categories as it would name them without one; see subset_levels.py."""
-    code_ranges: bool = False
-    """Whether it knows the counts of shifted_codes.py. Earlier releases do not."""
 
 
 def names_of(
@@ -167,9 +157,7 @@ def names_of(
     inputs = () if table.inputs is None or named == [] else table.inputs.described(least)
     categories = [each.name for each in columns if each.kind == "categories" and each.name in agreed]
     whole = None if table.whole is None else _in_whole(table.whole, categories, least)
-    return SiteNames(
-        min_rows=least, columns=columns, screens=True, graded=True, inputs=inputs, whole=whole, code_ranges=True
-    )
+    return SiteNames(min_rows=least, columns=columns, inputs=inputs, whole=whole)
 
 
 def _in_whole(whole: SiteTable, names: list[str], least: int) -> list[NamedColumn]:

@@ -37,6 +37,6 @@ def rounded_times(design: Design, grid: TimeGrid, total: Sequence[int] | None, *
 
 
 def sentences(changes: Sequence[DataChange]) -> list[str]:
-    """The records as the first notes of a result, in which hosts of earlier releases see them too."""
+    """The records as the first notes of a result."""
     columns = DataRecord(changes=tuple(each for each in changes if each.kind == "column_dropped"))
     return [*columns.lines(), *(str(each) for each in changes if each.kind != "column_dropped")]

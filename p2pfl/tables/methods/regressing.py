@@ -228,7 +228,7 @@ class RegressionLearner(OutcomeLearner):
             joint = interaction_cells(asked.terms, cells, asked.usual)
             pairs = flag_pairs(asked.terms, matrix, asked.usual, persons, joint)
             own = Summand({**own.counts, "pairs": pairs}, own.reals)
-        if asked.stage == "last" and design.graded and "weight" in roles:
+        if asked.stage == "last" and "weight" in roles:
             own = Summand(own.counts, {**own.reals, "weight": weight_sums(roles["weight"], persons)})
         if asked.stage != "census":
             return own
@@ -308,10 +308,10 @@ def _counted(feature: Feature) -> Sequence[float]:
 
 
 def _plan_pairs(state: FitState, census: Mapping[str, Counts]) -> None:
-    """Ask for the cells of each two flags, unless a strict site has had them checked. Earlier releases cannot count."""
+    """Ask for the cells of each two flags, unless a strict site has had them checked."""
     design = state.asked.design
     state.few_in_cell = design.min_rows > 1 and not design.strict
-    if state.few_in_cell and design.graded:
+    if state.few_in_cell:
         numbers = [(at, each, census[str(at)]) for at, each in enumerate(design.features) if each.values is None]
         usual = {at: _counted(each)[int(rows.argmax())] for at, each, rows in numbers if 2 * rows.max() >= state.rows}
         state.asked.usual = usual

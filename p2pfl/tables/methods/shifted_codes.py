@@ -26,7 +26,7 @@ _FEWEST = 5  # persons with a code, also with a lower min_rows: a site can lack 
 
 def code_ranges(asked: Enquiry, table: SiteTable, data: DataSpec) -> dict[str, list[int]]:
     """For each column of numbers: whether its codes begin at 0, and the highest if so; then the same for 1."""
-    if asked.stage != "counts" or not asked.code_ranges:
+    if asked.stage != "counts":
         return {}
     names = data.underived([*(each.name for each in asked.columns if each.values is None), *data.inputs])
     least = max(_FEWEST, asked.min_rows, table.min_rows)

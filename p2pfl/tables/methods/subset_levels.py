@@ -26,7 +26,7 @@ __all__ = ["ask_levels", "level_summand", "open_levels", "take_levels"]
 
 
 def open_levels(sites: Sequence[SiteNames]) -> dict[str, list[str]]:
-    """By column, the values that sites name only for their whole tables. There are none with an earlier release."""
+    """By column, the values that sites name only for their whole tables. There are none without a subset."""
     if any(site.whole is None for site in sites):
         return {}
     whole = [column for site in sites for column in site.whole or ()]

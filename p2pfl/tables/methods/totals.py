@@ -105,15 +105,12 @@ def take_names(
     """Unite the names of the sites' categories."""
     sites, asked = [decoded(each, SiteNames) for each in told], state.asked
     state.site_count, asked.stage = len(sites), "counts"
-    asked.graded = asked.octaves = all(site.graded for site in sites)
-    asked.code_ranges = all(site.code_ranges for site in sites)
+    asked.octaves = True
     if (least := max(site.min_rows for site in sites)) > max(1, asked.min_rows):
         asked.min_rows = least
         state.notes.append(f"the policy of a site raises min_rows to {least}")
-    if asked.min_rows > 1 and all(site.screens for site in sites):
+    if asked.min_rows > 1:
         asked.stage = "spread"
-    elif asked.min_rows > 1:
-        state.notes.append("a site has an earlier p2pfl, so the result may tell extreme values; install the same one")
     tables = [{column.name: column for column in site.columns} for site in sites]
     found = shared_columns(tables, state.changes)
     common = list(found[0])

@@ -111,7 +111,7 @@ class TreeLearner(TableLearner):
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:
         """The histograms or the metrics of a site."""
         if not history:
-            raise CourseError("the question about trees lacks its history; install the same p2pfl on all hosts")
+            raise CourseError("the question about trees lacks its history")
         if table not in self._sites or self._sites[table][0] != history[0]:
             self._sites[table] = history[0], TreeSite(history[0], table, self.settings)
         return self._sites[table][1].answer(history[1:], msgspec.msgpack.decode(question, type=TreeQuestion))

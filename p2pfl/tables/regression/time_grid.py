@@ -56,7 +56,7 @@ class TimeGrid(Struct, frozen=True):
     def over(cls, octaves: Counts, step: float, design: Design, *, whole: bool) -> Self:
         """The grid for the total of `octave_counts`. `step`: 0 chooses a round one. Raises CourseError."""
         span = math.ldexp(1.0, int(np.flatnonzero(octaves).max(initial=0)) + _LOWEST)
-        usual = min(span, _usual_span(octaves, design.min_rows)) if design.graded else span
+        usual = min(span, _usual_span(octaves, design.min_rows))
         chosen, step = step, step or _round_above(max(usual / _USUAL_CELLS, whole))
         if not chosen and span / step > _USUAL_CELLS:
             doublings = (math.ceil(span / step / _USUAL_CELLS) - 1).bit_length()

@@ -82,7 +82,7 @@ class SupportedMethod:
             asked = msgspec.msgpack.decode(question[1:], type=_Supported)
             return b"" if asked.support is None else self._designed.design_key(asked.content)
         if self._designed.design_key(question):
-            raise CourseError("it cannot judge a question without the rows of the other sites; upgrade p2pfl")
+            raise CourseError("it cannot judge a question without the rows of the other sites")
         return b""
 
     def answer(self, question: bytes, table: SiteTable, history: Sequence[bytes] = ()) -> Summand:

@@ -24,12 +24,12 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl.crypto.intersection import FIRST_POINT, POINT_BYTES, Blinding
-from p2pfl.errors import CourseError, RemoteProtocolError, UnknownRequest
+from p2pfl.errors import CourseError, RemoteProtocolError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.replies import Replies
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.tables.vertical.matching import IdsEncrypted, MatchedOpenly, plain_form
+from p2pfl.tables.vertical.matching import IdsEncrypted, plain_form
 from p2pfl.tables.vertical.share_tables import look_up, share_table, shuffled, zero_shares
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -101,13 +101,9 @@ class Compared(Message, reveals=Reveals.IDS):
 
 
 class Compare(Request[Compared], reveals=Reveals.IDS):
-    """The encrypted ids of the common rows; between earlier releases, those of all rows of the active party.
-
-    `plainly`: the ids are in a plain form. This is only used to count ids that are written differently.
-    """
+    """The encrypted ids of the common rows."""
 
     points: Tensors
-    plainly: bool = False
 
 
 def tensor_of(array: npt.NDArray[Any], name: str = "values") -> Tensors:
@@ -169,12 +165,9 @@ async def _of_points(node: Node | None, blinding: Blinding, points: bytes | memo
     return await _in_steps(node, math.ceil(len(content) / POINT_BYTES), step, own=False)
 
 
-async def compare(
-    blinding: Blinding, names: Sequence[str], *, plainly: bool = False, node: Node | None = None
-) -> Compare:
-    """The request that asks a passive party which of these ids it has. `node` reports the progress."""
-    ours = await _of_names(node, blinding, [*map(plain_form, names)] if plainly else names)
-    return Compare(tensor_of(_points(ours), "ours"), plainly)
+async def compare(blinding: Blinding, names: Sequence[str], *, node: Node | None = None) -> Compare:
+    """The request that asks a passive party where it has these ids. `node` reports the progress."""
+    return Compare(tensor_of(_points(await _of_names(node, blinding, names)), "ours"))
 
 
 async def places_in(answer: Compared, blinding: Blinding, rows: int, node: Node | None = None) -> tuple[Integers, int]:
@@ -231,12 +224,11 @@ class ComparingParty:
 
     @Compare.handler
     async def compare(self, request: Compare, peer: Peer) -> Compared:
-        names, draw = self._ids(peer, plainly=request.plainly), signer_of(peer.node).draw
+        names, draw = self._ids(peer, plainly=False), signer_of(peer.node).draw
         order, blinding = shuffled(draw(_SEED_BYTES), len(names)), Blinding(draw)
         theirs = await _of_points(peer.node, blinding, request.points["ours"])
         ours = await _of_names(peer.node, blinding, [names[row] for row in order])
-        if not request.plainly:
-            self._order = order
+        self._order = order
         return Compared(_tensors({"yours": _points(theirs), "ours": _points(ours)}))
 
 
@@ -256,45 +248,36 @@ class PassiveParties:
     peers: Mapping[int, Peer]
     rejoin_seconds: float
 
-    async def ask(self, requests: Mapping[int, Request[ReplyT]], *, optional: bool = False) -> dict[int, ReplyT]:
-        """The answers by seat. Raises CourseError for a missing one. `optional`: a party need not know the request."""
+    async def ask(self, requests: Mapping[int, Request[ReplyT]]) -> dict[int, ReplyT]:
+        """The answers by seat. Raises CourseError for a missing one."""
         found, asked = {}, {self.peers[seat]: each for seat, each in requests.items()}
         async with Replies(self.node, asked, self.rejoin_seconds) as replies:
             async for peer, reply in replies:
                 found[require_seat(peer, *self.peers)] = reply
         for peer, failure in replies.failed.items():
-            if not (optional and isinstance(failure, UnknownRequest)):
-                raise CourseError(f"{peer.label} did not answer, and its columns are needed: {failure}")
+            raise CourseError(f"{peer.label} did not answer, and its columns are needed: {failure}")
         return dict(sorted(found.items()))
 
     async def common(self, names: Sequence[str], least: float, *, plainly: bool = False) -> CommonRows:
         """Count which of these ids all parties have, and find them if they are at least `least`."""
-        blinding, rows, sizes = Blinding(signer_of(self.node).draw), np.arange(len(names)), dict[int, int]()
-        seats = list(await self.ask(dict.fromkeys(self.peers, AddToKey(tensor_of(_points([])))), optional=True))
-        for seat in sorted(self.peers.keys() - seats):  # parties of earlier releases
-            if not plainly:
-                self.node.emit(MatchedOpenly(seat))
-            answers = await self.ask(
-                {seat: await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly, node=self.node)}
-            )
-            places, sizes[seat] = await places_in(answers[seat], blinding, len(rows), self.node)
-            rows = rows[places >= 0]
-        if not seats or not len(rows):
-            return CommonRows(len(rows), rows if len(rows) >= least else rows[:0], sizes)
-        ours = (await compare(blinding, [names[row] for row in rows.tolist()], plainly=plainly, node=self.node)).points
-        keys, total = await self._keys(seats), np.zeros(len(rows), np.uint64)
+        blinding = Blinding(signer_of(self.node).draw)
+        seats = sorted(self.peers)
+        keys = await self._keys(seats)
+        ours = (await compare(blinding, [*map(plain_form, names)] if plainly else names, node=self.node)).points
+        total = np.zeros(len(names), np.uint64)
+        sizes = {}
         asked = {seat: Intersect(ours, keys[at].tobytes(), at, len(seats), plainly) for at, seat in enumerate(seats)}
         for seat, answer in (await self.ask(asked)).items():
             yours, table = array_of(answer.arrays, np.uint8, "yours"), array_of(answer.arrays, np.int64, "table")
-            points = await _of_points(self.node, blinding.inverse(), _shaped(yours, len(rows)).tobytes())
+            points = await _of_points(self.node, blinding.inverse(), _shaped(yours, len(names)).tobytes())
             total ^= await asyncio.to_thread(look_up, table.ravel().view(np.uint64), points)
             sizes[seat] = answer.rows
         if (many := int((total == 0).sum())) < least:
-            return CommonRows(many, rows[:0], sizes)
+            return CommonRows(many, np.zeros(0, np.int64), sizes)
         order = array_of((await self.ask({seats[0]: Unshuffle()}))[seats[0]].order, np.int64)
-        if not np.array_equal(np.sort(order), np.arange(len(rows))):
-            raise RemoteProtocolError(f"seat {seats[0]} did not send an order of {len(rows)} rows")
-        return CommonRows(many, np.sort(rows[order[total == 0]]), sizes)
+        if not np.array_equal(np.sort(order), np.arange(len(names))):
+            raise RemoteProtocolError(f"seat {seats[0]} did not send an order of {len(names)} rows")
+        return CommonRows(many, np.sort(order[total == 0]), sizes)
 
     async def _keys(self, seats: Sequence[int]) -> npt.NDArray[np.uint8]:
         """For each party, a point that was multiplied by the secret numbers of all others."""

@@ -10,8 +10,7 @@ from p2pfl.data.names import listed
 from p2pfl.node.events import Event, Trouble
 
 __all__ = [
-    "CategoriesRare", "ColumnsRefused", "ColumnsSelected", "IdsDiffer", "IdsEncrypted", "MatchedOpenly", "RowsMatched",
-    "plain_form",
+    "CategoriesRare", "ColumnsRefused", "ColumnsSelected", "IdsDiffer", "IdsEncrypted", "RowsMatched", "plain_form",
 ]  # fmt: skip
 
 _NAMED = 8  # columns in a line for the user
@@ -60,16 +59,6 @@ class IdsDiffer(Trouble):
             f"{self.rows} more rows match if ids are written alike; "
             "ids differ in leading zeros, capitals or spaces, so write them in one form"
         )
-
-
-@dataclass(frozen=True, slots=True)
-class MatchedOpenly(Trouble):
-    """A passive party runs a release that cannot hide its rows among those of all parties."""
-
-    seat: int
-
-    def __str__(self) -> str:
-        return f"seat {self.seat} runs an earlier release, and tells which of this node's rows it has; upgrade it"
 
 
 @dataclass(frozen=True, slots=True)

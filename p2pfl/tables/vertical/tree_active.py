@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pfl.errors import RemoteProtocolError
+from p2pfl.formats.studies import with_gains
 from p2pfl.learn.columns.block_logistic import Floats
 from p2pfl.learn.columns.boosted_trees import trees_in_round
 from p2pfl.learn.columns.tree_growing import BinLayout, ColumnBins, SplitRules, best_splits, histograms, importance
@@ -133,8 +134,7 @@ class TreeActiveParty(ActiveParty):
     def found(self, kept: RoleState) -> None:
         self._grove.resume(as_tensor(kept["params"]))
         self.z = as_tensor(kept["z"]).numpy().reshape(-1, self._grove.outputs)
-        if "gains" in kept:  # older releases kept none
-            self._gains = as_tensor(kept["gains"]).numpy().copy()
+        self._gains = as_tensor(with_gains(kept, self._gains.shape)["gains"]).numpy().copy()
 
     def drop_after(self, rounds: int) -> None:
         """Delete the trees after so many rounds."""

@@ -2,12 +2,10 @@
 
 import asyncio
 
-import msgspec
 import numpy as np
 import polars as pl
 import pytest
 
-from p2pfl.studies.consent.review import review_course
 from p2pfl.studies.rows.span_record import SpanRecord
 from p2pfl.studies.runners import design_gate
 from p2pfl.tables.sums import added
@@ -209,16 +207,6 @@ async def test_two_categories_that_are_rare_at_one_site_are_no_small_difference(
     async with in_memory(tmp_path, own) as sites:
         for column in ("ward", "unit"):
             assert (await sites.ask(course(formula=f"kg ~ {column}"))).state == "done"
-
-
-async def test_a_job_that_a_release_held_for_its_rows_stays_held(tmp_path):
-    async with in_memory(tmp_path) as sites:
-        job, north = await sites.ask(course(formula="ill ~ age", privacy="plain")), sites["north"]
-        record = north.store.records[job.id]
-        record.change(objections=("min_rows: the rows that decide ns(age) are few",))
-        record.job = msgspec.structs.replace(record.job, left_out=None)
-        review = review_course(north.node, record, north.data["heart"], north.tables)
-        assert record.stored.objections[0] in [each.text for each in review.objections]
 
 
 @pytest.mark.costly

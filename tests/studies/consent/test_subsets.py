@@ -9,7 +9,6 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import polars as pl
 import pytest
 
@@ -18,8 +17,8 @@ from p2pfl.app.commands.main import main
 from p2pfl.app.runs.method_results import result_entries, result_of, shown_result
 from p2pfl.errors import ConfigError
 from p2pfl.studies.consent.site_sets import exposed_sites
-from p2pfl.studies.jobs.jobs import JobView, SignedText
-from tests.studies.kit import GLM, SERVICE, SITES, MemorySites, Processes, in_memory, patients, signer_of, usual_frames
+from p2pfl.studies.jobs.jobs import JobView
+from tests.studies.kit import GLM, SERVICE, SITES, MemorySites, Processes, in_memory, patients, usual_frames
 from tests.studies.service.test_service import NOISY, assert_pooled_fit, sent
 from tests.sweeps import full
 
@@ -270,19 +269,6 @@ async def test_a_category_of_two_sites_needs_consent(tmp_path: Path, women: int,
         assert view.is_final == bool(women)
         answer = json.loads(await sites["anna"].result((await approved(sites, view)).id))
         assert answer["origin"]["lone_columns"] == ([] if women else ["sex"])
-
-
-@pytest.mark.costly
-async def test_a_job_of_an_earlier_release_waits_as_before(tmp_path: Path) -> None:
-    async with in_memory(tmp_path) as sites:
-        await ask(sites, GLM)
-        await sites.start("west", patients(3))
-        await asyncio.sleep(2)
-        await sites["anna"].cancel((new := await ask(sites, GLM)).id)
-        old = msgspec.structs.replace(sites["anna"].store.records[new.id].job, left_out=None)
-        record = sites["anna"].store.add(SignedText.of(old, signer_of("anna")), sites.now())
-        sites["anna"].exchange.spread(record)
-        assert await held_at(sites, await sites["anna"].wait(record.id, 20)) == set(SITES)
 
 
 @pytest.mark.costly

@@ -10,9 +10,11 @@ import polars as pl
 import pytest
 
 from p2pfl.app.course.config import from_mapping
+from p2pfl.app.course.run_files import SITE_STATE
 from p2pfl.data.specs import SiteSpec
 from p2pfl.data.tables import features
 from p2pfl.errors import ConfigError
+from p2pfl.formats.door import upgraded
 from p2pfl.studies.rows.dictionary_file import read_dictionary
 from p2pfl.studies.rows.served_data import ServedData
 from p2pfl.studies.sites.site_file import add_data, read_site_file
@@ -238,6 +240,7 @@ def test_a_change_of_the_dictionary_is_a_change_of_the_data(tmp_path: Path) -> N
 @pytest.mark.smoke
 def test_a_stored_site_gets_its_dictionary_and_keeps_its_record(tmp_path: Path) -> None:
     shutil.unpack_archive(Path(__file__).parents[1] / "format-1.zip", tmp_path)
+    upgraded(tmp_path / "north" / SITE_STATE).save()
     site = Site(tmp_path / "north", patients(1))
     dictionary = read_dictionary(site.dictionary)
     assert dictionary is not None and dictionary.columns["sex"].levels == ("f", "m")

@@ -123,6 +123,6 @@ def test_a_full_record_stops_growing_and_says_so(tmp_path, monkeypatch):
 
 
 def test_a_damaged_record_is_not_taken_for_an_empty_one(tmp_path):
-    (tmp_path / "a.rows").write_bytes(b"\x92")
+    (tmp_path / "a.sets").write_bytes(b"\x92")
     with pytest.raises(JournalError):
         RowRecord(tmp_path, 10)

@@ -15,7 +15,7 @@ from p2pfl.studies.jobs.store import save
 from p2pfl.studies.runners import script_child
 from p2pfl.studies.scripts.published_runs import publish_runs
 from p2pfl.studies.training.plan import CHILD, FINISHED, PLAN, PUBLISHED, ScriptPlan
-from p2pfl.studies.training.script_project import digest_of_file
+from p2pfl.studies.training.script_project import ScriptProject, digest_of_file
 from tests.group.members import Hosts, until
 from tests.studies.kit import SITES, signer_of
 
@@ -43,6 +43,7 @@ def planned(folder, source=""):
         name="fit",
         file=str(script),
         digest=digest_of_file(script),
+        project=ScriptProject(str(script), str(folder)),
         arguments=(),
         given="",
         home=str(folder),

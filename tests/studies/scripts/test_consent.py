@@ -144,7 +144,7 @@ async def test_a_site_without_the_script_is_left_out_and_keeps_its_own_jobs(tmp_
     async with listing(tmp_path, frames) as sites:
         assert (await submitted(sites)).sites == SITES
         assert (await sites.ask(GLM)).state == "done"
-        with pytest.raises(ConfigError, match=r"old does not offer the script fit; it needs .* a later release"):
+        with pytest.raises(ConfigError, match=r"old does not offer the script fit; it needs .scripts.fit."):
             await submitted(sites, at=(*SITES, "old"))
         with pytest.raises(ConfigError, match="2 sites would run the script fit"):
             await submitted(sites, at=SITES[:2])

@@ -127,7 +127,7 @@ def test_a_stopped_job_keeps_what_a_restart_needs_also_if_it_ends_while_the_serv
         prune_run(damaged, may_resume=False)
     assert models_in(damaged, "older-model-*")
 
-    # Without its mark, the job is like one of 0.9.0.
+    # A job without its mark is left alone.
     sites.kill("south")
     unmarked = Path(shutil.copy(next(damaged.glob("older-model-*")), sites.folder("south", job) / "child"))
     sites.start("south")

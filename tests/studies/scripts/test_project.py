@@ -14,7 +14,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.studies.jobs.jobs import JobView
 from p2pfl.studies.jobs.script_request import SCRIPT, ScriptRequest
 from p2pfl.studies.runners.script_child import _run_script
-from p2pfl.studies.scripts import served_script
 from p2pfl.studies.scripts.served_script import ServedScript
 from p2pfl.studies.sites.control import SiteClient
 from p2pfl.studies.sites.site_file import read_site_file
@@ -161,20 +160,14 @@ async def test_each_job_has_its_own_output_folder(tmp_path, monkeypatch, started
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_old", [True, False])
-async def test_only_a_job_of_the_last_release_has_the_digest_of_one_file(tmp_path, monkeypatch, started, is_old):  # noqa: F811
+async def test_a_job_whose_digest_covers_only_the_scripts_file_does_not_run(tmp_path, monkeypatch, started):  # noqa: F811
     write(tmp_path / "north", "steps.py")
     with monkeypatch.context() as patch:
         patch.setattr(ProjectReader, "digest", lambda self: digest_of_file(tmp_path / "north" / "fit.py"))
-        if is_old:
-            term = "Its SHA-256 is {}. That does not cover the modules and files that it reads."
-            patch.setattr(served_script.ServedScript, "_term_of_digest", lambda _, digest: term.format(digest))
         async with listing(tmp_path, south="") as sites:
             job = await submitted(sites)
     async with listing(tmp_path, south="") as sites:
         await asyncio.sleep(5)
-        if is_old:
-            await sites["south"].approve(job.id)
-            await asyncio.sleep(5)
-        assert (await sites["anna"].job(job.id)).state == ("running" if is_old else "refused")
-    assert ("north" in started) == is_old
+        job = await sites["anna"].job(job.id)
+    assert job.state == "refused" and "submit again" in job.reason
+    assert "north" not in started

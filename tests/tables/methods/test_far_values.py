@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 import pandas as pd
 import pytest
 from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
-from p2pfl.tables.methods.preparing import PreparedMethod
 from p2pfl.tables.regression.time_grid import TimeGrid
 from p2pfl.tables.summary.description import QUANTILES
 from tests.tables.methods.regressions import column
@@ -83,18 +81,3 @@ def test_a_time_is_rounded_up_by_a_step_or_a_small_share():
     grid, times = TimeGrid(0.5, 4097 + 10 * 2048, 2048), np.exp(np.linspace(-3, 14, 500))
     ends = np.array([grid.time(cell) for cell in grid.cells(times)])
     assert ((times <= ends) & (ends - times < np.maximum(0.5, times / 2048))).all()
-
-
-@pytest.mark.smoke
-def test_with_a_site_of_an_earlier_release_all_cells_are_those_that_it_knows(monkeypatch):
-    tell, answer, asked = PreparedMethod.tell, PreparedMethod.answer, []
-
-    def earlier(*given):
-        return msgspec.msgpack.encode(msgspec.msgpack.decode(tell(*given)) | {"graded": False})
-
-    monkeypatch.setattr(PreparedMethod, "tell", earlier)
-    monkeypatch.setattr(PreparedMethod, "answer", lambda *given: asked.append(given[1]) or answer(*given))
-    result_of("boost", pd.DataFrame({"x": COLUMNS["long tail"], "y": ILL}), rounds=1, depth=1)
-    preparing = [question[1:] for question in asked if question.startswith(b"p")]
-    assert not msgspec.msgpack.decode(preparing[-1])["enquiry"]["columns"][0]["knots"]
-    assert result_of("kaplan-meier", DAYS.replace({"days": {300: 999_999}}), {"time": "days"}).step == 500

@@ -18,7 +18,6 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.compute.inline import Inline
 from p2pfl.errors import CourseError
 from p2pfl.tables.methods.preparing import PreparedMethod
-from p2pfl.tables.methods.questions import SiteNames
 from p2pfl.tables.methods.totals import named_values
 from p2pfl.tables.models.binned_rows import binned_cells, layout_of
 from p2pfl.tables.models.clusters import nearest, points_of
@@ -75,22 +74,6 @@ def test_the_facts_for_the_terms_have_the_values_that_may_be_named():
     setup = setup_of("glm", [frame] * 3, {"label": "y"})
     facts = SiteData(NodeOptions(), LocalData(), Display(as_json=False, total=0), own_course=True).facts(setup, 1)
     assert facts.values == ("town=Bonn", "town=Ulm", "fever=36.6", "y=0", "y=1")
-
-
-def test_with_a_site_of_an_earlier_release_nothing_new_is_asked(monkeypatch):
-    expected, tell = result_of("glm", patients()), PreparedMethod.tell
-
-    def earlier(*given):
-        answer = msgspec.msgpack.decode(tell(*given))
-        return msgspec.msgpack.encode({name: each for name, each in answer.items() if name != "screens"})
-
-    monkeypatch.setattr(PreparedMethod, "tell", earlier)
-    monkeypatch.setattr("p2pfl.tables.methods.preparing.screening_summand", None)
-    result = result_of("glm", patients())
-    assert result.coefficients == expected.coefficients and "earlier p2pfl" in result.design.notes[0]
-    assert not msgspec.convert({"min_rows": 1, "columns": []}, SiteNames).screens
-    with pytest.raises(CourseError, match="earlier p2pfl"):
-        result_of("glm", patients(), strict=True)
 
 
 # -- extreme values and small counts -----------------------------------------------------------------------------------
@@ -231,7 +214,7 @@ def test_a_strict_site_adds_nothing_for_an_adder_that_does_not_count_first(monke
     monkeypatch.setattr(
         PreparedMethod, "tell", lambda self, asked, rows, least: tell(self, asked, replace(rows, strict=False), least)
     )
-    with pytest.raises(CourseError, match="single-rows"):
+    with pytest.raises(CourseError, match="rare cells"):
         result_of("glm", patients(), strict=True)
 
 
@@ -367,7 +350,7 @@ def test_with_one_row_for_each_person_nothing_changes(name):
 
 
 @pytest.mark.smoke
-def test_a_course_that_sets_depth_or_bins_has_the_released_value_of_the_other():
+def test_a_course_that_sets_depth_or_bins_has_the_usual_value_of_the_other():
     def hashed(**settings):
         return course_hash(from_mapping({"course": {"name": "boost", **settings}}))
 

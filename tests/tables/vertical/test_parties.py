@@ -26,7 +26,7 @@ from p2pfl.sim.signer import SimulatedSigner
 from p2pfl.sim.world import World
 from p2pfl.tables.vertical import comparison, parties
 from p2pfl.tables.vertical.comparison import Unshuffled, array_of, tensor_of
-from p2pfl.tables.vertical.matching import CategoriesRare, IdsDiffer, IdsEncrypted, MatchedOpenly, RowsMatched
+from p2pfl.tables.vertical.matching import CategoriesRare, IdsDiffer, IdsEncrypted, RowsMatched
 from p2pfl.tables.vertical.parties import ActiveParty, row_names
 from tests.matrix.places import in_memory, simulated
 from tests.matrix.table import prepared
@@ -155,16 +155,18 @@ def test_seat_0_learns_none_of_fewer_than_min_rows(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.costly
-def test_a_party_of_an_earlier_release_takes_part_with_a_warning(tmp_path: Path) -> None:
-    written(tmp_path, 4, [list(range(150)), list(range(100)), list(range(40, 150)), list(range(20, 120))])
-    setup, told = of_files(tmp_path, 4, rounds=1), list[Event]()
-    roles = {seat: setup.roles(seat, Inline()) for seat in range(4)}
-    (old,) = roles[2]
-    old.__class__ = type("Old", (type(old),), dict.fromkeys(("add_to_key", "intersect", "unshuffle")))
-    run_virtual(World(4, lambda seat, _: roles[seat], Inline()).run(lambda seconds, seat, event: told.append(event)))
-    assert [event for event in told if isinstance(event, MatchedOpenly)] == [MatchedOpenly(2)]
-    names = {tuple(np.array(row_names(party.table))[party.rows]) for (party,) in roles.values()}
-    assert [set(each) for each in names] == [{f"patient {row}" for row in range(40, 100)}]
+def test_a_party_that_declines_the_common_key_is_not_matched_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written(tmp_path, 3, [list(range(150)), list(range(100)), list(range(40, 150))])
+    setup = of_files(tmp_path, 3, rounds=1)
+    roles = {seat: setup.roles(seat, Inline()) for seat in range(3)}
+    (party,) = roles[2]
+    party.__class__ = type("Declining", (type(party),), dict.fromkeys(("add_to_key", "intersect", "unshuffle")))
+    monkeypatch.setattr(comparison, "compare", lambda *_, **__: pytest.fail("ids were encrypted for a party"))
+    with pytest.raises(CourseError, match="its columns are needed"):
+        run_virtual(World(3, lambda seat, _: roles[seat], Inline()).run(lambda seconds, seat, event: None))
+    assert not any(len(each.rows) for (each,) in roles.values())
 
 
 @pytest.mark.costly

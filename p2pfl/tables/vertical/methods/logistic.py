@@ -51,6 +51,7 @@ from p2pfl.bounds import bounded
 from p2pfl.crypto.ciphertexts import from_bytes, pack, room, to_bytes, unpack, weighted_products, weighted_sum
 from p2pfl.crypto.paillier import Draw, PublicKey
 from p2pfl.errors import CourseError, RemoteProtocolError
+from p2pfl.formats.studies import with_shown_directions
 from p2pfl.learn.columns.block_logistic import LOGISTIC, SQUARED, Block, Coefficients, Floats, momentum, sigmoid
 from p2pfl.learn.specs import ModelSpec
 from p2pfl.node.node import Node
@@ -261,11 +262,7 @@ class LogisticPassiveParty(PassiveParty):
 
     def resume(self, state: RoleState) -> None:
         self.round, self._part.at, self._before = int(state["round"]), _found(state), _found(state, "before.")
-        if "shown" in state:  # saved by an earlier release
-            self._shown = as_tensor(state["shown"]).numpy()
-        else:
-            self._show(self._before.ahead)
-            self._show(self._part.at.ahead)
+        self._shown = as_tensor(with_shown_directions(state)["shown"]).numpy()
 
     @GiveScores.handler
     async def score(self, request: GiveScores, peer: Peer) -> Scores:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -59,7 +59,7 @@ class SumClosing:
     commitments: dict[str, bytes]
     confirmations: dict[str, str]
     revealed: dict[str, Revealed]  # the leader's own shares, if it is among the survivors
-    share_digests: dict[str, bytes] = field(default_factory=dict)  # see Aggregator; none from leaders before 0.6.0
+    share_digests: dict[str, bytes]  # see Aggregator
     threshold: int = 0  # see Share
 
 

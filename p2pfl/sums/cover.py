@@ -78,8 +78,8 @@ def split_off_cover(summands: Collection[bytes], *, has_counts: bool) -> tuple[l
     """The masked extents in the members' summands, and the cover if counts follow them. Raises RemoteProtocolError."""
     if not has_counts:
         return list(summands), None
-    if len(set(map(len, summands))) > 1:  # releases before 0.7.0 send no counts
-        raise RemoteProtocolError("a member has not counted its weight, as a policy asks; upgrade p2pfl on all hosts")
+    if len(set(map(len, summands))) > 1:
+        raise RemoteProtocolError("a member has not counted its weight, as a policy asks")
     extents = [each[:-COUNTS_BYTES] for each in summands]
     return extents, cover_of(each[-COUNTS_BYTES:] for each in summands)
 

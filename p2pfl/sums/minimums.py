@@ -130,9 +130,7 @@ class SiteMinimums:
         if not (self.forbids_unequal_sums and weight):
             return
         if cover is None:
-            raise AggregationAborted(
-                "the node that adds has not sent the weight that hides this site; upgrade p2pfl on that host"
-            )
+            raise AggregationAborted("the node that adds has not sent the weight that hides this site")
         share = most_share_beside(cover, weight)
         if share >= NEARLY_ALL:
             raise PolicyError(

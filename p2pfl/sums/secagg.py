@@ -179,7 +179,7 @@ class AdvertisedKeys:
 class Dealt:
     """A client's message in stage `share`: a hash of its own seed, and encrypted shares for each neighbour.
 
-    The hashes of the two shares follow each ciphertext, unless the client or the server is older than 0.6.0.
+    The hashes of the two shares follow each ciphertext.
     """
 
     commitment: bytes
@@ -244,12 +244,11 @@ class SessionRoster:
             self.plan: ThresholdPlan = plan(len(self.peers), session.terms.resilience)
         except ConfigError as error:  # the course was checked for lists of another length, so its advice is wrong here
             raise AggregationAborted(f"only {len(self.peers)} have trained, too few for a private sum") from error
-        self._is_raised = threshold > self.plan.threshold
         if threshold > self.plan.degree + 1:
             raise AggregationAborted(
                 f"the threshold is {threshold}, and a secret has only {self.plan.degree + 1} shares"
             )
-        if self._is_raised:
+        if threshold > self.plan.threshold:
             self.plan = ThresholdPlan(self.plan.degree, threshold)
         self._index = {peer: index for index, peer in enumerate(self.peers)}
         self._neighbours: dict[str, tuple[str, ...]] = {}  # a cache
@@ -259,8 +258,8 @@ class SessionRoster:
         """32 bytes that identify this list and its threshold in this session."""
         signed = [(each.peer, each.keys, each.signature) for each in self.adverts]
         session = self.session
-        raised = [self.plan.threshold] if self._is_raised else []  # so other lists have the hash that 0.6.0 expects
-        return hashlib.sha256(session.statement("list", session.model, session.terms.digest, signed, *raised)).digest()
+        statement = session.statement("list", session.model, session.terms.digest, signed, self.plan.threshold)
+        return hashlib.sha256(statement).digest()
 
     @property
     def sum_id(self) -> bytes:

@@ -116,8 +116,8 @@ class MockSession:
         slicing = self.leader.slicing
         plan = slicing and slicing.plan(node, self.nonce, seats, self.session.terms.encoding.size(), is_urgent=False)
         listed = [(each.peer, each.keys, each.signature) for each in roster.adverts]
-        request = Share(self.nonce, listed, plan, with_hashes=True, threshold=threshold)
-        own = {client.me: client._deal(roster, with_hashes=True) for client in self.own.values()}
+        request = Share(self.nonce, listed, plan, threshold=threshold)
+        own = {client.me: client._deal(roster) for client in self.own.values()}
 
         async def ask(member):
             if (dealt := await self.leader.ask(member, request)) and member not in self.rosters:

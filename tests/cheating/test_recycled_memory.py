@@ -81,7 +81,7 @@ def test_a_leader_gets_no_words_that_it_has_not_sent(monkeypatch):
             await victim.tell(SlicesAdded(slices))
             await asyncio.sleep(0.3)
         adder.gate = asyncio.Event()
-        closing = SumClosing(session.indices(), [], session.commitments, {}, {})
+        closing = SumClosing(session.indices(), [], session.commitments, {}, {}, {})
         holding = asyncio.create_task(leader.ask(victim.id, HoldAndReveal(session.nonce, closing, None, adder.slices)))
         await asyncio.sleep(0.3)
         assert all(await session.reveal([victim.id]))  # this frees the plain value

@@ -683,7 +683,7 @@ async def test_who_does_not_answer_is_given_up() -> None:
         opening = asyncio.create_task(x.relay.dial("relay:s/z"))
         await steps()
         stranger.send("fail", stranger.heads("ask")[-1][1], "", {"reason": "nothing here handles 'relay/open'"})
-        with pytest.raises(PeerUnreachable, match="upgrade p2pfl there"):
+        with pytest.raises(PeerUnreachable, match="link to another node that relays"):
             await opening
 
 

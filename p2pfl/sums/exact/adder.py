@@ -180,7 +180,7 @@ class SumAdder:
         except (LinkError, RemoteUnready):
             return NoContributor()
         except UnknownRequest as error:
-            raise self._fault(site, "does not answer questions for sums; its p2pfl may be too old") from error
+            raise self._fault(site, "does not answer questions for sums") from error
         except RemoteError as error:
             raise self._fault(site, f"gives no answer: {error.reason}") from error
 

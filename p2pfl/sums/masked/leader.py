@@ -241,7 +241,7 @@ class MaskedSum(SumSession[Aggregator]):
         members = self.of(advert.peer for advert in adverts)
         plan = self._plan(members)
         listed = [(each.peer, each.keys, each.signature) for each in adverts]
-        request = Share(self.nonce, listed, plan, with_hashes=True, threshold=self.aggregator.threshold)
+        request = Share(self.nonce, listed, plan, threshold=self.aggregator.threshold)
         await self.ask(dict.fromkeys(members, request), take)
         return summands
 

@@ -240,7 +240,7 @@ class MaskingMember(SumMember[Client]):
             return self._shared[1]
         with self._watched(peer.node, pledge.round):
             adverts = [AdvertisedKeys(*each) for each in request.adverts]
-            dealt = pledge.client.share(adverts, with_hashes=request.with_hashes, threshold=request.threshold)
+            dealt = pledge.client.share(adverts, threshold=request.threshold)
             self._enter_list(peer.node, pledge)
             if self.slicer is not None and request.plan is not None:
                 self.slicer.follow(peer.node, request.plan)

@@ -34,8 +34,6 @@ class Share(Request[Shares | MeasuredShares], reveals=Reveals.NOTHING, task="exc
     adverts: list[tuple[str, bytes, str]]
     plan: SlicePlan | None = None
     """For a sum by slices; see sums/sliced/head_start.py."""
-    with_hashes: bool = False
-    """Whether the hashes of the shares are to follow each ciphertext. Leaders before 0.6.0 would refuse them."""
     threshold: int = 0
     """The shares that recover a secret, if that is more than usual for a list of this length."""
 

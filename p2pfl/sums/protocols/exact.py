@@ -8,8 +8,7 @@ number of the sum, the question and the layout of the answer. One adds the mask,
 masks cancel out only in the sum of all sites of the list, and only if all have answered the same question.
 
 The masks are also bound to the site's `terms`, such as its course. Otherwise a hub could give the other sites a course
-under which they add zeros. Releases up to 0.6.0 do not bind them, so a pair does only if both keys have a flag. The
-flag is part of the signed key, where the adder cannot remove it.
+under which they add zeros.
 """
 
 from __future__ import annotations
@@ -34,8 +33,7 @@ from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["PairMasks", "SignedKey", "SiteList", "SumWords", "Summand", "Total", "exact_sum", "is_signed"]
 
-_TAG = b"p2pfl exact sums v1\0"
-_BINDS_TERMS = 0x80  # in the last byte of a public key; X25519 ignores this bit (RFC 7748, section 5)
+_TAG = b"p2pfl exact sums v2\0"
 _POINT, _REAL_BITS, _COUNT_BITS = 64, 192, 64
 _LIMB_BITS = 32  # a limb is held in 64 bits, so carries can wait until all is added
 _LIMBS, _REAL_BYTES = _REAL_BITS // _LIMB_BITS, _REAL_BITS // 8
@@ -267,8 +265,6 @@ class PairMasks:
         self._terms = terms
         self._key = signer.draw(KEY_BYTES)
         public = public_of(self._key)
-        if terms:
-            public = public[:-1] + bytes([public[-1] | _BINDS_TERMS])
         self.advert = SignedKey(signer.peer_id, public, signer.sign(_statement(scope, public)))
         self.joined: SiteList | None = None
         self._secrets: dict[SignedKey, bytes] = {}
@@ -297,9 +293,7 @@ class PairMasks:
             secret = agree(self._key, advert.key)
         except RemoteProtocolError as error:
             raise AggregationAborted("has signed a key of low order", culprits=(advert.peer,)) from error
-        if self._terms and advert.key[-1] & _BINDS_TERMS:
-            return hashlib.sha256(_TAG + secret + self._terms.encode()).digest()
-        return secret
+        return hashlib.sha256(_TAG + secret + self._terms.encode()).digest()
 
     def masked(self, words: SumWords, number: int, question: bytes) -> bytes:
         """The content of a summand with the masks of all pairs. Never mask two different answers to one question."""

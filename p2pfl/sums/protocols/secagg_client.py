@@ -37,7 +37,6 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_masks import SeededMask
 from p2pfl.sums.secagg import (
-    HASHED_BYTES,
     KEY_BYTES,
     SEALED_BYTES,
     AdvertisedKeys,
@@ -80,14 +79,12 @@ class Client(ListedClient):
 
     # -- the stages ------------------------------------------------------------------------------------------------
 
-    def share(self, adverts: Sequence[AdvertisedKeys], *, with_hashes: bool = True, threshold: int = 0) -> Dealt:
+    def share(self, adverts: Sequence[AdvertisedKeys], *, threshold: int = 0) -> Dealt:
         """Check the whole list, and make shares of our seeds. Raises AggregationAborted."""
-        asked = msgspec.json.encode([adverts, with_hashes, threshold])
-        return self._once(
-            SessionStage.SHARED, asked, lambda: self._deal(self._accept(adverts, threshold), with_hashes=with_hashes)
-        )
+        asked = msgspec.json.encode([adverts, threshold])
+        return self._once(SessionStage.SHARED, asked, lambda: self._deal(self._accept(adverts, threshold)))
 
-    def _deal(self, roster: SessionRoster, *, with_hashes: bool) -> Dealt:
+    def _deal(self, roster: SessionRoster) -> Dealt:
         holders = roster.holders(self.me)
         threshold = roster.plan.threshold
         places = [*holders.values()]
@@ -101,9 +98,7 @@ class Client(ListedClient):
             else:
                 secret = agree(self._share_key, roster[holder].parts[0])
                 self._secrets[holder] = bytearray(secret)
-                sealed[holder] = seal(secret, roster.sid, self.me, holder, shares)
-                if with_hashes:
-                    sealed[holder] += _hashes(shares)
+                sealed[holder] = seal(secret, roster.sid, self.me, holder, shares) + _hashes(shares)
         check_distinct(self._secrets.values())
         bare = Dealt(self.commitment, sealed, "")
         return Dealt(bare.commitment, sealed, self._sign("share", *bare.body))
@@ -130,8 +125,7 @@ class Client(ListedClient):
             raise AggregationAborted("the shares received are not exactly those of our neighbours that have shared")
         self._enough(self._sharers, "have shared")
         for peer in there:
-            has_hashes = len(sealed[peer]) == HASHED_BYTES
-            ciphertext = sealed[peer][:SEALED_BYTES] if has_hashes else sealed[peer]
+            ciphertext, hashes = sealed[peer][:SEALED_BYTES], sealed[peer][SEALED_BYTES:]
             try:
                 shares = open_sealed(self._agreed(peer), roster.sid, peer, self.me, ciphertext)
             except RemoteProtocolError as error:
@@ -140,7 +134,7 @@ class Client(ListedClient):
                 raise AggregationAborted("sent us shares of the wrong size", culprits=(peer,))
             if max(_number(shares[:SCALAR_BYTES]), _number(shares[SCALAR_BYTES:])) >= PRIME:
                 raise AggregationAborted("sent us shares that are not in the field", culprits=(peer,))
-            if has_hashes and sealed[peer][SEALED_BYTES:] != _hashes(shares):  # we would be blamed for revealing them
+            if hashes != _hashes(shares):  # we would be blamed for revealing them
                 raise AggregationAborted("sent us shares that do not match their hashes", culprits=(peer,))
             self._held[peer] = bytearray(shares)
         # Of each pair, the client with the lower id adds the mask and the other subtracts it, so that it cancels.

@@ -8,7 +8,7 @@ has those that dealt or revealed wrong shares.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 
 import numpy as np
@@ -34,8 +34,6 @@ from p2pfl.sums.secagg import (
 
 __all__ = ["Aggregator"]
 
-_UPGRADE = "to tell who is at fault, upgrade p2pfl on all nodes"
-
 
 class Aggregator(ListKeeper):
     """One session. Each stage accepts answers until it is closed; closing it returns the data for the next request."""
@@ -47,7 +45,6 @@ class Aggregator(ListKeeper):
         """The peers that have dealt or revealed wrong shares, and what they did."""
         self._stage = SessionStage.ADVERTISED
         self._dealt: dict[str, Dealt] = {}
-        self._checking: set[str] = set()  # the clients that have dealt hashes, and so check those that they get
         self._sharers: frozenset[str] = frozenset()
         self.commitments: dict[str, bytes] = {}
         """The hashes of the sharers' own seeds, by id."""
@@ -87,14 +84,13 @@ class Aggregator(ListKeeper):
         """Accept a client's encrypted shares for its neighbours."""
         self._expect(SessionStage.SHARED)
         self._signed(peer, "share", dealt.body, dealt.signature)
-        sizes = {len(sealed) for sealed in dealt.sealed.values()}
-        fits = sizes in ({SEALED_BYTES}, {HASHED_BYTES})
-        if not fits or set(dealt.sealed) != set(self.roster.neighbours(peer)):
+        if set(dealt.sealed) != set(self.roster.neighbours(peer)):
             raise AggregationAborted("has not sent shares to exactly its neighbours", culprits=(peer,))
+        # Without the hashes, nobody could tell whether a wrong share is the fault of its dealer or of its holder.
+        if any(len(sealed) != HASHED_BYTES for sealed in dealt.sealed.values()):
+            raise AggregationAborted("has sent shares of the wrong size, or without their hashes", culprits=(peer,))
         self._dealt[peer] = dealt
         self.commitments[peer] = dealt.commitment
-        if sizes == {HASHED_BYTES}:
-            self._checking.add(peer)
 
     def close_shares(self) -> list[int]:
         """The clients that have shared, by number in the list."""
@@ -105,9 +101,8 @@ class Aggregator(ListKeeper):
         return self.roster.indices(self._sharers)
 
     def sealed_for(self, peer: str) -> dict[str, bytes]:
-        """The encrypted shares that a client's neighbours have sent for it. An older client gets no hashes."""
-        size = HASHED_BYTES if peer in self._checking else SEALED_BYTES
-        return {owner: self._dealt[owner].sealed[peer][:size] for owner in self._dealers(peer, self._sharers)}
+        """The encrypted shares that a client's neighbours have sent for it."""
+        return {owner: self._dealt[owner].sealed[peer] for owner in self._dealers(peer)}
 
     # -- mask ------------------------------------------------------------------------------------------------------
 
@@ -179,7 +174,7 @@ class Aggregator(ListKeeper):
         survivors: Sequence[int],
         hashes: Sequence[bytes],
         total: Words | None,
-        share_digests: Mapping[str, bytes] | None = None,
+        share_digests: Mapping[str, bytes],
     ) -> None:
         """Go on from another server's `close_sum`. Raises AggregationAborted for a sum that it cannot have closed.
 
@@ -189,12 +184,13 @@ class Aggregator(ListKeeper):
             self.enlist(advert.peer, advert)
         self.close_list()
         self.commitments = dict(commitments)
-        self.share_digests = dict(share_digests or {})
+        self.share_digests = dict(share_digests)
         self._sharers = frozenset(commitments)
         self.survivors = self.roster.chosen(survivors)
         is_listed = all(peer in self.roster for peer in self._sharers)
         fits = len(hashes) == len(survivors) and (total is None or self._fits(total))
-        if not is_listed or not self._sharers >= {*self.survivors, *self.share_digests} or not fits:
+        have_shared = self.survivors <= self._sharers and self.share_digests.keys() == self._sharers
+        if not (is_listed and have_shared and fits):
             raise AggregationAborted("the sum that is taken over does not fit its list of clients")
         self._sum = total
         self.masked = {self.roster.peers[index]: digest for index, digest in zip(survivors, hashes, strict=True)}
@@ -282,13 +278,12 @@ class Aggregator(ListKeeper):
         has_enough = len(trusted) >= threshold
         if has_enough and self._is_seed(owner, seed := combine(self._shares(owner, trusted))):
             return seed
-        if has_enough and self.share_digests.keys() >= {owner, *trusted.values()}:  # all are as it has dealt them
+        if has_enough:  # all are as it has dealt them
             self.culprits.setdefault(owner, "has sent wrong shares of its own seed")
         try:  # a false revealer's share of this seed may be right
-            seed, wrong = recover(self._shares(owner, holders), threshold, partial(self._is_seed, owner))
+            seed, _ = recover(self._shares(owner, holders), threshold, partial(self._is_seed, owner))
         except SharesInconsistent as error:
             raise self._lost(len(holders)) from error
-        self._suspect(owner, [trusted[place] for place in wrong if place in trusted])
         return seed
 
     def _shares(self, owner: str, holders: Mapping[int, str]) -> dict[int, int]:
@@ -305,18 +300,15 @@ class Aggregator(ListKeeper):
 
     @cached_property
     def share_digests(self) -> dict[str, bytes]:
-        """For each client that checks its shares, a hash of the hashes of those that it has to reveal.
-
-        Valid once the sum is closed. It leaves out the shares of dealers that have sent no hashes.
-        """
+        """For each sharer, a hash of the hashes of the shares that it has to reveal. Valid once the sum is closed."""
         digests = {}
-        for holder in sorted(self._checking):
-            hashes = [self._dealt_hash(owner, holder) for owner in self._dealers(holder, self._checking)]
+        for holder in sorted(self._sharers):
+            hashes = [self._dealt_hash(owner, holder) for owner in self._dealers(holder)]
             digests[holder] = hashlib.sha256(b"".join(hashes)).digest()
         return digests
 
-    def _dealers(self, holder: str, among: Container[str]) -> list[str]:
-        return [owner for owner in self.roster.neighbours(holder) if owner in among]
+    def _dealers(self, holder: str) -> list[str]:
+        return [owner for owner in self.roster.neighbours(holder) if owner in self._sharers]
 
     def _dealt_hash(self, owner: str, holder: str) -> bytes:
         hashes = self._dealt[owner].sealed[holder][SEALED_BYTES:]
@@ -326,33 +318,19 @@ class Aggregator(ListKeeper):
     def _false_revealers(self) -> set[str]:
         """Those that have revealed other shares than they were dealt. They become culprits when this is first read."""
         found = set()
-        for holder in sorted(self.revealed.keys() & self.share_digests.keys()):
+        for holder in sorted(self.revealed):
             shares = {**self.revealed[holder].own, **self.revealed[holder].mask}
-            hashes = [share_hash(shares[owner]) for owner in self._dealers(holder, self.share_digests)]
+            hashes = [share_hash(shares[owner]) for owner in self._dealers(holder)]
             if hashlib.sha256(b"".join(hashes)).digest() != self.share_digests[holder]:
                 self.culprits[holder] = "has revealed wrong shares"
                 found.add(holder)
         return found
-
-    def _suspect(self, owner: str, holders: Iterable[str]) -> None:
-        """Record shares that a search has left out. Of a dealer and a holder, only one without hashes is named.
-
-        A search proves nothing, because two wrong shares can cancel and make a right one look wrong.
-        """
-        for holder in holders:
-            if holder not in self.share_digests:
-                self.culprits.setdefault(holder, f"has revealed wrong shares, or was dealt them; {_UPGRADE}")
-                self._false_revealers.add(holder)  # saves the search for the other seeds
-            elif owner not in self.share_digests:
-                self.culprits.setdefault(owner, f"has dealt wrong shares, or their holder has changed them; {_UPGRADE}")
 
     def _lost(self, count: int) -> AggregationAborted:
         """The error for a seed that `count` shares do not give."""
         threshold = self.roster.plan.threshold
         if count < threshold:
             return AggregationAborted(f"only {count} shares of a seed have come; {threshold} are needed")
-        if not self.culprits:
-            return AggregationAborted(f"a member has dealt or revealed wrong shares; {_UPGRADE}")
         error = AggregationAborted("too few right shares are left")
         error.culprits = tuple(self.culprits)  # their ids stay out of the text, where the leader puts their names
         return error

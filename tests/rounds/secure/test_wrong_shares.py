@@ -6,9 +6,6 @@ from p2pfl.node.events import RoundEnded, UpdateMissing
 from p2pfl.rounds.election.finishing import SumTakenOver
 from p2pfl.rounds.server.attempts import RoundRetried
 from p2pfl.rounds.server.exclusion import ClientExcluded
-from p2pfl.sums.masked import leader
-from p2pfl.sums.masked.messages import Share
-from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.rounds.election.peers import peers
 from tests.rounds.election.test_finishing import dies_while_revealing
 from tests.sums.session import signer
@@ -64,15 +61,3 @@ def test_the_next_leader_names_the_sender(monkeypatch, liar):
         (1, name(run, liar)),
         (2, name(run, liar)),
     ]
-
-
-def test_an_older_server_gets_no_hashes(monkeypatch):
-    def measured(aggregator, peer, dealt):
-        sizes.update(map(len, dealt.sealed.values()))
-        deal(aggregator, peer, dealt)
-
-    sizes, deal = set(), Aggregator.deal
-    monkeypatch.setattr(leader, "Share", lambda *fields, **newer: Share(*fields))
-    monkeypatch.setattr(Aggregator, "deal", measured)
-    assert not course("fixed").run().troubles
-    assert sizes == {80}

@@ -5,12 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from fractions import Fraction
 
+import msgspec
 import numpy as np
 import pytest
 
 from p2pfl.errors import AggregationAborted, CourseError
 from p2pfl.sim.signer import SimulatedSigner
-from p2pfl.sums.protocols.exact import PairMasks, Summand, SumWords, exact_sum
+from p2pfl.sums.protocols.exact import PairMasks, SignedKey, Summand, SumWords, exact_sum
 
 
 def sites(count=3, scope="run"):
@@ -106,10 +107,22 @@ def test_narrow_counts_take_their_bits_and_add_up_under_masks(bits, length):
         SumWords.of(Summand({"n": [1 << bits - 1]}, {}, bits), 1)
 
 
-@pytest.mark.parametrize(("terms", "cancel"), [("aaa", True), ("aab", False), ("aa ", True), ("ab ", False)])
-def test_masks_cancel_only_under_equal_terms_and_with_sites_of_earlier_releases(terms, cancel):
+@pytest.mark.parametrize(("terms", "cancel"), [("aaa", True), ("aab", False), ("aa ", False), ("ab ", False)])
+def test_masks_cancel_only_under_equal_terms(terms, cancel):
     masks = [PairMasks("run", SimulatedSigner(f"seat{at:07d}"), each.strip()) for at, each in enumerate(terms)]
     for each in masks:
         each.join([other.advert for other in masks])
     words = SumWords.of(Summand({"n": [1]}), 3)
     assert (added(words.layout, [each.masked(words, 1, b"") for each in masks]).counts["n"][0] == 3) == cancel
+
+
+def test_a_key_for_masks_that_are_not_bound_to_the_terms_is_refused():
+    """The hub could give such a site a course under which it adds zeros."""
+    signers = [SimulatedSigner(f"seat{at:07d}") for at in range(3)]
+    masks = [PairMasks("run", signer, "course") for signer in signers]
+    key = masks[2].advert.key
+    statement = b"p2pfl exact sums v1\0" + msgspec.msgpack.encode(("run", key))  # as 0.10.0 signs it
+    unbound = SignedKey(signers[2].peer_id, key, signers[2].sign(statement))
+    with pytest.raises(AggregationAborted, match="has not signed") as caught:
+        masks[0].join([masks[0].advert, masks[1].advert, unbound])
+    assert caught.value.culprits == (unbound.peer,)

@@ -49,16 +49,18 @@ def test_the_server_takes_no_confirmation_that_another_client_has_signed():
     assert raised.value.culprits == (one,)
 
 
-@pytest.mark.parametrize("fault", ["stranger", "no commitment", "hashes", "total"])
+@pytest.mark.parametrize("fault", ["stranger", "no commitment", "hashes", "total", "no hashes of shares"])
 def test_a_later_leader_takes_over_no_sum_that_contradicts_its_list(fault):
     session = played("mask")
     commitments, hashes = session.server.commitments, list(session.server.masked.values())
     honest = {"commitments": commitments, "hashes": hashes, "total": session.clear()}
+    honest["share_digests"] = session.server.share_digests
     change = {
         "stranger": {"commitments": {**commitments, "stranger": bytes(32)}},
         "no commitment": {"commitments": dict(list(commitments.items())[1:])},
         "hashes": {"hashes": hashes[1:]},
         "total": {"total": session.clear()[1:]},
+        "no hashes of shares": {"share_digests": {}},
     }[fault]
 
     def take_over(parts):

@@ -14,7 +14,7 @@ from p2pfl.crypto.shares import PRIME
 from p2pfl.errors import AggregationAborted
 from p2pfl.sums.protocols import secagg_client, secagg_server
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.secagg import Dealt, Revealed
+from p2pfl.sums.secagg import SEALED_BYTES, Dealt, Revealed
 from tests.sums.session import STAGES, digest, play, signer
 from tests.sums.wrong_shares import change_share, split_wrongly
 from tests.sweeps import scaled
@@ -140,14 +140,14 @@ def test_many_wrong_shares_in_a_sparse_graph_need_no_search(monkeypatch) -> None
     assert session.server.culprits == dict.fromkeys(ids(0, 1, 2), REVEALED)
 
 
-def dealing(session, monkeypatch, older: list[int], cheat: int | None = None) -> None:
-    """Some seats send no hashes. The seat `cheat` deals a wrong share to the first of the list."""
+def dealing(session, monkeypatch, cheat: int) -> None:
+    """The seat `cheat` deals a wrong share to the first of the list."""
 
     def share(client, adverts):
         with monkeypatch.context() as patch:
-            if cheat is not None and client.me == signer(cheat).peer_id:
+            if client.me == signer(cheat).peer_id:
                 patch.setattr(secagg_client, "split", split_wrongly)
-            return Client.share(client, adverts, with_hashes=client.me not in ids(*older))
+            return Client.share(client, adverts)
 
     for client in session.clients.values():
         client.share = partial(share, client)
@@ -155,26 +155,35 @@ def dealing(session, monkeypatch, older: list[int], cheat: int | None = None) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 4, 9])
-@pytest.mark.parametrize("older", [[], [2]])
-def test_who_is_dealt_a_wrong_share_is_not_blamed_for_it(monkeypatch, n: int, older: list[int]) -> None:
+def test_who_is_dealt_a_wrong_share_is_not_blamed_for_it(monkeypatch, n: int) -> None:
     session = play(n, active=False, dropouts=0.1)
-    dealing(session, monkeypatch, older, cheat=2)
+    dealing(session, monkeypatch, cheat=2)
     if n > 3:
         assert np.array_equal(session.run(), session.clear())
     else:
-        with pytest.raises(AggregationAborted, match="upgrade" if older else "too few right"):
+        with pytest.raises(AggregationAborted, match="too few right"):
             session.run()
-    assert list(session.server.culprits) == ([] if older and n == 3 else ids(2))
+    assert list(session.server.culprits) == ids(2)
 
 
-@pytest.mark.parametrize("liar", [None, 0, 1])
-def test_an_older_client_gets_no_hashes_and_the_sum_is_finished(monkeypatch, liar: int | None) -> None:
+def test_a_dealer_that_leaves_the_hashes_out_is_refused(monkeypatch) -> None:
     session = play(4, active=False, dropouts=0.1)
-    dealing(session, monkeypatch, older=[0])
-    spoil(session, {} if liar is None else {liar: [0, 1, 2, 3]})
-    assert {len(each) for each in session.server.sealed_for(signer(0).peer_id).values()} == {80}
-    assert np.array_equal(session.reveal(), session.clear())
-    assert list(session.server.culprits) == ([] if liar is None else ids(liar))
+    session.advertise()
+    dealer = signer(0).peer_id
+    monkeypatch.setattr(secagg_client, "_hashes", lambda shares: b"")
+    dealt = session.clients[dealer].share(session.adverts)
+    with pytest.raises(AggregationAborted, match="without their hashes") as caught:
+        session.server.deal(dealer, dealt)
+    assert caught.value.culprits == (dealer,)
+
+
+def test_a_client_masks_nothing_if_the_server_cuts_the_hashes_off() -> None:
+    session = play(4, active=False, dropouts=0.1)
+    session.run("share")
+    holder = signer(0).peer_id
+    cut = {owner: sealed[:SEALED_BYTES] for owner, sealed in session.server.sealed_for(holder).items()}
+    with pytest.raises(AggregationAborted, match="hashes"):
+        session.clients[holder].receive(session.sharers, cut)
 
 
 def test_nobody_is_blamed_for_shares_that_have_not_come() -> None:

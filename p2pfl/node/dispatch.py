@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import fields
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
@@ -27,7 +26,7 @@ from p2pfl.errors import (
     UnknownRequest,
 )
 from p2pfl.node.events import BudgetSpent, Event, HandlerFailed
-from p2pfl.node.flow.streams import STREAM_NUMBER, Sender, Streams
+from p2pfl.node.flow.streams import Sender, Streams
 from p2pfl.text import plain
 from p2pfl.wire.codec import Body, Incoming, MismatchError, announced, decode, encode
 from p2pfl.wire.fields import has_tensors
@@ -38,11 +37,9 @@ from p2pfl.wire.message import (
     Vocabulary,
     answer_of,
     handlers_of,
-    is_own_type,
-    key_of,
     task_in,
+    wire_tag_of,
 )
-from p2pfl.wire.namesakes import is_marked, own_key
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Schema, schema_bytes
 
@@ -82,7 +79,7 @@ class _Entry(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def _table_of(roles: tuple[type, ...]) -> Mapping[str, _Entry]:
-    """The handlers by `key_of`. All nodes with roles of the same types share one table, even ten thousand of them."""
+    """The handlers by wire tag. All nodes with roles of the same types share one table, even ten thousand of them."""
     handlers: dict[type[Message], list[tuple[int, str]]] = {}
     for kind, at, method in handlers_of(roles):
         handlers.setdefault(kind, []).append((at, method))
@@ -96,7 +93,7 @@ def _table_of(roles: tuple[type, ...]) -> Mapping[str, _Entry]:
         heavy = any(has_tensors(reply) for reply in replies)  # type: ignore[arg-type]  # a class is hashable
         entries.append(_Entry(kind, tuple(places), prompt, answer, heavy))
     Vocabulary(kind for entry in entries for kind in (entry.kind, *(entry.answer.kinds if entry.answer else ())))
-    return {key_of(entry.kind): entry for entry in entries}
+    return {wire_tag_of(entry.kind): entry for entry in entries}
 
 
 class Dispatch:
@@ -135,7 +132,7 @@ class Dispatch:
         before = self._table
         self._roles = [role for role in self._roles if not any(role is each for each in roles)]
         self._table = _table_of(tuple(map(type, self._roles)))
-        self._former_tags |= {entry.kind.tag for key, entry in before.items() if key not in self._table}
+        self._former_tags |= before.keys() - self._table.keys()
 
     def release(self, peer: str, body: Body) -> None:
         """Let a message leave this node. All messages pass here first. Raises MessageError for a barred one."""
@@ -161,7 +158,7 @@ class Dispatch:
     def checked(self, kinds: tuple[type[Message], ...], content: Incoming) -> Message:
         """Decode a message that must be one of `kinds`. Raises RemoteProtocolError."""
         for kind in kinds:
-            if content.tag == kind.tag:
+            if content.wire_tag == wire_tag_of(kind):
                 return decode(kind, content)
         due = " or ".join(kind.tag for kind in kinds)
         raise MismatchError(f"{content.tag[:40]!r} arrived, but {due} was expected")
@@ -170,24 +167,9 @@ class Dispatch:
         """Whether a message may be handled before earlier ones have been started."""
         return self.streams.takes(content)
 
-    def _entry_of(self, content: Incoming) -> _Entry | None:
-        """The handlers of a message, also if a built-in type and one of the program share its tag."""
-        entry = self._table.get(content.tag)
-        if is_marked(content):
-            # The program may have renamed its class, and kept the tag.
-            renamed = entry if entry is not None and is_own_type(entry.kind) else None
-            return self._table.get(own_key(content.tag), renamed)
-        if entry is not None:
-            return entry
-        # Nodes up to 0.9.0 mark nothing. But this may also be a built-in message whose role is yet to come, or is gone.
-        namesake = self._table.get(own_key(content.tag))
-        if namesake is not None and (self.expecting or content.tag in self._former_tags):
-            return namesake if _has_fields_of(namesake.kind, content) else None
-        return namesake
-
     def is_heavy(self, content: Incoming) -> bool:
         """Whether a message has tensors, or its reply may have some. Its handler may then hold a model."""
-        entry = self._entry_of(content)
+        entry = self._table.get(content.wire_tag)
         return bool(content.buffers) or (entry is not None and entry.heavy)
 
     def run_now(self, peer: Sender, content: Incoming) -> bool:
@@ -195,7 +177,7 @@ class Dispatch:
 
         A handler that fails is reported; its error is not raised.
         """
-        entry = self._entry_of(content)
+        entry = self._table.get(content.wire_tag)
         if entry is None and self.streams.takes(content):
             self.streams.receive(peer, content)
             return True
@@ -223,9 +205,9 @@ class Dispatch:
         Raises RemoteProtocolError for an invalid message, also if the handler says so. Raises HandlerError if a handler
         failed, or if there is none for a request.
         """
-        entry = self._entry_of(content)
+        entry = self._table.get(content.wire_tag)
         if entry is None or asked is (entry.answer is None):
-            self._unhandled(entry, content.tag, asked=asked)
+            self._unhandled(entry, content, asked=asked)
             return None
         if entry.answer is not None and entry.answer.streamed:
             return await self._stream(entry, entry.answer.kinds, peer, content)
@@ -280,17 +262,17 @@ class Dispatch:
         if failures:
             raise next((error for error in failures if isinstance(error, RemoteProtocolError)), failures[0])
 
-    def _unhandled(self, entry: _Entry | None, tag: str, *, asked: bool) -> None:
+    def _unhandled(self, entry: _Entry | None, content: Incoming, *, asked: bool) -> None:
         """Raise the error for a message without a handler. A statement is ignored while roles may still be added."""
         if entry is not None:
-            reason = f"{tag} is a {'statement' if asked else 'request'} here"
+            reason = f"{content.tag} is a {'statement' if asked else 'request'} here"
         else:
-            reason = f"nothing here handles {tag[:40]!r}"
+            reason = f"nothing here handles {content.tag[:40]!r}"
             if self.expecting:
                 if asked:
                     raise HandlerError(f"{reason} yet", RemoteUnready)
                 return
-            if tag in self._former_tags and not asked:
+            if content.wire_tag in self._former_tags and not asked:
                 return
         raise HandlerError(reason, UnknownRequest) if asked else MismatchError(reason)
 
@@ -323,12 +305,6 @@ class Dispatch:
         if isinstance(error, PrivacySpent):
             return HandlerError(reason, RemoteSpent)
         return HandlerError(reason, RemoteDiverged if isinstance(error, TrainingDiverged) else RemoteError)
-
-
-def _has_fields_of(kind: type[Message], content: Incoming) -> bool:
-    """Whether a message has exactly the fields of this type."""
-    names = {each.name for each in fields(kind)}  # type: ignore[arg-type]  # each subclass is a dataclass
-    return names == content.fields.keys() - {STREAM_NUMBER}
 
 
 def _says_all(error: Exception) -> bool:

@@ -161,4 +161,4 @@ class Reading(Generic[PartT]):
 def _numbered(body: Body, stream: int) -> Body:
     """Add the number of the stream to an encoded request."""
     fields = b"" if body.json == b"{}" else b"," + body.json[1:-1]
-    return body.reworded(body.tag, b'{"%b":%d%b}' % (STREAM_NUMBER.encode(), stream, fields))
+    return body.reworded(body.wire_tag, b'{"%b":%d%b}' % (STREAM_NUMBER.encode(), stream, fields))

@@ -339,7 +339,7 @@ TABLE = (
         _EXAMPLE,
         {"train.function": UNSET, "model.name": other_than("own", "a model that p2pfl trains")},
         "your own code would train without clipping and noise (for a script, remove [privacy], and pass "
-        "noise=p2pfl.RecordNoise(...) to p2pfl.join)",
+        "noise=p2pfl.RecordNoise(...) to p2pfl.Group)",
     ),
     Requirement(
         _EXAMPLE,

@@ -36,8 +36,7 @@ from p2pfl.wire.arrays import (
     named_arrays,
 )
 from p2pfl.wire.fields import WIRE_TYPES, has_arrays, is_fixed, is_recursive
-from p2pfl.wire.message import Message, is_namesake, is_own_type, reveals_of, task_in
-from p2pfl.wire.namesakes import marked
+from p2pfl.wire.message import Message, is_own_type, reveals_of, task_in, wire_tag_of
 from p2pfl.wire.packet import Body, Incoming, Packet
 from p2pfl.wire.tensor import Schema, Tensors, TensorSpec, describe, parse, schema_bytes
 
@@ -88,15 +87,14 @@ def encode(message: Message) -> Body:
         raise MessageError(f"{message.tag}.{error.where}: {error.why}") from None
     except (TypeError, RecursionError) as error:
         raise MessageError(f"{message.tag} is nested too deeply: {error}") from error
-    if is_namesake(type(message)):
-        json = marked(json)
     reveals = reveals_of(type(message))
     task = task_in(type(message))
     long: Sequence[int] = ()
     if bytes in map(type, buffers):
         long = [at for at, buffer in enumerate(buffers) if type(buffer) is bytes]
         buffers = [memoryview(buffer) for buffer in buffers]
-    body = Body(message.tag, json, tuple(buffers), long, reveals, task)  # type: ignore[arg-type]  # it has no bytes
+    wire_tag = wire_tag_of(type(message))
+    body = Body(wire_tag, json, tuple(buffers), long, reveals, task)  # type: ignore[arg-type]  # it has no bytes
     body.is_own = is_own_type(type(message))
     return body
 

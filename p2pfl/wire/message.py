@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import (
@@ -44,13 +44,12 @@ from typing import (
 from p2pfl.errors import MessageError
 from p2pfl.wire.array_methods import add_array_methods
 from p2pfl.wire.fields import check_fields
-from p2pfl.wire.namesakes import PLAIN_TAGS, own_key
+from p2pfl.wire.packet import BUILT_IN
 from p2pfl.wire.reveals import Reveals
 
 __all__ = [
     "Message", "ReplyTypes", "Request", "Statement", "Stream", "Vocabulary", "answer_of", "handled_by",
-    "handlers_of", "is_namesake", "is_own_type", "key_of", "replies_to", "reveals_of", "rival_of",
-    "statement", "task_in",
+    "handlers_of", "is_own_type", "replies_to", "reveals_of", "statement", "task_in", "wire_tag_of",
 ]  # fmt: skip
 
 RoleT = TypeVar("RoleT")
@@ -79,7 +78,7 @@ class Message:
     _reveals: ClassVar[Reveals | None] = None
     _task: ClassVar[str] = ""
     _is_own: ClassVar[bool] = False
-    _is_namesake: ClassVar[bool] = False
+    _wire_tag: ClassVar[str]
     _is_asked: ClassVar[Literal[False]]  # only for type checkers: see Statement
 
     def __init_subclass__(cls, *, tag: str | None = None, reveals: Reveals | None = None, task: str = "") -> None:
@@ -90,8 +89,8 @@ class Message:
         cls._reveals = reveals  # not inherited, because a subclass may have more fields
         is_internal = cls.__module__.startswith("p2pfl.")  # its name would tell a user nothing
         cls._is_own = not is_internal
-        # An explicit tag says which type is meant, and so does a built-in base class of the same name.
-        cls._is_namesake = cls._is_own and not tag and cls.tag in PLAIN_TAGS and not _extends_built_in(cls)
+        is_built_in = is_internal or _extends_built_in(cls)
+        cls._wire_tag = BUILT_IN + cls.tag if is_built_in and "/" not in cls.tag else cls.tag
         cls._task = task or ("answer" if is_internal else "")
         own = set(vars(cls))
         dataclass(frozen=True, eq="__eq__" in own, repr=False)(cls)  # with `eq`, it adds a hash to the author's `==`
@@ -212,28 +211,13 @@ def is_own_type(kind: type[Message]) -> bool:
     return kind._is_own
 
 
-def is_namesake(kind: type[Message]) -> bool:
-    """Whether this type is a program's, and only happens to have the name of a built-in one; see namesakes.py."""
-    return kind._is_namesake
-
-
-def key_of(kind: type[Message]) -> str:
-    """The key of a type among those of one node: its tag, unless a built-in type may have that too."""
-    return own_key(kind.tag) if kind._is_namesake else kind.tag
-
-
-def rival_of(kind: type[Message], known: Mapping[str, type[Message]]) -> type[Message] | None:
-    """Another type with the same tag, among those `known` by their keys. A namesake and its built-in type are none."""
-    for other in (known.get(kind.tag), known.get(own_key(kind.tag))):
-        if other is None or other is kind:
-            continue
-        if key_of(other) == key_of(kind) or (other._is_own and kind._is_own):
-            return other
-    return None
+def wire_tag_of(kind: type[Message]) -> str:
+    """The tag under which a type travels. It tells a built-in type from a program's with the same `tag`."""
+    return kind._wire_tag
 
 
 def _extends_built_in(kind: type[Message]) -> bool:
-    """Whether a type has a built-in base class with the same tag."""
+    """Whether a type has a built-in base class with the same tag, and so stands for that."""
     bases = (base for base in kind.__mro__[1:] if issubclass(base, Message) and base is not Message)
     return any(base.tag == kind.tag and not base._is_own for base in bases)
 
@@ -391,16 +375,15 @@ class Vocabulary:
         """Add more types. Raises MessageError if two types have the same tag, or if a field cannot be encoded."""
         for kind in types:
             check_fields(kind)  # type: ignore[arg-type]  # a class is hashable, whatever its instances are
-            known = rival_of(kind, self._types)
-            if known is not None:
+            known = self._types.setdefault(kind._wire_tag, kind)
+            if known is not kind:
                 raise MessageError(
                     f"{known.__module__}.{known.__qualname__} and {kind.__module__}.{kind.__qualname__} have the same "
                     f"tag, {kind.tag!r}; give one of them another tag, as in class {kind.__name__}(Message, tag=...)"
                 )
-            self._types[key_of(kind)] = kind
 
     def __getitem__(self, tag: str) -> type[Message]:
-        return self._types.get(own_key(tag)) or self._types[tag]
+        return self._types.get(tag) or self._types[BUILT_IN + tag]
 
     def __contains__(self, tag: object) -> bool:
         return any(kind.tag == tag for kind in self)

@@ -11,7 +11,10 @@ import orjson
 from p2pfl.errors import MessageError
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Body", "Incoming", "Packet"]
+__all__ = ["BUILT_IN", "Body", "Incoming", "Packet"]
+
+BUILT_IN = "p2pfl/"
+"""On the wire, this comes before each built-in tag that could be the name of a class, and so of a program's message."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -21,7 +24,8 @@ class Incoming:
     Do not write to it. Within one process, all receivers of a message share it.
     """
 
-    tag: str
+    wire_tag: str
+    """The tag as it travels; see BUILT_IN."""
     fields: dict[str, Any]
     buffers: tuple[memoryview, ...]
     long: Sequence[int] = ()
@@ -29,15 +33,20 @@ class Incoming:
     decoded: object = None
     """The decoded message. Set only if it is immutable."""
 
+    @property
+    def tag(self) -> str:
+        """The `tag` of its type, which a built-in type and one of the program may share."""
+        return self.wire_tag.removeprefix(BUILT_IN)
+
 
 class Body:
     """An encoded message. It can be sent to any number of peers."""
 
-    __slots__ = ("_content", "_tail", "buffers", "bulk", "is_own", "json", "long", "reveals", "tag", "task")
+    __slots__ = ("_content", "_tail", "buffers", "bulk", "is_own", "json", "long", "reveals", "tag", "task", "wire_tag")
 
     def __init__(
         self,
-        tag: str,
+        wire_tag: str,
         json: bytes,
         buffers: tuple[memoryview, ...],
         long: Sequence[int] = (),
@@ -48,19 +57,20 @@ class Body:
         self.reveals = reveals
         self.task = task
         self.is_own = False  # whether a program has defined its type, and not p2pfl
-        self.tag = tag
+        self.wire_tag = wire_tag
+        self.tag = wire_tag.removeprefix(BUILT_IN)
         self.json = json
         self.buffers = buffers
         self.long = long
         self.bulk = sum([buffer.nbytes for buffer in buffers])
         """Total bytes of the buffers."""
         end = b",%b]" % orjson.dumps(long) if long else b"]"
-        self._tail = b",%b,%b%b" % (orjson.dumps(tag), json, end)  # the same for every head
+        self._tail = b",%b,%b%b" % (orjson.dumps(wire_tag), json, end)  # the same for every head
         self._content: Incoming | None = None
 
-    def reworded(self, tag: str, json: bytes) -> Body:
+    def reworded(self, wire_tag: str, json: bytes) -> Body:
         """A message that contains this one. It has the same buffers, and reveals the same."""
-        body = Body(tag, json, self.buffers, self.long, self.reveals)
+        body = Body(wire_tag, json, self.buffers, self.long, self.reveals)
         body.is_own = self.is_own
         return body
 
@@ -72,7 +82,7 @@ class Body:
     def content(self) -> Incoming:
         """The message as its receivers see it. Created once for all receivers in the same process."""
         if self._content is None:
-            self._content = Incoming(self.tag, orjson.loads(self.json), self.buffers, self.long)
+            self._content = Incoming(self.wire_tag, orjson.loads(self.json), self.buffers, self.long)
         return self._content
 
     @property

@@ -6,8 +6,6 @@ from collections import Counter, deque
 from copy import copy
 from dataclasses import dataclass, replace
 
-import orjson
-
 from p2pfl.crypto.identity import Identity
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import LinkError, LinkTruncated, PeerUnreachable
@@ -16,6 +14,7 @@ from p2pfl.link.encrypted.handshake import SecuritySettings, greet, return_greet
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.trust import Open
+from p2pfl.wire.codec import unpack
 from p2pfl.wire.transfer import LARGE_PACKET
 from p2pfl.wire.writer import FrameWriter
 
@@ -43,7 +42,7 @@ class RoughLines:
             before = outgoing.left
             record = advance(writer, queue, *arguments)
             if writer in self.writers and outgoing.packet.size >= LARGE_PACKET:
-                self.sent[orjson.loads(outgoing.packet.head)[2]] += before - outgoing.left
+                self.sent[unpack(outgoing.packet)[2].tag] += before - outgoing.left
             return record
 
         monkeypatch.setattr(FrameWriter, "_advance", counted)

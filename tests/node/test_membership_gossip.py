@@ -119,7 +119,7 @@ async def test_rings_of_nodes_that_wait_for_each_other_do_not_lock() -> None:
         for i, stranger in enumerate(strangers):
             for number in range(32):
                 member = {"id": f"x{i}-{number}", "version": 1}
-                stranger.send("tell", number + 1, "Roster", {"members": [member]})
+                stranger.send("tell", number + 1, "p2pfl/Roster", {"members": [member]})
         await asyncio.sleep(10)
         assert [len(node.members) for node in ring] == [3 + 3 * 32] * 3
 
@@ -131,7 +131,7 @@ async def test_lies_about_a_node_are_set_right() -> None:
         await steps()
         stranger = await Stranger.dial(network, "liar", "hub")
         member = {"id": "a", "name": "a", "addresses": ["memory:liar"], "seat": 0, "version": 1 << 61}
-        stranger.send("tell", 1, "Roster", {"members": [member]})
+        stranger.send("tell", 1, "p2pfl/Roster", {"members": [member]})
         await steps(50)
         for node in (hub, a):
             known = node.members.get("a")
@@ -143,7 +143,7 @@ async def test_a_record_that_cannot_be_is_a_strike() -> None:
     network = MemoryNetwork()
     async with make(network, "hub") as hub:
         stranger = await Stranger.dial(network, "s", "hub")
-        stranger.send("tell", 1, "Roster", {"members": [{"id": "x" * 1000}]})
+        stranger.send("tell", 1, "p2pfl/Roster", {"members": [{"id": "x" * 1000}]})
         await steps()
         assert hub.statistics().violations == 1
         assert hub.members.get("x" * 1000) is None

@@ -28,7 +28,7 @@ async def storm(stranger: Stranger, rosters: int) -> None:
             assert not stranger.inbox.errors
             await asyncio.sleep(0.01)
         members = [{"id": f"x{number}-{each}", "version": 1} for each in range(MAX_RECORDS)]
-        stranger.send("tell", number + 1, "Roster", {"members": members})
+        stranger.send("tell", number + 1, "p2pfl/Roster", {"members": members})
 
 
 @pytest.mark.smoke

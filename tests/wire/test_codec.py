@@ -195,7 +195,7 @@ def test_the_head_is_json_that_others_can_read() -> None:
     packet = pack("tell", 3, encode(SAMPLE))
     assert orjson.loads(packet.head) == [
         "tell", 3, "Update",
-        {"p2pfl/own": True, "params": {"tensors": [["w", "f32", [2]]], "at": 0}, "samples": 7, "loss": 0.25},
+        {"params": {"tensors": [["w", "f32", [2]]], "at": 0}, "samples": 7, "loss": 0.25},
     ]  # fmt: skip
     assert packet.buffers[0].tobytes() == np.array([1, 2], "<f4").tobytes()
 

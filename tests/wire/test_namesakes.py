@@ -1,9 +1,7 @@
-"""A program's message may have the name of a built-in one, and a node of 0.9.0 still understands it."""
+"""A program's message may have the name of a built-in one."""
 
 from __future__ import annotations
 
-import ast
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,7 +13,6 @@ from p2pfl.journal.sent import kind_of
 from p2pfl.node.dispatch import Dispatch, HandlerError
 from p2pfl.sums.masked import messages as masked
 from p2pfl.wire.codec import MismatchError, encode
-from p2pfl.wire.namesakes import OWN_FIELD, PLAIN_TAGS
 from p2pfl.wire.packet import Incoming
 
 PEER = SimpleNamespace(id="north")
@@ -67,29 +64,23 @@ async def test_a_built_in_handler_never_gets_a_namesake():
         await dispatch.run(PEER, encode(Confirmation(1)).content, asked=False)
 
 
-def test_the_tag_stays_and_only_a_namesake_has_a_further_field():
-    class Greeting(Message):
-        round: int
-
-    body = encode(Finished(3))
-    assert (body.tag, body.content.fields) == ("Finished", {"round": 3, OWN_FIELD: True})
-    assert encode(Share()).content.fields == {OWN_FIELD: True}
-    assert kind_of(body) == "message Finished"
-    assert encode(Greeting(3)).content.fields == {"round": 3}
+def test_only_a_built_in_tag_has_a_prefix_and_only_on_the_wire():
+    own, built_in = encode(Confirmation(3)), encode(BUILT_IN())
+    assert own.packet("tell", 1).head == b'["tell",1,"Confirmation",{"round":3}]'
+    assert built_in.packet("tell", 1).head == b'["tell",1,"p2pfl/Confirmation",{}]'
+    assert own.content.tag == built_in.content.tag == "Confirmation"
+    assert kind_of(own) == kind_of(built_in) == "message Confirmation"  # as in the stored lines of sent.jsonl
 
 
-@pytest.mark.parametrize("expecting", [False, True])
-def test_the_message_of_an_older_node_reaches_the_handler(expecting):
-    dispatch, heard = listening(Finished)
-    dispatch.expecting = expecting
-    assert dispatch.run_now(PEER, Incoming("Finished", {"round": 3}, ()))
-    assert heard == [Finished(3)]
+def test_a_namesake_is_not_taken_for_a_built_in_reply():
+    with pytest.raises(MismatchError, match="was expected"):
+        Dispatch(lambda _: None).checked((BUILT_IN,), encode(Confirmation(3)).content)
 
 
 async def test_a_built_in_request_that_comes_before_its_role_is_not_given_to_a_namesake():
     dispatch, heard = listening(Confirmation)
     dispatch.expecting = True
-    early = Incoming("Confirmation", {"round": 3, "signature": ""}, ())
+    early = Incoming("p2pfl/Confirmation", {"round": 3}, ())
     assert not dispatch.run_now(PEER, early)
     with pytest.raises(HandlerError, match="yet"):
         await dispatch.run(PEER, early, asked=True)
@@ -97,14 +88,14 @@ async def test_a_built_in_request_that_comes_before_its_role_is_not_given_to_a_n
 
 
 def test_an_explicit_tag_and_a_subclass_stand_for_the_type_with_that_tag():
-    class Renamed(Message, tag="Confirmation"):
+    class Renamed(Message, tag="p2pfl/Confirmation"):
         round: int
 
     class Confirmation(masked.Confirmation):
         pass
 
     for kind in (Renamed, Confirmation):
-        with pytest.raises(MessageError, match="same tag, 'Confirmation'"):
+        with pytest.raises(MessageError, match="same tag"):
             Vocabulary([masked.Confirmation, kind])
 
 
@@ -120,28 +111,6 @@ def test_a_renamed_type_gets_the_messages_of_its_former_name():
 def test_a_vocabulary_finds_a_namesake_by_its_tag():
     assert "Finished" in Vocabulary([Finished])
     assert Vocabulary([Finished])["Finished"] is Finished
-
-
-def built_in_tags():
-    """Read from the source, since some modules need packages that may be missing."""
-    sources = (path.read_text("utf-8") for path in Path(p2pfl.__file__).parent.rglob("*.py"))
-    classes = [node for text in sources for node in ast.parse(text).body if isinstance(node, ast.ClassDef)]
-    names, tags = {"Message", "Request"}, {}
-    while True:
-        known = len(tags)
-        for node in classes:
-            bases = {ast.unparse(base).partition("[")[0].rpartition(".")[2] for base in node.bases}
-            if bases & names and node.name != "Request":
-                names.add(node.name)
-                tags[node] = next((each.value.value for each in node.keywords if each.arg == "tag"), node.name)
-        if len(tags) == known:
-            return set(tags.values())
-
-
-@pytest.mark.slow
-def test_no_built_in_message_takes_a_further_plain_name():
-    plain = {tag for tag in built_in_tags() if "/" not in tag}
-    assert not plain - PLAIN_TAGS, 'give these a tag such as "group/status", and do not add them to PLAIN_TAGS'
 
 
 @pytest.mark.slow

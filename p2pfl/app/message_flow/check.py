@@ -15,7 +15,7 @@ from p2pfl.node.membership import Membership
 from p2pfl.rounds.algorithm import Algorithm
 from p2pfl.rounds.messages import UpdateLate
 from p2pfl.wire.fields import check_fields
-from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by, key_of, rival_of
+from p2pfl.wire.message import Message, ReplyTypes, Request, answer_of, handled_by, wire_tag_of
 
 __all__ = ["Flow", "MessageArrow", "check_course", "check_module", "check_roles", "draw", "draw_svg"]
 
@@ -110,13 +110,12 @@ def _edges(senders: dict[Kind, list[str]], handlers: dict[Kind, list[str]]) -> I
 
 def _type_problems(parts: Sequence[_Part]) -> Iterator[str]:
     """Find message types that no node could use."""
-    by_key: dict[str, Kind] = {}
+    by_tag: dict[str, Kind] = {}
     kinds = _known(parts)
     replies = [reply for asked in kinds for reply in _answer(asked).kinds]
     for kind in dict.fromkeys((*kinds, *replies)):
-        first = rival_of(kind, by_key)
-        by_key.setdefault(key_of(kind), kind)
-        if first is not None:
+        first = by_tag.setdefault(wire_tag_of(kind), kind)
+        if first is not kind:
             yield (
                 f"{_place(first)} and {_place(kind)} have the same tag, {kind.tag!r}; "
                 f'give one of them another tag: class {kind.__name__}(..., tag="...")'

@@ -36,8 +36,7 @@ from p2pfl.rounds.election.peer_events import MeasuredLocally
 from p2pfl.rounds.finish.events import FinalModelMeasured
 from p2pfl.tables.results.drawings import drawn
 from p2pfl.tables.sums.events import QuestionAnswered, ResultKnown
-from p2pfl.wire.namesakes import is_marked
-from p2pfl.wire.packet import Body, Incoming
+from p2pfl.wire.packet import BUILT_IN, Body, Incoming
 
 __all__ = ["MAX_MEMBERS", "RoundTracker"]
 
@@ -253,7 +252,7 @@ class RoundTracker:
 
     def received(self, seat: int, content: Incoming) -> None:
         """Follow a message from a seat."""
-        if self.facts.is_of_script and is_marked(content):
+        if self.facts.is_of_script and not content.wire_tag.startswith(BUILT_IN):
             return
         facts, said = self.facts, content.fields.get("round")
         round = said + 1 if isinstance(said, int) and 0 <= said < (facts.rounds or _MAX_ROUNDS) else None

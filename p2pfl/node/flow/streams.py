@@ -134,7 +134,7 @@ class Streams:
         number = fields.pop(STREAM_NUMBER, None)
         if not isinstance(number, int):
             raise MismatchError(f"{content.tag} is answered by a stream here")
-        return number, Incoming(content.tag, fields, content.buffers, content.long)
+        return number, Incoming(content.wire_tag, fields, content.buffers, content.long)
 
     def source(self, peer: Sender, number: int) -> OutgoingStream:
         """Start a stream to a peer, with the number that the peer chose. Raises RemoteProtocolError."""
@@ -230,6 +230,6 @@ class OutgoingStream:
 
 def _wrapped(body: Body, stream: int, number: int) -> Body:
     """Wrap a message as a part of a stream."""
-    tag = orjson.dumps(body.tag)
+    tag = orjson.dumps(body.wire_tag)
     json = b'{"stream":%d,"number":%d,"tag":%b,"part":%b}' % (stream, number, tag, body.json)
     return body.reworded(_PART, json)

@@ -65,7 +65,7 @@ class FetchPieces(Request[PiecesSent], tag="spread/fetch", reveals=Reveals.NOTHI
 
 def packed(body: Body) -> bytes:
     """An encoded request with its buffers, in one run of bytes."""
-    return msgspec.msgpack.encode((body.tag, body.json, body.buffers, list(body.long)))
+    return msgspec.msgpack.encode((body.wire_tag, body.json, body.buffers, list(body.long)))
 
 
 def unpacked(content: bytes) -> Incoming:

@@ -35,7 +35,7 @@ from p2pfl.node.spread.pieces import (
     unpacked,
 )
 from p2pfl.wire.codec import MismatchError, decode, encode
-from p2pfl.wire.message import Message, reveals_of
+from p2pfl.wire.message import Message, reveals_of, wire_tag_of
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 
@@ -216,7 +216,7 @@ class Spreader:
             incoming = body.content
         else:
             incoming = unpacked(await self._content(self._begin(notice, leader, reveals_of(kind))))
-        if incoming.tag != kind.tag:
+        if incoming.wire_tag != wire_tag_of(kind):
             raise MismatchError(f"{incoming.tag[:40]!r} was spread, but {kind.tag} was announced")
         request = decode(kind, incoming)
         if (tap := leader.node.dispatch.tap) is not None:

@@ -164,7 +164,7 @@ class Sent:
 
     @property
     def tag(self):
-        return orjson.loads(self.head)[2] or self.kind
+        return orjson.loads(self.head)[2].removeprefix("p2pfl/") or self.kind
 
 
 @dataclass

@@ -118,14 +118,14 @@ def test_an_error_names_its_role_and_its_seat() -> None:
 
 
 def test_a_tag_of_the_course_is_refused() -> None:
-    class Train(Message, tag="Train"):
+    class Train(Message, tag="p2pfl/Train"):
         pass
 
     class Station:
         @Train.handler
         def arrive(self, train: Train, peer: Peer) -> None: ...
 
-    with pytest.raises(MessageError, match="same tag, 'Train'"):
+    with pytest.raises(MessageError, match="same tag"):
         simulated({}, roles=lambda seat: [Station()])
 
 

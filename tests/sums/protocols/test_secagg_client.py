@@ -13,7 +13,7 @@ from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols import secagg_client
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.protocols.secagg_masks import masking
-from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession, SessionStage
+from p2pfl.sums.secagg import SEALED_BYTES, AdvertisedKeys, AggregationSession, SessionStage
 from p2pfl.sums.thresholds import Resilience
 from tests.sums.session import SIZE, Play, digest, play, signer, terms
 
@@ -272,7 +272,7 @@ def test_sealed_shares_that_do_not_open_name_their_sender() -> None:
     client = session.clients[signer(0).peer_id]
     sealed = session.server.sealed_for(client.me)
     liar = signer(3).peer_id
-    for wrong in (bytes(80), sealed[signer(2).peer_id], sealed[liar][:-1]):
+    for wrong in (bytes(80), sealed[signer(2).peer_id], sealed[liar][: SEALED_BYTES - 1]):
         session = play(5)
         session.run("share")
         client = session.clients[signer(0).peer_id]

@@ -14,7 +14,6 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from p2pfl.errors import require_posix
 from p2pfl.forks import is_dropped, keep_from_children
 
 if TYPE_CHECKING:
@@ -87,34 +86,23 @@ def _replace(part: Path, path: Path) -> None:
 
 
 def lock_file(file: HasFileno, kind: Literal["exclusive", "shared", "none"], *, wait: bool = False) -> None:
-    """Lock or unlock an open file, by flock as all releases do. A lock of another process raises BlockingIOError.
+    """Lock or unlock an open file. A lock of another process raises BlockingIOError.
 
-    `wait`: wait for an exclusive lock instead. Forked children get neither the lock nor the file; if one tries to lock
-    it, that raises OSError.
-
-    Windows has only the exclusive lock. Shared ones guard against runs of courses, which are refused there.
+    `wait`: wait for the lock instead. Forked children get neither the lock nor the file; if one tries to lock it, that
+    raises OSError.
     """
     if is_dropped(file):
         if kind == "none":
             return
         raise OSError(errno.EBADF, "it belongs to the process from which this one was forked")
     keep_from_children(file)
-    if kind == "shared":
-        with suppress(ImportError):
-            import fcntl  # noqa: PLC0415 - Windows has none; filelock has no shared flock
-
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        return
     if _IS_WINDOWS:
         _lock_on_windows(file.fileno(), kind, wait=wait)
         return
-    require_posix("a run")
-    import filelock  # noqa: PLC0415 - most commands lock nothing
+    import fcntl  # noqa: PLC0415 - Windows has none
 
-    if kind == "none":
-        filelock.unlock_descriptor(file.fileno())
-    elif not filelock.lock_descriptor(file.fileno(), blocking=wait, poll_interval=_POLL_SECONDS):
-        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+    operation = {"exclusive": fcntl.LOCK_EX, "shared": fcntl.LOCK_SH, "none": fcntl.LOCK_UN}[kind]
+    fcntl.flock(file, operation if wait else operation | fcntl.LOCK_NB)
 
 
 @contextmanager
@@ -131,7 +119,10 @@ def locked(file: HasFileno, *, wait: bool = False) -> Iterator[None]:
             lock_file(file, "none")
 
 
-def _lock_on_windows(descriptor: int, kind: Literal["exclusive", "none"], *, wait: bool) -> None:
+def _lock_on_windows(descriptor: int, kind: Literal["exclusive", "shared", "none"], *, wait: bool) -> None:
+    """Lock one byte. filelock would take the first, and nobody could then read a locked key or ledger."""
+    if kind == "shared":  # these guard only against runs of courses, which are refused on Windows
+        return
     msvcrt = importlib.import_module("msvcrt")
     position = os.lseek(descriptor, 0, os.SEEK_CUR)
     os.lseek(descriptor, _WINDOWS_LOCK_BYTE, os.SEEK_SET)

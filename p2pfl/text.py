@@ -6,16 +6,15 @@ shown. So it is safe to print in a terminal, a log, a table of `rich` or a sprea
 
 from __future__ import annotations
 
-import codecs
 import logging
 import re
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 __all__ = [
-    "cell", "decode_text", "joined", "json_line", "log_line", "log_note", "name_cell", "name_key", "one_line", "plain",
-    "printable", "some", "toml_value", "with_pronoun",
+    "aligned", "cell", "decode_text", "joined", "json_line", "log_line", "log_note", "name_cell", "name_key",
+    "one_line", "plain", "printable", "some", "toml_value", "with_pronoun",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -33,13 +32,6 @@ _STYLES = re.compile(
 
 It ignores other words, such as the one in `uvicorn[standard]`.
 """
-_MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # before UTF-16, whose mark has the same first bytes
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _FORMULA = re.compile(r'^(?=[\t\r])|(?:^|(?<=[;\t\n]))(?=[\s"]*[=+@-])')
 _OF_WORDS = re.compile(r"[\u00a0\u200c\u200d\u202f\u3000]")  # spaces and joiners that languages need
 _UNSEEN = ("Cc", "Cf", "Cs")  # control characters, invisible formatting such as bidirectional overrides, surrogates
@@ -121,6 +113,19 @@ def joined(names: Sequence[str], most: int = 5) -> str:
     return some(names, most)
 
 
+def aligned(rows: Iterable[Sequence[str]]) -> list[str]:
+    """The lines of a table, one for each row, with its cells in columns.
+
+    >>> aligned([("site", "rows"), ("north\\nwing", "007")])
+    ['site        rows', 'north wing  007']
+    """
+    from tabulate import tabulate  # noqa: PLC0415 - every command loads this module, and few print a table
+
+    cells = [[one_line(text) for text in row] for row in rows]
+    table: str = tabulate(cells, tablefmt="plain", disable_numparse=True)
+    return table.split("\n") if cells else []
+
+
 def cell(value: object) -> object:
     """A value for a CSV file. Text that begins like a formula gets an apostrophe, or a spreadsheet would run it.
 
@@ -158,15 +163,17 @@ def json_line(encoded: bytes) -> str:
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
-    """Decode the content of a file by its byte-order mark, or as UTF-8 if it has none.
+    """Decode a file in UTF-8, UTF-16 or UTF-32, with or without a byte-order mark.
 
+    The mark or the first zero bytes decide, and never statistics, which mistake short texts for other encodings.
     `errors` is passed to `bytes.decode`. Raises UnicodeDecodeError.
 
-    >>> decode_text("a".encode("utf-8-sig")), decode_text("a".encode("utf-16"))
-    ('a', 'a')
+    >>> decode_text("a".encode("utf-8-sig")), decode_text("a".encode("utf-16")), decode_text("a".encode("utf-16-be"))
+    ('a', 'a', 'a')
     """
-    name = next((name for mark, name in _MARKS.items() if content.startswith(mark)), "utf-8")
-    return content.decode(name, errors)
+    import json  # noqa: PLC0415 - as above
+
+    return content.decode(json.detect_encoding(content), errors)
 
 
 def _disarmed(tag: re.Match[str]) -> str:
@@ -199,12 +206,12 @@ def _kept_key(name: str) -> str:
 
 
 def toml_value(value: object) -> str:
-    """Write a value in TOML. A table becomes a single line."""
-    import json  # noqa: PLC0415 - as above
+    """Write a value in TOML, on a single line.
 
-    if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{toml_value(key)} = {toml_value(entry)}" for key, entry in value.items()) + "}"
-    if isinstance(value, (list, tuple)):
-        return f"[{', '.join(map(toml_value, value))}]"
-    # JSON's strings, numbers and booleans are valid TOML, except that TOML needs DEL escaped.
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    >>> toml_value({"home town": ["Bern"], "most": float("inf")})
+    '{"home town" = ["Bern"], most = inf}'
+    """
+    import tomlkit  # noqa: PLC0415 - every command loads this module, and few write TOML
+
+    # Only within a nested array does tomlkit write every table inline, with spaces after its commas.
+    return tomlkit.item([[value]]).as_string().removeprefix("[[").removesuffix("]]")

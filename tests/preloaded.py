@@ -32,7 +32,7 @@ LIBRARIES = ("numpy.random", "torch", "torch._dynamo", "safetensors.torch", "aio
 NODE = (
     "p2pfl.app.commands.node", "p2pfl.app.host.model_run", "p2pfl.algorithms.gossip.dpsgd",
     "p2pfl.algorithms.server.fedavg", "p2pfl.rounds.assembly.summing", "p2pfl.rounds.election.finishing",
-    "p2pfl.rounds.election.local_meter", "filelock", "numpy.ma", "uvloop",
+    "p2pfl.rounds.election.local_meter", "numpy.ma", "uvloop",
 )  # fmt: skip
 """Further libraries for a test that starts many hosts of this version, and is not about what they import."""
 STARTERS = ("p2pfl.app.tuning.worker", "p2pfl.app.commands.fuzz")

@@ -224,7 +224,7 @@ def dumps(content: TopologyFile | Topology) -> str:
     lines = [f"about = {toml_value(content.about)}"] if content.about else []
     if content.family is not None:
         lines += [f"family = {toml_value(content.family)}"] + ([] if content.members else [f"n = {content.schedule.n}"])
-        lines += [f"{key} = {toml_value(value)}" for key, value in content.parameters.items()]
+        lines += [f"{key} = {_parameter(value)}" for key, value in content.parameters.items()]
     for member in content.members:
         lines += ["", "[[member]]"]
         given = {"name": member.name, "address": member.address, "role": member.role, "id": member.id}
@@ -235,3 +235,11 @@ def dumps(content: TopologyFile | Topology) -> str:
         later = {seat: [graph.name(other) for a, other in graph.edges if a == seat] for seat in range(graph.n)}
         lines += [f"{toml_value(graph.name(seat))} = {toml_value(others)}" for seat, others in later.items() if others]
     return "\n".join(lines).lstrip("\n") + "\n"
+
+
+def _parameter(value: object) -> str:
+    """A parameter of a family. The text is hashed with its course, so no library may choose the layout of a table."""
+    if not isinstance(value, Mapping):
+        return toml_value(value)
+    entries = (f"{toml_value(key)} = {_parameter(entry)}" for key, entry in value.items())
+    return "{" + ", ".join(entries) + "}"

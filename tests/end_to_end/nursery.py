@@ -20,8 +20,7 @@ from pathlib import Path
 from traceback import StackSummary
 from typing import Any
 
-import filelock  # noqa: F401 - as the next ones
-import safetensors.torch  # noqa: F401
+import safetensors.torch  # noqa: F401 - as the next ones
 import uvloop  # noqa: F401
 
 import p2pfl.app.commands.node

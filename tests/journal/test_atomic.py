@@ -82,7 +82,7 @@ def test_no_other_module_flushes_or_opens_a_database_by_itself() -> None:
 
 @pytest.mark.parametrize("ours", ["exclusive", "shared"])
 @pytest.mark.parametrize("theirs", [fcntl.LOCK_EX, fcntl.LOCK_SH])
-def test_locks_exclude_those_of_releases_which_call_flock(ours: str, theirs: int, tmp_path: Path) -> None:
+def test_locks_exclude_those_of_other_programs_which_call_flock(ours: str, theirs: int, tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_text("kept")
     excluded = nullcontext if (ours, theirs) == ("shared", fcntl.LOCK_SH) else lambda: pytest.raises(BlockingIOError)

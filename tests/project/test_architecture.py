@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 
 HELPERS = (
     "atomic", "bounds", "capacity", "errors", "forks", "offload", "script_errors", "script_loop", "text",
-    "users_code",
+    "users_code", "version",
 )  # fmt: skip
 CORE = (
     HELPERS,
@@ -77,8 +77,11 @@ CONFINED = {  # library -> folders or modules that may import it
     "prometheus_client": {"host.status.prometheus"},
     "matplotlib": {"topology", *LEARNING},
     "optuna": {"app"},
+    "tabulate": {"text"},
+    "tomlkit": {"text", "app"},
 }
-LAZY = {"networkx", "matplotlib", "optuna", "uvloop"}  # slow or optional: imported where a function needs them
+LAZY = {"networkx", "matplotlib", "optuna", "uvloop", "tabulate", "tomlkit"}
+"""These are slow or optional, so they are imported where a function needs them."""
 
 BANNED = {
     "pickle", "marshal", "shelve", "dill", "cloudpickle", "joblib", "torch.load", "numpy.load",
@@ -110,6 +113,7 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "AbsenceWords", "_ShortageWords", "Wanted", "CourseKind", "Rule",  # frozen declarations
     "_Catalogue",  # of names
     "default_modes",  # a decorator
+    "lazy_loader.attach_stub", "__all__.remove", "str", "version",  # the exports of a package
     "internal",  # imports a private member of torch
     "adopt_given_loop", "adopt_short_refusals",  # exceptions: they act only in a script that a command has started
 }  # fmt: skip
@@ -414,5 +418,5 @@ def test_a_class_name_means_one_thing() -> None:
         for node in module.tree.body
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     )
-    in_programs_of_users = {"FederatedCallback", "Member", "Model", "Round"}
+    in_programs_of_users = {"FederatedCallback", "Member", "Model"}
     assert {name for name, count in names.items() if count > 1} == in_programs_of_users

@@ -2,12 +2,12 @@
 
 import subprocess
 import sys
-import typing
+from importlib.metadata import version
 
 import pytest
 
 import p2pfl
-from p2pfl import MemoryNetwork, Node, Topology
+from p2pfl import MemoryNetwork, Node, Topology, algorithms
 from p2pfl.topology import build
 
 HEAVY = ("torch", "aiohttp", "networkx", "numpy", "nacl")
@@ -27,14 +27,19 @@ def test_the_algorithms_are_exported() -> None:
     assert p2pfl.ALGORITHMS["fedavg"].name == "fedavg"
 
 
-def test_every_export_is_known_to_type_checkers_and_at_run_time() -> None:
-    assert set(p2pfl.__all__) == set(" ".join(p2pfl._HOMES.values()).split())
-    assert set(p2pfl.__all__) <= set(dir(p2pfl))
+@pytest.mark.slow
+@pytest.mark.parametrize("module", [p2pfl, algorithms], ids=lambda module: module.__name__)
+def test_a_star_gives_the_exports_and_no_other_name(module) -> None:
+    names = {}
+    exec(f"from {module.__name__} import *", names)
+    assert names.keys() - {"__builtins__"} == set(dir(module)) - {"__version__"}
+    assert len(names) > 20
+    assert "__version__" not in names
+    assert not hasattr(module, "Nod")
 
 
-def test_no_other_name() -> None:
-    with pytest.raises(AttributeError, match="module 'p2pfl' has no attribute 'Nod'"):
-        typing.cast("typing.Any", p2pfl).Nod  # noqa: B018 - to look is the test
+def test_the_version_is_that_of_the_distribution() -> None:
+    assert p2pfl.__version__ == version("p2pfl-aio")
 
 
 def loaded_by(code: str) -> set[str]:
@@ -50,6 +55,7 @@ def loaded_by(code: str) -> set[str]:
     ("code", "allowed"),
     [
         ("import p2pfl", set()),
+        ("import p2pfl.algorithms", set()),
         ("from p2pfl import Message, Request, Tensors, Node, Peer, MemoryNetwork, RemoteError, RoundEnded", set()),
         ("from p2pfl import Topology", set()),
         ("from p2pfl import Identity, NetworkKey", {"nacl"}),

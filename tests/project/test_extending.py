@@ -96,6 +96,3 @@ def test_a_rule_is_a_field_and_a_check(copy: Path) -> None:
     policy.write_text(policy.read_text().replace("# most_seats", "most_seats"))
     by_file = python(copy, *host)
     assert (by_file.returncode, "most_seats is 3" in by_file.stderr) == (2, True), by_file.stderr
-
-    keyword = "from p2pfl.app.client.keyword_options import process_options as of; print(of('a:1', {'most_seats': 5}))"
-    assert "most_seats=5" in python(copy, "-c", keyword).stdout

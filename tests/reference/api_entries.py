@@ -13,6 +13,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.reference.api_names import INTERNAL, OPAQUE, TABLES, UNBUILT
+from tests.reference.fields import ROOT
+
+_STUBS = {"p2pfl": "__init__.pyi", "p2pfl.algorithms": "algorithm_exports.pyi"}
 
 
 class Entry(NamedTuple):
@@ -137,6 +140,8 @@ def _tree(module: str) -> ast.Module:
 
 @cache
 def _source(module: str) -> list[str]:
+    if module in _STUBS:
+        return (ROOT / "p2pfl" / _STUBS[module]).read_text("utf-8").split("\n")
     spec = find_spec(module)
     assert spec is not None and spec.origin is not None, module
     return Path(spec.origin).read_text("utf-8").split("\n")
@@ -145,10 +150,10 @@ def _source(module: str) -> list[str]:
 def constant(module: str, name: str) -> Entry:
     """With the text below the assignment of a name, in the module that defines it."""
     body = [each for top in _tree(module).body for each in (top.body if isinstance(top, ast.If) else [top])]
-    for statement, following in pairwise(body):
+    for statement, following in pairwise([*body, None]):
         match statement:
-            case ast.ImportFrom(module=str(home), names=names) if name in [each.name for each in names]:
-                return constant(home, name)
+            case ast.ImportFrom(str(home), names, level) if name in [each.name for each in names]:
+                return constant(f"p2pfl.{home}" if level else home, name)
             case ast.Assign([ast.Name(found)]) | ast.AnnAssign(ast.Name(found)) if found == name:
                 return Entry(name, _text(following))
     return Entry(name, "")

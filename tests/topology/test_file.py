@@ -168,3 +168,8 @@ def test_a_member_may_be_one_node() -> None:
     assert loads(dumps(file)) == file
     with pytest.raises(ConfigError, match=r"member 'a': id is 'short', which is not a peer id; a node prints its own"):
         loads(text.format("short"))
+
+
+def test_the_layout_is_fixed_because_a_course_is_hashed_with_it() -> None:
+    text = 'about = "Zürich\\u001b"\nfamily = "matcha"\nn = 6\nbase = {"family" = "regular", "degree" = 3}\n'
+    assert dumps(loads(text)) == text

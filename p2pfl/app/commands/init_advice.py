@@ -16,7 +16,7 @@ from p2pfl.app.policy.exposure import method_exposure
 from p2pfl.app.policy.rules import drowning
 from p2pfl.app.policy.terms import Terms
 from p2pfl.data.specs import names_function
-from p2pfl.text import one_line, toml_value
+from p2pfl.text import aligned, one_line, toml_value
 
 __all__ = ["advice", "own_code"]
 
@@ -87,11 +87,11 @@ def _commands(options: InitOptions, config: Config[Any]) -> str:
     if not (options.peers or config.shape.settings.is_elected):
         lines.append(("p2pfl host course.toml", "start the course, and show the invitation for the others"))
         lines.append((f"p2pfl join INVITATION{own}", "on each of the other hosts"))
-        return _aligned(lines)
+        return _commented(lines)
     lines.append(("p2pfl key network.key", "make the secret that admits a host"))
     count = config.shape.seats
     return (
-        f"{_aligned(lines)}\n"
+        f"{_commented(lines)}\n"
         f"Copy course.toml and network.key to all {count} hosts. Then run this on each, with their real addresses:\n\n"
         f"    python -m p2pfl.node --course course.toml --network-key network.key{own} --peers {_addresses(count)}\n"
     )
@@ -117,7 +117,7 @@ def _addresses(count: int) -> str:
     return " ".join(f"{name}:{_PORT}" for name in names)
 
 
-def _aligned(lines: Sequence[tuple[str, str]]) -> str:
+def _commented(lines: Sequence[tuple[str, str]]) -> str:
     """Commands, with their comments in one column."""
-    width = max(len(command) for command, _ in lines)
-    return "".join(f"    {command:<{width}}  {what and f'# {what}'}".rstrip() + "\n" for command, what in lines)
+    rows = [(command, f"# {what}" if what else "") for command, what in lines]
+    return "".join(f"    {line}\n" for line in aligned(rows))

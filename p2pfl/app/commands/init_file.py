@@ -34,14 +34,8 @@ def file_text(settings: Settings, folder: Path) -> str:
             lines += ["", f"[{table}]"]
         for each in own:
             lines += [f"# {one_line(line)}" for line in each.reason.split("\n") if line]
-            lines.append(f"{each.field.partition('.')[2]} = {_toml(each.value)}")
+            lines.append(f"{each.field.partition('.')[2]} = {toml_value(each.value)}")
     return "\n".join(lines) + "\n"
-
-
-def _toml(value: object) -> str:
-    if isinstance(value, float):
-        return repr(value)  # JSON spells infinity otherwise than TOML
-    return toml_value(value)
 
 
 def _in_short(settings: Settings) -> Settings:

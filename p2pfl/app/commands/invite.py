@@ -29,6 +29,7 @@ from p2pfl.link.address import Address, parse_address
 from p2pfl.link.tcp.interfaces import own_host
 from p2pfl.node.credentials.invitation import HandshakeKeys, Invitation, network_secret
 from p2pfl.node.credentials.statements import Removal
+from p2pfl.text import aligned
 
 __all__ = ["invite_command", "list_sites", "remove_command"]
 
@@ -206,9 +207,7 @@ def _effects(manager: Signatory, removal: Removal, before: set[str]) -> list[str
 def list_sites(identity: Path | None) -> int:
     """Print a table of the sites that this folder's node knows. Raises UserError."""
     rows = [("name", "id", "seat", "invited by", "state"), *sorted(_rows(Signatory(choose_card(identity))))]
-    widths = [max(len(row[column]) for row in rows) for column in range(4)]
-    for *cells, state in rows:
-        sys.stdout.write("  ".join([*map(str.ljust, cells, widths), state]) + "\n")
+    sys.stdout.writelines(f"{line}\n" for line in aligned(rows))
     return 0
 
 

@@ -24,7 +24,7 @@ from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.host.status.status_file import is_of_group
 from p2pfl.journal.json_lines import object_of, rows_of
-from p2pfl.text import json_line, one_line
+from p2pfl.text import aligned, json_line, one_line
 
 __all__ = ["JobRun", "runs_command"]
 
@@ -218,8 +218,7 @@ def _show(runs: list[RunEntry], options: RunsOptions) -> None:
         rows.append(
             (one_line(run.name), run.state, one_line(run.algorithm), str(run.round or "-"), changed, decimal(run.bytes))
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    sys.stdout.writelines("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    sys.stdout.writelines(f"{line}\n" for line in aligned(rows))
     sys.stdout.write(f"{_summed(runs)} in {options.runs}\n")
 
 

@@ -8,7 +8,7 @@ from p2pfl.app.runs.rehearsals import Rehearsal
 from p2pfl.app.runs.verdict_lines import OWN_MODELS_NOTE
 from p2pfl.group.status.pooled import MEAN, PooledNumber, shown_name
 from p2pfl.host.status.words import counted, number, size
-from p2pfl.text import joined, one_line
+from p2pfl.text import aligned, joined, one_line
 
 __all__ = ["duration", "summary_lines"]
 
@@ -51,7 +51,7 @@ def _of_sites(rehearsal: Rehearsal) -> Iterator[str]:
         )
         for site in rehearsal.sites
     ]
-    yield from _aligned([("site", "sends", "trains", "counted", "restarts"), *rows])
+    yield from (f"  {line}" for line in aligned([("site", "sends", "trains", "counted", "restarts"), *rows]))
     if rehearsal.course:
         sent = f"; the server side sends {size(rehearsal.coordinator_bytes)}" if rehearsal.coordinator_bytes else ""
         yield f"the algorithm is {rehearsal.course}{sent}"
@@ -68,7 +68,7 @@ def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
     names = list(runs["together"])[:_MOST_NUMBERS]
     rows = [(name, *(number(last[name]) if name in last else "" for last in runs.values())) for name in names]
     if rows:
-        yield from _aligned([("last value", *runs), *rows])
+        yield from (f"  {line}" for line in aligned([("last value", *runs), *rows]))
     elif rehearsal.baselines:
         yield "note: the script pools no number to compare; add a call such as group.average({'loss': loss})"
     if rehearsal.of_own_models:
@@ -81,9 +81,3 @@ def _of_numbers(rehearsal: Rehearsal) -> Iterator[str]:
 
 def _last(history: Sequence[PooledNumber]) -> dict[str, float]:
     return {shown_name(each): each["value"] for each in history if each["name"] != MEAN}
-
-
-def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()

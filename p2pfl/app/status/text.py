@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, bars, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.host.status.status import MemberStatus, NodeStatus
 from p2pfl.host.status.words import clock, round_of, short, size, span
-from p2pfl.text import one_line
+from p2pfl.text import aligned, one_line
 
 __all__ = ["pooled_blocks", "status_text"]
 
@@ -24,7 +24,7 @@ def status_text(status: NodeStatus) -> str:
     sentence = ["".join(phrase.text for phrase in status.sentence), status.detail]
     if status.command:
         sentence.append(f"Others join with: {status.command}")
-    numbers = _aligned([*_numbers(status)])
+    numbers = aligned(_numbers(status))
     blocks = [head, sentence, status.verdict, [*_troubles(status)], numbers, *pooled_blocks(status, _MAX_CURVES)]
     blocks += _members(status), _changes(status)
     return "\n\n".join("\n".join(one_line(line) for line in block if line) for block in blocks if any(block))
@@ -36,7 +36,7 @@ def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[
     for loop in loops:
         unit, curves = unit_of(loop), loop.curves[:most]
         rows = [(one_line(each.name)[:_NAME_CHARACTERS], *number_cells(each, unit), bars(each)) for each in curves]
-        lines = _aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows])
+        lines = aligned([(loop_title(loop, loops), *NUMBER_COLUMNS, ""), *rows])
         if len(curves) < len(loop.curves):
             lines.append(f"and {len(loop.curves) - len(curves):,} more; p2pfl report lists them")
         if loop.models:
@@ -99,14 +99,14 @@ def _members(status: NodeStatus) -> list[str]:
     seen.sort(key=lambda member: (member.state != "missing", member.link != "relayed"))
     rows = [_member(member, status) for member in seen[:_MAX_MEMBERS]]
     more = [f"and {len(seen) - len(rows):,} more; --json lists them"] if len(seen) > len(rows) else []
-    return _aligned([("seat", "name", "id", "link", "since", "state" if status.peers else "this round"), *rows]) + more
+    return aligned([("seat", "name", "id", "link", "since", "state" if status.peers else "this round"), *rows]) + more
 
 
 def _changes(status: NodeStatus) -> list[str]:
     """The latest comings and goings in an open course, newest first."""
     changes = [] if status.turnover is None else status.turnover.changes
     rows = [(clock(each.time, status.utc_offset_seconds), f"round {each.round:,}", each.text) for each in changes]
-    return ["latest changes", *_aligned([*rows])] if rows else []
+    return ["latest changes", *aligned(rows)] if rows else []
 
 
 def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
@@ -131,8 +131,3 @@ def _member(member: MemberStatus, status: NodeStatus) -> tuple[str, ...]:
         since,
         state + progress,
     )
-
-
-def _aligned(rows: list[tuple[str, ...]]) -> list[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

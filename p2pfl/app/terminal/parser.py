@@ -1,4 +1,9 @@
-"""The one parser of command lines. It fills a dataclass of options, and explains every mistake in one sentence."""
+"""The one parser of command lines. It fills a dataclass of options, and explains every mistake in one sentence.
+
+It is no library's, because those do not say how to correct a mistake. tyro 1.0 answers `--json=false` with a box that
+says "Unrecognized options: false", and cyclopts 5 answers `--lr` without naming `--train.lr`. Speed matters less:
+either adds 0.1 to 0.2 s of CPU time to the help of a command, so that `p2pfl launch --help` takes 0.35 s with tyro.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,6 @@ differently is read by the csv module, which gives the line of a mistake.
 
 from __future__ import annotations
 
-import codecs
 import csv
 import gzip
 import io
@@ -16,6 +15,7 @@ import unicodedata
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
@@ -253,21 +253,14 @@ def _of_text(path: Path, content: bytes, wanted: Collection[str], names: Sequenc
 def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
     """The text in UTF-8 with line feeds, and a note on its encoding if that was a guess."""
     notes: tuple[str, ...] = ()
-    marked = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
-    try:
-        if 4 * content.count(0, 0, _FIRST) > len(content[:_FIRST]) and not marked:
-            text = content.decode("utf-16-be" if content.startswith(b"\0") else "utf-16-le")
-            content = text.encode()
-        elif not content.isascii():
-            content = decode_text(content).encode()
-            for mark in _UNSEEN:
-                content = content.replace(mark.encode(), b"")
-    except UnicodeDecodeError:
+    if not content.isascii() or b"\0" in content:  # plain ASCII is not copied, since a table may be large
         try:
-            content = b"".join(map(_line_as_utf8, content.splitlines(keepends=True)))
-        except UnicodeDecodeError as error:
-            raise unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
-        notes = ("it is not UTF-8, so it is read as Windows-1252",)
+            content = decode_text(content).encode()
+        except UnicodeDecodeError:
+            content = b"".join(_line_as_utf8(path, line) for line in content.splitlines(keepends=True))
+            notes = ("it is not UTF-8, so it is read as Windows-1252",)
+        for mark in _UNSEEN:
+            content = content.replace(mark.encode(), b"")
     if b"\0" in content:
         raise unreadable(path, "it has zero bytes, so it is not text")
     if b"\r" in content and content.count(b"\r") > content.count(b"\r\n") + content.count(b"\n"):  # from an old Mac
@@ -278,14 +271,18 @@ def _as_utf8(path: Path, content: bytes) -> tuple[bytes, tuple[str, ...]]:
     return content, notes
 
 
-def _line_as_utf8(line: bytes) -> bytes:
-    """A line that is UTF-8 stays so. Otherwise a single line from another program would change the texts of all."""
-    if line.isascii():
-        return line
+def _line_as_utf8(path: Path, line: bytes) -> bytes:
+    """A line of a file that is not all UTF-8. Raises ConfigError.
+
+    A library would choose one encoding for the whole file. One person's row from another program would then change the
+    texts of all rows, which no noise covers.
+    """
+    with suppress(UnicodeDecodeError):
+        return line.decode().encode()
     try:
-        return line.decode().translate(dict.fromkeys(map(ord, _UNSEEN))).encode()
-    except UnicodeDecodeError:
         return line.decode("cp1252").encode()
+    except UnicodeDecodeError as error:
+        raise unreadable(path, f"it is neither UTF-8 nor Windows-1252: {error}") from error
 
 
 def _first_rows(text: str, separator: str) -> list[tuple[int, list[str]]]:

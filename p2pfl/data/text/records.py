@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import gzip
-import json
 import os
 import re
 import zlib
@@ -18,9 +17,9 @@ from p2pfl.data.arrays.saved import is_saved, load_saved
 from p2pfl.data.limits import OBJECT_BYTES, SizeLimit, is_packed, unpacked
 from p2pfl.data.specs import is_json, is_table
 from p2pfl.errors import ConfigError, require
-from p2pfl.text import joined
+from p2pfl.text import decode_text, joined
 
-__all__ = ["Record", "RecordReader", "Split", "read_records", "records_in_memory"]
+__all__ = ["Record", "RecordReader", "Split"]
 
 Record = Mapping[str, Any]
 """One example: a value for each column that it has."""
@@ -31,16 +30,6 @@ _TEST = re.compile(r"(?:^|[^a-z])(test|testing|validation|valid|val|dev|eval)(?!
 _TRAIN = re.compile(r"(?:^|[^a-z])train(?:ing)?(?![a-z])")
 _JSON = re.compile(r'\s*(\[\s*)?\{\s*"')
 _HEAD = 4096  # bytes that show whether a file has JSON
-
-
-def read_records(path: Path) -> Split:
-    """The records of a file or folder, without notes; see `RecordReader.read`."""
-    return RecordReader().read(path)
-
-
-def records_in_memory(name: str, value: Any) -> Split:
-    """The records in an object, without notes; see `RecordReader.take`."""
-    return RecordReader().take(name, value)
 
 
 class RecordReader:
@@ -171,13 +160,13 @@ def _raise(error: OSError) -> None:
 def _begins_like_json(path: Path) -> bool:
     with gzip.open(path) if is_packed(path) else path.open("rb") as file:
         head = file.read(_HEAD)
-    return _JSON.match(head.decode(json.detect_encoding(head), "replace")) is not None
+    return _JSON.match(decode_text(head, "replace")) is not None
 
 
 def _as_utf8(path: Path, content: bytes) -> bytes:
     """JSON in UTF-8 with line feeds. Its strings have no raw line ends, so they do not change."""
     try:
-        text = content.decode(json.detect_encoding(content))
+        text = decode_text(content)
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{path}, line {line} is not in UTF-8", remedy="save the file in UTF-8") from error

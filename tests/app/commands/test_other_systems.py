@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.atomic import lock_file
-from p2pfl.errors import UserError
 
 NAME = "größe ≥ 😀"
 WITHOUT_POSIX = """
 import asyncio, importlib, signal, subprocess, sys, torch
 sys.modules["fcntl"] = None
 del signal.SIGUSR2
+import p2pfl.atomic
+p2pfl.atomic._IS_WINDOWS = True
 from p2pfl.app.commands.main import COMMANDS, main
 for command in COMMANDS.values():
     importlib.import_module("p2pfl." + command.partition(":")[0])
@@ -53,9 +53,3 @@ def test_without_posix_runs_are_read_and_other_commands_are_refused(run: str) ->
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert json.loads(done.stdout.splitlines()[-1]) == [0] * len(reading) + [2, 2]
     assert done.stderr.count("not supported") == 2
-
-
-def test_without_posix_no_file_counts_as_locked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "fcntl", None)
-    with (tmp_path / "log").open("wb") as file, pytest.raises(UserError, match="not supported"):
-        lock_file(file, "exclusive")

@@ -10,6 +10,7 @@ import polars as pl
 import pytest
 
 from p2pfl.data.specs import DataSpec
+from p2pfl.data.tables.cells import read_grid
 from p2pfl.data.tables.features import Table, read_csv
 from p2pfl.errors import ConfigError
 
@@ -34,7 +35,9 @@ def read(folder: Path, content: str | bytes, name: str = "people.csv", **options
         (ROWS.encode("utf-8-sig"), "a.csv"),
         (ROWS.encode("utf-16"), "a.csv"),
         (ROWS.encode("utf-16-le"), "a.csv"),
+        (ROWS.encode("utf-16-be"), "a.csv"),
         (ROWS.encode("cp1252"), "a.csv"),
+        (ROWS.encode().replace("59.5,Zürich".encode(), "59.5,Zürich".encode("cp1252")), "a.csv"),
         (GERMAN, "a.csv"),
         ('"' + GERMAN.replace(";", '", "').replace("\n", '"\n "')[:-2], "a.csv"),
         (ROWS.replace(",Bern", ',  "Bern"'), "a.csv"),
@@ -120,6 +123,15 @@ def test_totals_are_no_example(tmp_path: Path) -> None:
         ConfigError, match=r"line 6, column 'town' is 'Total', which looks like a total; remove the line"
     ):
         read(tmp_path, ROWS + "199,277.25,Total,2\n")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("cell", ["b", "€", "«a» – “b”", "„Fuß“", "±½ µg/l"])
+def test_a_short_file_keeps_its_characters(tmp_path: Path, cell: str, encoding: str) -> None:
+    """Libraries that guess an encoding take several of these for Chinese in UTF-16."""
+    path = tmp_path / "a.csv"
+    path.write_bytes(f"x;y\n{cell};5\n".encode(encoding))
+    assert read_grid(path).columns["x"].to_list() == [cell]
 
 
 def test_one_zero_byte_does_not_make_it_utf_16(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ __all__ = ["preload", "quiet_fork"]
 
 _Import = tuple[str, list[str]]  # a module, and the names that are imported from it
 _OF_A_MEMBER = ("P2PFL_RANK", "P2PFL_SIZE")
-_OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group", "filelock")
+_OF_ANY_GROUP = ("numpy.random", "p2pfl.group.group")
 _OF_TORCH = ("p2pfl.modules.kinds", "p2pfl.modules.personal", "p2pfl.modules.probe", "p2pfl.privacy.record_budget")
 
 

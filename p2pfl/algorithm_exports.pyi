@@ -1,0 +1,29 @@
+# The names of `p2pfl.algorithms`. A stub for lazy_loader must lie above all that it names, so this one lies here.
+
+from .data.site_table import SiteTable as SiteTable
+from .learn.training.train import FitResult as FitResult
+from .rounds.algorithm import Algorithm as Algorithm
+from .rounds.algorithm import RoleState as RoleState
+from .rounds.algorithm import SeatContext as SeatContext
+from .rounds.algorithm import Traits as Traits
+from .rounds.algorithm import as_tensor as as_tensor
+from .rounds.assembly.assemble import server_algorithm as server_algorithm
+from .rounds.gossip.assemble import gossip_algorithm as gossip_algorithm
+from .rounds.gossip.assemble import symmetric as symmetric
+from .rounds.gossip.settings import MixingSettings as MixingSettings
+from .rounds.gossip.strategy import Adapt as Adapt
+from .rounds.learner import Learner as Learner
+from .rounds.payload import Payload as Payload
+from .rounds.requirement import SET as SET
+from .rounds.requirement import UNSET as UNSET
+from .rounds.requirement import Requirement as Requirement
+from .rounds.requirement import only as only
+from .rounds.server.settings import FedAvgSettings as FedAvgSettings
+from .rounds.server.strategy import Averaging as Averaging
+from .rounds.server.strategy import Seatwise as Seatwise
+from .rounds.server.strategy import Strategy as Strategy
+from .rounds.server.strategy import Trained as Trained
+from .rounds.server.strategy import Training as Training
+from .tables.methods.functions import FinalResult as FinalResult
+from .tables.methods.functions import sum_algorithm as sum_algorithm
+from .tables.sums.method import TableSettings as TableSettings

@@ -6,7 +6,7 @@ import math
 
 from torch import Tensor
 
-__all__ = ["auc", "mse", "psnr", "tpr_at"]
+__all__ = ["auc", "mse", "psnr"]
 
 
 def mse(found: Tensor, truth: Tensor) -> float:
@@ -34,18 +34,3 @@ def auc(members: Tensor, others: Tensor) -> float:
     """
     differences = members.double()[:, None] - others.double()[None, :]
     return float((differences.sign() / 2 + 0.5).mean())
-
-
-def tpr_at(members: Tensor, others: Tensor, fpr: float = 0.01) -> float:
-    """The true positive rate at a false positive rate of at most `fpr`, so that the attack is rarely wrong.
-
-    N. Carlini, S. Chien, M. Nasr, S. Song, A. Terzis, F. Tramèr: "Membership Inference Attacks From First Principles",
-    S&P 2022, https://arxiv.org/abs/2112.03570, section III, explains why this matters more than the mean.
-
-    >>> import torch
-    >>> tpr_at(torch.tensor([3.0, 1.0]), torch.tensor([2.0, 0.0]))
-    0.5
-    """
-    allowed = math.floor(fpr * len(others) + 1e-9)
-    threshold = others.sort(descending=True).values[allowed] if allowed < len(others) else -math.inf
-    return float((members > threshold).double().mean())

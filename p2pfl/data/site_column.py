@@ -53,10 +53,6 @@ class SiteColumn:
         cells = np.array([*self.codes, np.nan])[places]
         return replace(self, cells=cells, values=None, listed=(), codes=None, is_ordered=False)
 
-    def as_labels(self) -> SiteColumn:
-        """The column as texts see it: a partly labelled one as categories, named by label or else by number."""
-        return self.as_categories() if self.labels else self
-
     def as_categories(self) -> SiteColumn:
         """The same cells as categories, with one for each different number. It is named by its label, if it has one."""
         if self.values is not None:

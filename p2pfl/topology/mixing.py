@@ -21,7 +21,7 @@ from p2pfl.topology.weights import metropolis_weights, push_sum_share, topology_
 
 __all__ = [
     "Matrix", "best_constant", "consensus_distance", "expected_contraction", "keeps_mean", "laplacian",
-    "mean_contraction", "mixing_matrix", "rounds_to", "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap",
+    "mixing_matrix", "rounds_to", "schedule_rounds", "schedule_sigma", "sigma_2", "spectral_gap",
 ]  # fmt: skip
 
 Matrix = npt.NDArray[np.float64]
@@ -205,11 +205,6 @@ def expected_contraction(schedule: Schedule, *, samples: int = 200) -> float:
     counts: the largest eigenvalue of E[Wᵀ(I - J)W].
     """
     return float(np.linalg.eigvalsh(_expected_square(schedule, samples))[-1])
-
-
-def mean_contraction(schedule: Schedule, *, samples: int = 200) -> float:
-    """The same factor for independent initial values, instead of the worst case."""
-    return float(np.trace(_expected_square(schedule, samples))) / max(1, schedule.n - 1)
 
 
 def _expected_square(schedule: Schedule, samples: int) -> Matrix:

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.attacks.scores import auc, mse, psnr, tpr_at
+from p2pfl.attacks.scores import auc, mse, psnr
 
 scores = st.lists(st.integers(-5, 5).map(float), min_size=1, max_size=30).map(torch.tensor)
 
@@ -20,20 +20,6 @@ def test_the_auc_counts_pairs(members: torch.Tensor, others: torch.Tensor) -> No
     pairs = [(a > b) + (a == b) / 2 for a in members.tolist() for b in others.tolist()]
     assert auc(members, others) == pytest.approx(sum(pairs) / len(pairs))
     assert auc(others, members) == pytest.approx(1 - auc(members, others))
-
-
-@given(scores, scores, st.floats(0, 1))
-def test_no_more_false_alarms_than_allowed_and_no_better_threshold(
-    members: torch.Tensor, others: torch.Tensor, fpr: float
-) -> None:
-    candidates = [-math.inf, *members.tolist(), *others.tolist()]
-    allowed = [t for t in candidates if float((others > t).double().mean()) <= fpr + 1e-9]
-    best = max(float((members > t).double().mean()) for t in allowed)
-    assert tpr_at(members, others, fpr) == pytest.approx(best)
-
-
-def test_one_in_a_hundred_may_be_wrong() -> None:
-    assert tpr_at(torch.tensor([98.5, 97.5]), torch.arange(100.0)) == 0.5
 
 
 def test_likeness() -> None:

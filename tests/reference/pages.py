@@ -20,8 +20,9 @@ from msgspec import Struct
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import Config
 from p2pfl.app.course.shape import FLOWER
+from p2pfl.app.policy import exposure
 from p2pfl.app.policy.disclosures import DISCLOSURES, Disclosure
-from p2pfl.app.policy.exposure import DECLARED, OTHER_PARTS, RowExposure
+from p2pfl.app.policy.exposure import DECLARED, RowExposure
 from p2pfl.app.policy.terms import Terms
 from p2pfl.app.terminal.options import docstrings
 from p2pfl.host.status.status import NodeStatus
@@ -35,6 +36,16 @@ from tests.reference.commands import commands
 from tests.reference.compatibility import compatibility_table, excluded_algorithms, pairs_grid
 from tests.reference.fields import BLOCK, ROOT, cell, kind_of, options, titled
 from tests.reference.own_code import own_code_table
+
+OTHER_PARTS = {
+    "`cox` with a common baseline": exposure.COMMON_BASELINE,
+    "a method of one's own on tables": exposure.UNKNOWN,
+    "the preparation of the data": exposure._PREPARATION,
+    "`metrics.pooled`": exposure._VERDICT,
+    "`metrics.pooled` among peers, without secure aggregation": exposure._PEERS_VERDICT,
+    "`partition.edges`": exposure._NEIGHBOUR_SUMS,
+}
+"""The declarations that belong to no method of the catalogue, by their names in the manual."""
 
 
 def additions(kind: str) -> str:

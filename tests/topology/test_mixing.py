@@ -11,6 +11,7 @@ from p2pfl.topology import Topology, build, fixed, topology_weights, varying
 from p2pfl.topology import mixing as m
 from p2pfl.topology.random_graphs import regular, watts_strogatz
 from tests.sweeps import scaled
+from tests.topology.contraction import mean_contraction
 
 # Spectral gap under Metropolis weights, and rounds to 1e-3.
 TABLE = [
@@ -149,7 +150,7 @@ def test_links_lost_at_both_ends_keep_the_mean(topology: Topology, data: st.Data
 @pytest.mark.parametrize(("s", "oracle", "local"), [(2, 0.325, 0.423), (4, 0.196, 0.239), (7, 0.115, 0.131)])
 def test_epidemic_learning_contracts_in_one_round_as_measured(s: int, oracle: float, local: float) -> None:
     for schedule, published in ((varying.epidemic_oracle(96, s), oracle), (varying.epidemic_local(96, s), local)):
-        assert m.mean_contraction(schedule, samples=20) == pytest.approx(published, rel=0.05)
+        assert mean_contraction(schedule, samples=20) == pytest.approx(published, rel=0.05)
 
 
 @pytest.mark.slow

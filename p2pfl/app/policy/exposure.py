@@ -14,7 +14,7 @@ from p2pfl.app.course.catalogue import CATALOGUE, Result
 from p2pfl.app.policy.terms import Terms
 
 __all__ = [
-    "COMMON_BASELINE", "DECLARED", "OTHER_PARTS", "UNKNOWN", "RowExposure", "exposure_notes", "exposures",
+    "COMMON_BASELINE", "DECLARED", "UNKNOWN", "RowExposure", "exposure_notes", "exposures",
     "method_exposure",
 ]  # fmt: skip
 
@@ -138,15 +138,6 @@ _NEIGHBOUR_SUMS = RowExposure(
     "to remove partition.edges",
     fewest_rows=2,
 )
-OTHER_PARTS: Mapping[str, RowExposure] = {
-    "`cox` with a common baseline": COMMON_BASELINE,
-    "a method of one's own on tables": UNKNOWN,
-    "the preparation of the data": _PREPARATION,
-    "`metrics.pooled`": _VERDICT,
-    "`metrics.pooled` among peers, without secure aggregation": _PEERS_VERDICT,
-    "`partition.edges`": _NEIGHBOUR_SUMS,
-}
-"""All other declarations, by their names in the manual."""
 
 
 def method_exposure(terms: Terms) -> RowExposure | None:

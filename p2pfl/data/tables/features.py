@@ -40,7 +40,7 @@ from p2pfl.errors import ConfigError, LabelsNotClasses
 
 __all__ = [
     "Table", "labels_of", "person_keys", "persons_of", "read_chosen", "read_columns", "read_csv", "read_recorded",
-    "read_texts", "repeated", "site_columns", "take_timeline", "texts_of",
+    "repeated", "site_columns", "take_timeline", "texts_of",
 ]  # fmt: skip
 
 _NAMED = 40  # columns that an error message lists
@@ -180,16 +180,8 @@ def repeated(path: Path, column: str) -> str | None:
     return str(names[int(again[0])] or "") if len(again) else None
 
 
-def read_texts(path: Path, spec: DataSpec, grid: Grid | None = None) -> Arrays:
-    """Read a table's texts as x, their labels unless `spec.task` is language, and any groups and persons.
-
-    `grid` is that of `read_csv`. Raises the same errors as `read_csv`.
-    """
-    return texts_of(read_recorded(path, spec, grid)[0], spec)
-
-
 def texts_of(columns: Mapping[str, Column], spec: DataSpec) -> Arrays:
-    """The result of `read_texts`, from columns that are read already."""
+    """A table's texts as x, their labels unless `spec.task` is language, and any groups and persons."""
     if spec.missing != "fill":
         columns[spec.text].require()
     texts = np.array(columns[spec.text].cells.fill_null("").to_list(), object)  # str_ would pad all to the longest

@@ -15,8 +15,8 @@ from p2pfl.rounds.gossip.synchronous import Model
 from p2pfl.sim.devices import DeviceSpec
 from p2pfl.topology.families import build
 from p2pfl.topology.graph import Topology
-from p2pfl.topology.mixing import mean_contraction
 from tests.rounds.kit import At, Played, first_models, last_models, local_training
+from tests.topology.contraction import mean_contraction
 
 pytestmark = pytest.mark.slow
 STILL = TrainSpec(lr=0.0)

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec import field
 from numpy.typing import NDArray
 
 from p2pfl.app.course.building.cell_uses import with_cell_uses
@@ -56,7 +57,7 @@ class _Version(msgspec.Struct, frozen=True):
     """The number of each row in the record of rows. A row keeps it in later versions, also if it is corrected."""
     size: int
     """The number of places that all versions have used."""
-    dictionary: DataDictionary = msgspec.field(default_factory=DataDictionary)
+    dictionary: DataDictionary = field(default_factory=DataDictionary)
     edits: dict[str, dict[int, bytes]] = {}
     """By column and version: the places whose cell has changed, as a bitmap."""
     first_names: dict[str, str] = {}

@@ -88,7 +88,7 @@ class OwnCompute:
         if job.drift is None and not (self._pulls(job) or job.by_step_length):
             return None
         if not self.functions.corrects:
-            raise ComputeError("the algorithm corrects every gradient, which needs a torch module in p2pfl.join")
+            raise ComputeError("the algorithm corrects every gradient, which needs a torch module in group.rounds")
         drift = {} if job.drift is None else self.functions.layout.views(job.drift.numpy())
         proximal = job.spec.proximal if self._pulls(job) else 0.0
         return Correction(drift, proximal, job.lr if job.by_step_length else None, job.spec.momentum)

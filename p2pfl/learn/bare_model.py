@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import ClassVar, NoReturn
 
@@ -13,16 +12,14 @@ from p2pfl.errors import ConfigError
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.learn.memory import duplicate
 from p2pfl.learn.model import Model
-from p2pfl.learn.params import Layout, hash_of_named
+from p2pfl.learn.params import Layout, frozen_hash
 from p2pfl.learn.state_entries import StateEntry, entries_of
 from p2pfl.learn.tasks.task import Task
-from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.modules.paths import normalisation_layers
-from p2pfl.modules.shards import whole_of
 from p2pfl.wire.arrays import tensor_over
 
-__all__ = ["BareModel", "first_of", "frozen_digest"]
+__all__ = ["BareModel", "first_of"]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -68,28 +65,18 @@ class BareModel(Model):
         return None
 
 
-def first_of(module: nn.Module, whole: Callable[[str, Tensor], Tensor] = whole_of) -> FirstModel:
-    """The present weights of a module, without running it. Raises ConfigError if a course cannot train it.
-
-    `whole`: gives all entries of a tensor that may be sharded.
-    """
+def first_of(module: nn.Module) -> FirstModel:
+    """The present weights of a module, without running it. Raises ConfigError if a course cannot train it."""
     layout = Layout.of(module)
     names = [entry.name for entry in layout.entries]
     flat = torch.empty(layout.numel, dtype=torch.float32, device="cpu")
-    for name, view, tensor in zip(names, layout.views(flat), layout.tensors(module), strict=True):
-        view.copy_(whole(name, tensor))
-    frozen = frozen_digest(tensors_of(module), whole)
+    for view, tensor in zip(layout.views(flat), layout.tensors(module), strict=True):
+        view.copy_(tensor.detach())
+    frozen = frozen_hash(module)
     state = entries_of(module, names)
     return FirstModel(
         layout.schema, layout.trainable, frozen, flat.numpy(), state, meanings_of(module), normalisation_layers(module)
     )
-
-
-def frozen_digest(tensors: Collection[ModelTensor], whole: Callable[[str, Tensor], Tensor]) -> str:
-    """`frozen_hash` of these tensors. Only one of them at a time is whole; see `first_of`."""
-    constants = (each for each in tensors if each.kind == "constant")
-    frozen = [each for each in constants if each.is_parameter or each.tensor.is_floating_point()]
-    return hash_of_named((each.name, whole(each.name, each.tensor)) for each in frozen)
 
 
 def _cannot_run(*arguments: object) -> NoReturn:

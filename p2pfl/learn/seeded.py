@@ -24,7 +24,6 @@ __all__ = [
     "branching",
     "device_generators",
     "drawn_from",
-    "reseed",
     "restart_loaders",
     "secret_seed",
     "seed_generators",
@@ -132,12 +131,6 @@ def branching() -> Callable[[str], AbstractContextManager[None]]:
             yield
 
     return branch
-
-
-def reseed(seed: int) -> None:
-    """Seed the default generators for a round, and let persistent workers follow."""
-    restart_loaders()
-    seed_generators(seed)
 
 
 def seed_generators(seed: int) -> None:

@@ -51,8 +51,8 @@ class ModelSpec:
     `language-model`, `text-classifier` and `image-classifier` are pretrained;
     parameters = {pretrained = NAME, rank = 8} names a model of
     the Hugging Face hub or its folder, and the rank of its adapters. Only the adapters are trained and sent. They
-    also take `method`, `modules`, `alpha`, `virtual_tokens`, `base` and `checkpointing`. `own`: the sites'
-    scripts bring the model and the data; see docs/reference/join.md."""
+    also take `method`, `modules`, `alpha`, `virtual_tokens`, `base` and `checkpointing`. `script`: the sites'
+    scripts bring the model and the data; see docs/reference/topologies.md."""
     hidden: tuple[int, ...] = ()
     """Widths of the hidden layers, for a model that takes `hidden`; empty for the model's default."""
     parameters: dict[str, Option] = field(default_factory=dict)

@@ -41,7 +41,6 @@ TRAINING_ROWS = 1300
 COURSE = f"""
 [course]
 name = "dpsgd"
-rounds = {ROUNDS}
 finish = "agree"
 
 [topology]
@@ -77,18 +76,19 @@ def run_site(site):
     model = nn.Sequential(nn.Linear(64, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     options = {"course": "../course.toml", "network_key": "../network.key", "listen": ADDRESSES[site]}
-    for round in p2pfl.join(ADDRESSES, model, seeds="course", **options):
-        with Path("rounds").open("a", encoding="utf-8") as file:
-            file.write(f"{round.number}\n")
-        model.train()
-        for _ in range(8):
-            batch = torch.randint(len(y), (32,))
-            optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(x[batch]), y[batch])
-            loss.backward()
-            optimizer.step()
-        time.sleep(SECONDS_A_ROW * len(y))
-        round.done(len(y), {"loss": loss.item()})
+    torch.manual_seed(1 + site)
+    with p2pfl.Group(peers=ADDRESSES, masked=False, folder="state", **options) as group:
+        for round in group.rounds(model, ROUNDS):
+            with Path("rounds").open("a", encoding="utf-8") as file:
+                file.write(f"{round.number + 1}\n")
+            model.train()
+            for _ in range(8):
+                batch = torch.randint(len(y), (32,))
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
+                optimizer.step()
+            time.sleep(SECONDS_A_ROW * len(y))
+            round.average()
     right = (model.eval()(x_test).argmax(1) == y_test).float()
     floats = b"".join(each.numpy().tobytes() for each in model.state_dict().values() if each.is_floating_point())
     result = {
@@ -193,7 +193,7 @@ def main():
     parser.add_argument("--keep", type=Path, help="an empty folder in which the sites' files stay")
     parser.add_argument("--runs", nargs="+", choices=list(CUTS), default=list(CUTS), help="only these runs")
     options = parser.parse_args()
-    for name in ("torch._dynamo", "p2pfl.app.client.training_loop", "p2pfl.algorithms.gossip.dpsgd"):  # for all sites
+    for name in ("torch._dynamo", "p2pfl.app.script_courses.entry", "p2pfl.algorithms.gossip.dpsgd"):  # for all sites
         importlib.import_module(name)
     print("| run | final models | accuracy | nines found | rounds of the small site and a neighbour after the cut |")
     print("|---|---|---|---|---|", flush=True)

@@ -1,22 +1,25 @@
-"""The trainers of transformers and Lightning as clients of a course, whose server is in this process."""
+"""The trainers of transformers and Lightning as sites of a group, alone and on a star."""
 
 from __future__ import annotations
 
-import asyncio
-import json
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from safetensors.numpy import load_file
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
+from p2pfl import Group
+from p2pfl.app.commands.main import main
 from p2pfl.errors import ConfigError
+from p2pfl.integrations.runs import agreed_rounds
 from p2pfl.learn.training.corrected import CorrectedSteps
-from tests.app.client.test_training_loop import COURSE, hub, mine
+from tests.app.script_courses.stars import star
+from tests.end_to_end.process import free_port
 
 pytestmark = [
     pytest.mark.slow,
@@ -37,7 +40,7 @@ class Images(Dataset[dict[str, Tensor]]):
 
 
 class Classifier(nn.Module):
-    """As transformers has them. The course trains its only part."""
+    """As transformers has them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +51,18 @@ class Classifier(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
-def transformers_trainer(address: str, folder: Path, epochs: int, **more: Any) -> tuple[Any, nn.Module, Any]:
+def lone_group(folder: Path) -> Group:
+    address = f"127.0.0.1:{free_port()}"
+    return Group(peers=address, listen=address, masked=False, folder=folder / "state")
+
+
+def stored_bias(folder: Path) -> Tensor:
+    """That of the global model in the folder of `lone_group`."""
+    assert main(["export", str(folder / "state"), "--to", str(folder / "export")]) == 0
+    return load_file(folder / "export/model.safetensors")["net.1.bias"]
+
+
+def transformers_trainer(group: Any, folder: Path, epochs: int, **more: Any) -> tuple[Any, nn.Module, Any]:
     from transformers import Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import FederatedCallback
@@ -58,12 +72,12 @@ def transformers_trainer(address: str, folder: Path, epochs: int, **more: Any) -
         str(folder / "trainer"), num_train_epochs=epochs, per_device_train_batch_size=8, use_cpu=True, report_to="none",
         logging_steps=1, disable_tqdm=True, save_strategy="no", dataloader_pin_memory=False,
     )  # fmt: skip
-    callback = FederatedCallback(address, **mine(folder), **more)
+    callback = FederatedCallback(group, model=model.net, **more)
     trainer = Trainer(model, arguments, train_dataset=Images(), callbacks=[callback])
     return trainer.train, model.net, lambda: trainer.state.global_step
 
 
-def lightning_trainer(address: str, folder: Path, epochs: int, **more: Any) -> tuple[Any, nn.Module, Any]:
+def lightning_trainer(group: Any, folder: Path, epochs: int, **more: Any) -> tuple[Any, nn.Module, Any]:
     from lightning.pytorch import LightningModule, Trainer
 
     from p2pfl.integrations.lightning import FederatedCallback
@@ -83,74 +97,86 @@ def lightning_trainer(address: str, folder: Path, epochs: int, **more: Any) -> t
 
     items = [(each["x"], each["labels"]) for each in map(Images().__getitem__, range(EXAMPLES))]
     data = TensorDataset(torch.stack([x for x, _ in items]), torch.stack([y for _, y in items]))
+    module = Module()
     trainer = Trainer(
         accelerator="cpu", max_epochs=epochs, logger=False, enable_checkpointing=False, enable_progress_bar=False,
         enable_model_summary=False, default_root_dir=folder,
-        callbacks=[FederatedCallback(address, **mine(folder), **more)],
+        callbacks=[FederatedCallback(group, model=module.net, **more)],
     )  # fmt: skip
-    module = Module()
     return lambda: trainer.fit(module, DataLoader(data, batch_size=8)), module.net, lambda: trainer.global_step
 
 
+both = pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
+
+
+def on_a_star(make: Any, folder: Path, algorithm: str, rounds: int, **more: Any) -> tuple[nn.Module, int]:
+    """Train for three epochs, beside a plain loop that is the server too. Returns the trainer's model and steps."""
+    first, second = star(folder, 2, f'name = "{algorithm}"')
+    other = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    start = other[1].weight.detach().clone()
+
+    def loop() -> None:
+        optimizer = torch.optim.SGD(other.parameters(), 0.1)
+        with first as group:
+            if more.get("every_steps"):
+                assert agreed_rounds(group, rounds, 9) == rounds
+            for each in group.rounds(other, rounds):
+                optimizer.step()  # without gradients, so all change is the trainer's
+                each.average(EXAMPLES)
+                assert len(group.contributors) == 2
+
+    train, model, steps_of = make(second, folder, 3, **more)
+    with ThreadPoolExecutor(1) as pool:
+        beside = pool.submit(loop)
+        train()
+        beside.result()
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=0)
+    assert not torch.equal(other[1].weight, start)
+    return model, steps_of()
+
+
 @pytest.mark.costly
-@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
-@pytest.mark.parametrize(("every", "steps"), [(None, 9), (2, 6)], ids=["epochs", "steps"])
-async def test_a_trainer_plays_a_course_to_its_end(make: Any, every: int | None, steps: int, tmp_path: Path) -> None:
-    """Three batches in an epoch, and three rounds. It stops with the course, though it has epochs left."""
-    async with hub(tmp_path) as (address, run):
-        train, model, steps_of = make(address, tmp_path, 10, every_steps=every)
-        await asyncio.to_thread(train)
-        told = await run
-    assert steps_of() == steps
-    final = load_file(told.path / "model.safetensors")
-    assert np.array_equal(final["1.weight"], model[1].weight.detach().numpy())
-    [folder] = (tmp_path / "runs").iterdir()
-    rows = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
-    assert [row["round"] for row in rows] == [1, 2, 3]
-    assert json.loads((told.path / "report.json").read_bytes())["metrics"]["train_loss"] > 0
-    assert json.loads((folder / "run.json").read_bytes())["ended"]
-
-
-@pytest.mark.costly(but=["transformers_trainer"])
-@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
-async def test_a_trainer_with_too_few_epochs(make: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with hub(tmp_path) as (address, _):
-        train, _, _ = make(address, tmp_path, 2)
-        await asyncio.to_thread(train)
-    assert "now holds the global weights with which round 3 began" in caplog.text
-    assert "the course has up to 3 more rounds, but this training ends after 2 of them; raise" in caplog.text
-    assert "leaves before the end of the course" in caplog.text
+@both
+@pytest.mark.parametrize(("every", "rounds"), [(None, 3), (2, 5)], ids=["epochs", "steps"])
+def test_a_trainer_plays_a_star_to_its_end(make: Any, every: int | None, rounds: int, tmp_path: Path) -> None:
+    """Three batches in an epoch."""
+    _, steps = on_a_star(make, tmp_path, "fedavg", rounds, every_steps=every)
+    assert steps == 9
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("make", [transformers_trainer, lightning_trainer])
-async def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
+@both
+def test_the_gradients_of_a_trainer_are_corrected_once_in_each_step(
     make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    had_gradients, correct = [], CorrectedSteps._correct
+    corrected, correct = [], CorrectedSteps._correct
 
     def watched(steps: CorrectedSteps, weights: list[Tensor], scale: None) -> None:
-        had_gradients.append([weight.grad is not None for weight in weights])
+        if with_gradients := [id(weight) for weight in weights if weight.grad is not None]:
+            corrected.append(with_gradients)
         correct(steps, weights, scale)
 
     monkeypatch.setattr(CorrectedSteps, "_correct", watched)
-    async with hub(tmp_path, COURSE.replace("fedavg", "fedprox")) as (address, run):
-        train, model, _ = make(address, tmp_path, 10)
-        await asyncio.to_thread(train)
-        told = await run
-    assert had_gradients == [[True, True]] * 9
-    assert np.array_equal(load_file(told.path / "model.safetensors")["1.weight"], model[1].weight.detach().numpy())
+    model, _ = on_a_star(make, tmp_path, "fedprox", 3)
+    assert corrected == [[id(weight) for weight in model.parameters()]] * 9
 
 
-def test_mistakes(tmp_path: Path) -> None:
+@both
+def test_mistakes(make: Any, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="every_steps is 0; it must be at least 1, or None to exchange after each"):
-        transformers_trainer("hub:7700", tmp_path, 2, every_steps=0)
+        make(Group(), tmp_path, 2, every_steps=0)
+    for peers, more in (("hub:7700", {}), (["a:1", "b:1"], {"course": "job.toml"}), (None, {"listen": ":7700"})):
+        with pytest.raises(ConfigError, match=r"^peers .*FederatedCallback\(group\)$"):
+            make(peers, tmp_path, 2, **more)
+    for name in ("evaluate", "network_key"):
+        with pytest.raises(ConfigError, match=rf"^{name} .*FederatedCallback\(group\)$"):
+            make(Group(), tmp_path, 2, **{name: print})
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("averaging", [False, True])
-async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
-    """The server moves each update further, so the global weights are not the site's own."""
+def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_path: Path) -> None:
+    """Momentum moves each update further, so the global weights are not the site's own."""
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 
@@ -177,18 +203,16 @@ async def test_lightning_scores_the_weights_that_it_keeps(averaging: bool, tmp_p
 
     module, loader = Module(), DataLoader(torch.ones(8, 64) / 8, batch_size=4)
     kept = ModelCheckpoint(tmp_path / "kept", monitor="score", save_top_k=-1)
-    async with hub(tmp_path, COURSE.replace('"fedavg"', '"fedavgm"')) as (address, run):
-        callbacks = [FederatedCallback(address, **mine(tmp_path)), kept, *[WeightAveraging()] * averaging]
+    with lone_group(tmp_path) as group:
+        callbacks = [FederatedCallback(group, momentum=0.5, metrics="loss"), kept, *[WeightAveraging()] * averaging]
         trainer = Trainer(
-            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
+            accelerator="cpu", max_epochs=3, logger=False, enable_progress_bar=False, enable_model_summary=False,
             callbacks=callbacks,
         )  # fmt: skip
-        await asyncio.to_thread(trainer.fit, module, loader, loader)
-        told = await run
+        trainer.fit(module, loader, loader)
+        sent = [each["value"] for each in group.history if each["name"] == "loss"]
     assert len(kept.best_k_models) == 3
     for file, score in kept.best_k_models.items():
         torch.testing.assert_close(Module.load_from_checkpoint(file).net[1].bias.mean(), score)
-    assert np.array_equal(load_file(told.path / "model.safetensors")["1.bias"], module.net[1].bias.detach().numpy())
-    [folder] = (tmp_path / "runs").iterdir()
-    sent = [json.loads(line)["metrics"]["loss"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert torch.equal(stored_bias(tmp_path), module.net[1].bias)
     assert sent == pytest.approx(np.reshape(losses, (3, 2)).mean(1), rel=1e-3)

@@ -1,9 +1,8 @@
-"""The checkpoints of transformers and Lightning have the global weights. The server moves each update further, so
+"""The checkpoints of transformers and Lightning have the global weights. Momentum moves each update further, so
 these are never the site's own."""
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -14,28 +13,25 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from tests.app.client.test_training_loop import COURSE, hub, mine
-from tests.integrations.test_callbacks import Classifier, Images, pytestmark
+from tests.integrations.test_callbacks import Classifier, Images, lone_group, pytestmark, stored_bias
 
 __all__ = ["pytestmark"]
 
-MOMENTUM = COURSE.replace('"fedavg"', '"fedavgm"')  # three rounds
+MOMENTUM = 0.5
 
 
-async def train_transformers(folder: Path, every_steps: int | None, **arguments: Any) -> tuple[Any, Tensor]:
-    """Three steps in an epoch. Returns the trainer, and the final bias of the course."""
+def train_transformers(folder: Path, every_steps: int | None, **arguments: Any) -> tuple[Any, Tensor]:
+    """Three epochs of three steps. Returns the trainer, and the final bias of the group."""
     from transformers import Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import FederatedCallback
 
     usual = {"per_device_train_batch_size": 8, "use_cpu": True, "report_to": "none", "dataloader_pin_memory": False}
     given = TrainingArguments(str(folder / "kept"), disable_tqdm=True, learning_rate=0.01, **usual, **arguments)
-    async with hub(folder, MOMENTUM) as (address, run):
-        callback = FederatedCallback(address, every_steps=every_steps, **mine(folder))
-        trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=[callback])
-        await asyncio.to_thread(trainer.train)
-        told = await run
-    return trainer, load_file(told.path / "model.safetensors")["1.bias"]
+    callback = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM)
+    trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=[callback])
+    trainer.train()
+    return trainer, stored_bias(folder)
 
 
 BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 2, "save_steps": 2}
@@ -46,19 +42,18 @@ BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 
     ("every_steps", "arguments", "saved"),
     [
         pytest.param(None, {}, [9], id="defaults"),
-        pytest.param(None, {"num_train_epochs": 10}, [9], id="the course ends first"),
         pytest.param(None, {"save_steps": 4}, [6, 9], id="by steps"),
         pytest.param(None, {"save_strategy": "epoch"}, [3, 6, 9], id="by epochs"),
         pytest.param(None, {"save_strategy": "no"}, [], id="never"),
         pytest.param(None, BEST, [3, 6, 9], id="the best"),
-        pytest.param(2, {"save_strategy": "epoch"}, [4, 6], id="an epoch ends within a round"),
+        pytest.param(2, {"save_strategy": "epoch"}, [4, 6, 9], id="an epoch ends within a round"),
         pytest.param(4, {}, [9], id="the last round is short"),
     ],
 )
-async def test_the_trainer_saves_only_after_exchanges(
+def test_the_trainer_saves_only_after_exchanges(
     every_steps: int | None, arguments: dict[str, Any], saved: list[int], tmp_path: Path
 ) -> None:
-    trainer, final = await train_transformers(tmp_path, every_steps, **arguments)
+    trainer, final = train_transformers(tmp_path, every_steps, **arguments)
     assert sorted(each.name for each in (tmp_path / "kept").iterdir()) == [f"checkpoint-{step}" for step in saved]
     assert torch.equal(trainer.model.net[1].bias, final)
     for step in saved[-1:]:
@@ -70,8 +65,8 @@ async def test_the_trainer_saves_only_after_exchanges(
 
 @pytest.mark.costly
 @pytest.mark.parametrize("arguments", [{"eval_strategy": "epoch"}, {"eval_strategy": "steps", "eval_steps": 3}])
-async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
-    trainer, _ = await train_transformers(tmp_path, None, **arguments)
+def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: dict[str, Any], tmp_path: Path) -> None:
+    trainer, _ = train_transformers(tmp_path, None, **arguments)
     scores = [row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row]
     assert len(scores) == 3
     assert scores[-1] == trainer.evaluate()["eval_loss"]
@@ -86,15 +81,14 @@ async def test_the_trainer_s_last_score_is_that_of_the_final_model(arguments: di
         pytest.param(None, {"every_n_train_steps": 2, "save_last": True}, {}, ["epoch=2-step=9", "last"], id="steps"),
         pytest.param(None, {}, {"check_val_every_n_epoch": 2}, ["epoch=2-step=9"], id="rare validations"),
         pytest.param(None, {"monitor": "age", "save_last": True}, {}, ["last"], id="the first epoch is the best"),
-        pytest.param(None, {}, {"min_epochs": 4}, ["epoch=3-step=12"], id="it trains beyond the course"),
-        pytest.param(2, {}, {}, ["epoch=1-step=6"], id="rounds of two steps"),
+        pytest.param(2, {}, {}, ["epoch=2-step=9"], id="rounds of two steps"),
         pytest.param(4, {}, {"max_steps": 9}, ["epoch=2-step=9"], id="the last round is short"),
     ],
 )
-async def test_lightning_s_last_checkpoint_has_the_final_model(
+def test_lightning_s_last_checkpoint_has_the_final_model(
     every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any], files: list[str], tmp_path: Path
 ) -> None:
-    final = await train_lightning(tmp_path, every_steps, checkpoint, arguments)
+    final = train_lightning(tmp_path, every_steps, checkpoint, arguments)
     kept = {each.stem: each for each in (tmp_path / "kept").iterdir()}
     assert kept.keys() == {*files, *["epoch=0-step=3"] * ("monitor" in checkpoint)}
     for name in files:
@@ -103,17 +97,17 @@ async def test_lightning_s_last_checkpoint_has_the_final_model(
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("interval", "warnings"), [(1, 1), (1.0, 0)])
-async def test_lightning_warns_once_if_own_weights_can_be_the_best(
+def test_lightning_warns_once_if_own_weights_can_be_the_best(
     interval: float, warnings: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await train_lightning(tmp_path, None, {"monitor": "age"}, {"val_check_interval": interval})
+    train_lightning(tmp_path, None, {"monitor": "age"}, {"val_check_interval": interval})
     assert caplog.text.count("set val_check_interval") == warnings
 
 
-async def train_lightning(
+def train_lightning(
     folder: Path, every_steps: int | None, checkpoint: dict[str, Any], arguments: dict[str, Any]
 ) -> Tensor:
-    """Three steps in an epoch. Returns the final bias of the course."""
+    """Three epochs of three steps. Returns the final bias of the group."""
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -134,19 +128,17 @@ async def train_lightning(
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     loader = DataLoader(torch.ones(12, 64) / 8, batch_size=4)
-    async with hub(folder, MOMENTUM) as (address, run):
-        federated = FederatedCallback(address, every_steps=every_steps, **mine(folder))
-        trainer = Trainer(
-            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
-            callbacks=[federated, ModelCheckpoint(folder / "kept", **checkpoint)], **arguments,
-        )  # fmt: skip
-        await asyncio.to_thread(trainer.fit, Module(), loader, loader)
-        told = await run
-    return load_file(told.path / "model.safetensors")["1.bias"]
+    federated = FederatedCallback(lone_group(folder), every_steps=every_steps, momentum=MOMENTUM)
+    trainer = Trainer(
+        accelerator="cpu", max_epochs=3, logger=False, enable_progress_bar=False, enable_model_summary=False,
+        callbacks=[federated, ModelCheckpoint(folder / "kept", **checkpoint)], **arguments,
+    )  # fmt: skip
+    trainer.fit(Module(), loader, loader)
+    return stored_bias(folder)
 
 
 @pytest.mark.costly
-async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_best(tmp_path: Path) -> None:
+def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_its_best(tmp_path: Path) -> None:
     from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
     from p2pfl.integrations.transformers import FederatedCallback
@@ -156,10 +148,9 @@ async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_i
         per_device_train_batch_size=8, eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True,
         metric_for_best_model="loss", greater_is_better=True, learning_rate=0.001,
     )  # fmt: skip
-    async with hub(tmp_path, MOMENTUM) as (address, _):
-        callbacks = [FederatedCallback(address, **mine(tmp_path)), EarlyStoppingCallback(1, 100.0)]
-        trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=callbacks)
-        await asyncio.to_thread(trainer.train)
+    callbacks = [FederatedCallback(lone_group(tmp_path), momentum=MOMENTUM), EarlyStoppingCallback(1, 100.0)]
+    trainer = Trainer(Classifier(), given, train_dataset=Images(), eval_dataset=Images(), callbacks=callbacks)
+    trainer.train()
     assert (trainer.state.best_global_step, trainer.state.global_step) == (3, 6)
     last = load_file(tmp_path / "kept/checkpoint-6/model.safetensors")["net.1.bias"]
     assert torch.equal(trainer.model.net[1].bias, last)
@@ -167,7 +158,7 @@ async def test_a_trainer_that_stops_early_ends_with_its_last_exchange_not_with_i
 
 @pytest.mark.costly
 @pytest.mark.parametrize("fails", [False, True], ids=["stops", "fails"])
-async def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path: Path) -> None:
+def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path: Path) -> None:
     """It ends after one round. `WeightAveraging` puts weights of its own into the model at an orderly end."""
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
@@ -194,14 +185,13 @@ async def test_lightning_ends_early_with_its_last_exchange(fails: bool, tmp_path
             return torch.optim.SGD(self.parameters(), lr=0.1)
 
     module, loader = Module(), DataLoader(torch.ones(12, 64) / 8, batch_size=4)
-    async with hub(tmp_path, MOMENTUM) as (address, _):
-        kept = ModelCheckpoint(tmp_path / "kept", save_last=True)
-        trainer = Trainer(
-            accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
-            callbacks=[WeightAveraging(), FederatedCallback(address, **mine(tmp_path)), kept],
-        )  # fmt: skip
-        with pytest.raises(OSError, match="gone") if fails else nullcontext():
-            await asyncio.to_thread(trainer.fit, module, loader)
+    kept = ModelCheckpoint(tmp_path / "kept", save_last=True)
+    trainer = Trainer(
+        accelerator="cpu", max_epochs=9, logger=False, enable_progress_bar=False, enable_model_summary=False,
+        callbacks=[WeightAveraging(), FederatedCallback(lone_group(tmp_path), momentum=MOMENTUM), kept],
+    )  # fmt: skip
+    with pytest.raises(OSError, match="gone") if fails else nullcontext():
+        trainer.fit(module, loader)
     [common] = exchanged
     assert torch.equal(module.net[1].bias, common)
     saved = torch.load(tmp_path / "kept/last.ckpt")  # noqa: TID251 - our own file

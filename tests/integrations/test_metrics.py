@@ -210,7 +210,6 @@ def test_a_metric_that_cannot_be_pooled_costs_only_its_point(tmp_path: Path, cap
 @pytest.mark.parametrize(
     ("peers", "options"),
     [
-        ("host:1", {"metrics": "loss"}),
         (ScriptedGroup(), {"metrics": "loss", "overlap": True}),
         (ScriptedGroup(), {"metrics": True}),
     ],

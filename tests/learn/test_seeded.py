@@ -12,7 +12,7 @@ from torch.nn import functional
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.evaluation.evaluate import evaluate
 from p2pfl.learn.model import Model
-from p2pfl.learn.seeded import SecretSeed, drawn_from, reseed, seeded
+from p2pfl.learn.seeded import SecretSeed, drawn_from, restart_loaders, seed_generators, seeded
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.backends import fit_one
 from p2pfl.learn.training.train import Fit
@@ -89,7 +89,7 @@ def test_torch_uses_all_bits_of_a_secret_seed() -> None:
     def drawn(seed: int) -> list[float]:
         with seeded(seed):
             first = torch.randn(10_000)
-        reseed(seed)
+        seed_generators(seed)
         assert torch.equal(first, torch.randn(10_000))
         assert abs(first.mean()) < 0.05 and abs(first.std() - 1) < 0.05
         return first.tolist()
@@ -116,8 +116,9 @@ def test_a_round_with_persistent_workers_does_not_depend_on_the_rounds_before() 
     before = set(multiprocessing.active_children())
     loader, passes = Loader(Augmented(), 6, shuffle=True, num_workers=1, persistent_workers=True), []
     for seed in (2, 1, 2):
-        reseed(seed)
+        restart_loaders()
+        seed_generators(seed)
         passes.append([batch.tolist() for _ in range(2) for batch in loader])
     assert passes[0] == passes[2] != passes[1]
-    reseed(0)
+    restart_loaders()
     assert set(multiprocessing.active_children()) <= before

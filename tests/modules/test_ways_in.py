@@ -11,14 +11,13 @@ import lightning
 import pytest
 import torch
 import transformers
-from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.integrations import lightning as for_lightning
 from p2pfl.integrations import transformers as for_transformers
-from tests.app.client.sites import files
+from tests.app.script_courses.stars import star
 from tests.end_to_end.process import free_port
 from tests.integrations import test_callbacks
 from tests.modules.wrappers import WRAPPERS
@@ -57,30 +56,15 @@ def train(model):
     optimizer.step()
 
 
-def group_of(hosts, site):
-    return p2pfl.Group(peers=hosts, listen=hosts[site], masked=False)
-
-
-def in_rounds(model, hosts, site, folder):
-    with group_of(hosts, site) as group:
+def in_rounds(model, given, folder):
+    with given as group:
         for each in group.rounds(model, ROUNDS):
             train(model)
             each.average()
             assert len(group.contributors) == 2
 
 
-def in_join(model, hosts, site, folder):
-    course = folder / f"course{site}.toml"
-    course.write_text(f'course = {{ name = "fedavg", rounds = {ROUNDS}, server_trains = true }}\ntopology.n = 2\n')
-    with p2pfl.join(hosts[0], model, course=course, listen=hosts[site], **files(folder, site)) as rounds:
-        for each in rounds:
-            train(model)
-            each.done(len(ROWS))
-    odd = network()[0].load_state_dict(load_file(rounds.folder / "model.safetensors"), strict=False)
-    assert (odd.missing_keys, odd.unexpected_keys) == (["1.bias"], [])  # it is frozen
-
-
-def in_transformers(model, hosts, site, folder):
+def in_transformers(model, given, folder):
     class Whole(nn.Module):
         def forward(self, rows):
             return {"loss": loss_of(self.net, rows)}
@@ -91,11 +75,11 @@ def in_transformers(model, hosts, site, folder):
         folder, num_train_epochs=ROUNDS, optim="sgd", learning_rate=RATE, lr_scheduler_type="constant",
         max_grad_norm=0, save_strategy="no", use_cpu=True, disable_tqdm=True,
     )  # fmt: skip
-    callback = for_transformers.FederatedCallback(group_of(hosts, site), model=model)
+    callback = for_transformers.FederatedCallback(given, model=model)
     transformers.Trainer(whole, arguments, train_dataset=[{"rows": row} for row in ROWS], callbacks=[callback]).train()
 
 
-def in_lightning(model, hosts, site, folder):
+def in_lightning(model, given, folder):
     class Whole(lightning.LightningModule):
         def training_step(self, rows):
             return loss_of(self.net, rows)
@@ -105,7 +89,7 @@ def in_lightning(model, hosts, site, folder):
 
     whole = Whole()
     whole.net = model
-    callback = for_lightning.FederatedCallback(group_of(hosts, site), model=model)
+    callback = for_lightning.FederatedCallback(given, model=model)
     trainer = lightning.Trainer(max_epochs=ROUNDS, callbacks=[callback], barebones=True, accelerator="cpu")
     trainer.fit(whole, DataLoader(ROWS, len(ROWS)))
 
@@ -119,7 +103,7 @@ def simulated(wrapper):
     return dict(zip(layout.schema, layout.views(p2pfl.simulate(setup).params), strict=True))
 
 
-WAYS = {"rounds": in_rounds, "join": in_join, "transformers": in_transformers, "lightning": in_lightning}
+WAYS = {"rounds": in_rounds, "star": in_rounds, "transformers": in_transformers, "lightning": in_lightning}
 
 
 @pytest.mark.costly(but=["course-all at once"])
@@ -135,9 +119,10 @@ def test_a_wrapped_model_is_trained_as_the_bare_one(way, wrapper, tmp_path):
     for _ in range(ROUNDS):
         train(expected)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    groups = star(tmp_path, 2) if way == "star" else [p2pfl.Group(peers=hosts, listen=at, masked=False) for at in hosts]
     with ThreadPoolExecutor(1) as pool:
-        beside = pool.submit(in_join if way == "join" else in_rounds, other, hosts, 0, tmp_path)
-        WAYS[way](wrapped, hosts, 1, tmp_path)
+        beside = pool.submit(in_rounds, other, groups[0], tmp_path)
+        WAYS[way](wrapped, groups[1], tmp_path)
         beside.result()
     for model in (other, own):
         torch.testing.assert_close(

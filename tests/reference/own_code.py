@@ -5,11 +5,7 @@ from __future__ import annotations
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.app.course.own_code import why_not_own_code
 
-KINDS = {
-    "module": "a torch module: `p2pfl.join`, callbacks",
-    "arrays": "arrays: `p2pfl.join`, `--fit`, `--flower`",
-    "without torch": "arrays, without torch",
-}
+KINDS = {"arrays": "`--fit`, `--flower`", "without torch": "the same, without torch"}
 PLAIN = ("fedavg", "fedasync", "fedopt", "fedavgm", "diloco", "fedswa")
 """Their clients only train the model that they get."""
 _NEEDS_TORCH = "its clients do more than train the model that a server sends"
@@ -17,7 +13,7 @@ _NEEDS_TORCH = "its clients do more than train the model that a server sends"
 
 def refusal(kind: str, algorithm: str) -> str:
     """Why a cell does not run; empty if it does."""
-    reason = why_not_own_code(algorithm, hooks=kind == "module")
+    reason = why_not_own_code(algorithm, hooks=False)
     return reason or (_NEEDS_TORCH if kind == "without torch" and algorithm not in PLAIN else "")
 
 

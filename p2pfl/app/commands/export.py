@@ -60,6 +60,8 @@ def export_command(arguments: list[str]) -> int:
     for name in ("round", "loop"):
         require(getattr(options, name) is None, f"--{name} is for the folder of a group; leave it out")
     folder = options.to or options.run / EXPORT
+    if _export_unfinished(options.run, folder):
+        return 0
     if options.into:
         with loading():
             from p2pfl.app.inference.offsite import put_into, save_pretrained  # noqa: PLC0415 - loads torch
@@ -90,6 +92,22 @@ def _write(path: Path, *content: bytes | memoryview) -> None:
         with whole_file(path) as part, part.open("wb") as file:
             file.writelines(content)
     sys.stdout.write(f"wrote {path}\n")
+
+
+def _export_unfinished(run: Path, folder: Path) -> bool:
+    """Write the newest weights of an unfinished course with the sites' own code. False for any other run."""
+    with loading():
+        from safetensors.numpy import save  # noqa: PLC0415 - --help needs none of it
+
+        from p2pfl.app.inference.unfinished_weights import unfinished_weights  # noqa: PLC0415 - the same
+
+    weights = unfinished_weights(run)
+    if weights is None:
+        return False
+    contiguous = {name: array.copy(order="C") for name, array in weights.arrays.items()}
+    _write(folder / f"model-round-{weights.rounds}.safetensors", save(contiguous))
+    sys.stdout.write(f"The run has not ended; these are this node's weights after round {weights.rounds}.\n")
+    return True
 
 
 def _export_of_group(options: ExportOptions) -> None:

@@ -75,8 +75,7 @@ def launch_command(arguments: list[str]) -> int:
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
         first = Launched(0, len(hosts), hosts[0], course, options.fresh, hosts, str(folder.absolute()), str(key))
         places = [
-            replace(first, rank=rank, settings=settings, unmasked=options.unmasked, run=options.run)
-            for rank in range(options.nodes)
+            replace(first, rank=rank, settings=settings, unmasked=options.unmasked) for rank in range(options.nodes)
         ]
         try:
             asyncio.run(_launch(places, [*script, *own_arguments], loop))

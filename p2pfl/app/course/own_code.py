@@ -20,9 +20,9 @@ def why_not_own_code(algorithm: str, *, hooks: bool) -> str:
     """
     entry = entry_of(algorithm)
     if not hooks and entry.corrects:
-        return "it corrects every gradient, which needs a torch module in p2pfl.join or in a callback"
+        return "it corrects every gradient, which needs a torch module in group.rounds"
     if not hooks and entry.counts_steps:
-        return "it counts the optimizer's steps, which needs a torch module in p2pfl.join or in a callback"
+        return "it counts the optimizer's steps, which needs a torch module in group.rounds"
     if not hooks and entry.finds_layers:
         return "it looks for normalisation layers, which needs a torch module (fedper can name them)"
     return entry.no_own_code
@@ -64,7 +64,7 @@ def refuse_own_code(tables: object, *, hooks: bool) -> None:
     if shape.noise_unit == "example":
         raise ConfigError(
             "privacy.unit is 'example', but your own code would train without clipping and noise; remove [privacy], "
-            "and pass noise=p2pfl.RecordNoise(...) to p2pfl.join"
+            "and pass noise=p2pfl.RecordNoise(...) to a p2pfl.Group"
         )
     if shape.has_seat_variants:
         raise ConfigError(f"[nodes] gives seats their own data or model, which p2pfl builds; leave that out, {mend}")

@@ -34,7 +34,7 @@ Membership = Literal["fixed", "open", "hubless"]
 SCRIPT_MODEL = "script"
 """As `model.name` in a file: the sites run a script with a `Group`. The course that runs has OWN_MODEL."""
 OWN_MODEL = "own"
-"""The value of `model.name` with which the sites' code brings the model and the data."""
+"""The `model.name` of a running course whose sites' scripts bring the model and the data."""
 _USUAL_SEATS = 9  # the default of topology.n
 _FLOWS: dict[Family, Flow] = {"gossip": "peers", "vertical": "columns", "tables": "tables"}
 _SIGNATURES: dict[Flow, tuple[str, ...]] = {

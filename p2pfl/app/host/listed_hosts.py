@@ -13,7 +13,6 @@ from typing import Any
 
 from p2pfl.app.course.config import Config, to_mapping
 from p2pfl.app.course.identity import agreed_settings
-from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.joining.driver import Joiner
 from p2pfl.app.host.joining.listed_seats import host_list
 from p2pfl.app.host.joining.offers import stored_text
@@ -34,8 +33,6 @@ STILL_RUNNING = (
     "other hosts are still in a run that this node has begun; resume it with its run folder and without --fresh, or "
     "stop all hosts and start them with --fresh"
 )
-
-_LOADING_SECONDS = 30.0  # for a hub that loads its first weights; the vote waits as long for a silent host
 
 
 class ListedHosts:
@@ -173,9 +170,8 @@ class ListedHosts:
             try:
                 await self._check()
             except UserError:
-                # A hub that has begun its run must hear of the refusal. Scripts can join one with model.start.
-                model = self._config.model
-                await asyncio.sleep(_LOADING_SECONDS if model.start and model.name == OWN_MODEL else SETTLE_SECONDS)
+                # A hub that has begun its run must hear of the refusal.
+                await asyncio.sleep(SETTLE_SECONDS)
                 while self._hosts.run_of_majority:  # its offer is on the way, and joining has its own checks
                     await self._node.change()
                 raise

@@ -51,8 +51,6 @@ class SiteFacts:
     """Whether it sends the results of that code as they are. It can neither mask its update nor add noise."""
     own_noise: bool = False
     """Whether that code trains with RecordNoise, which keeps the rules about noise itself."""
-    gives_model: bool = False
-    """Whether the course would begin with the weights of that code's model."""
     rows: int | None = None
     """The rows that it trains on. With data.person, this and the other counts are of persons."""
     visits: Sequence[int] = ()
@@ -100,7 +98,7 @@ class Breach:
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = terms.kind.own(sum_breaches)
-    checks = (_abilities, _first_weights, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
+    checks = (_abilities, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
     return [breach for check in (*checks, _expressions, _all_sites) for breach in check(policy, terms, site)]
 
 
@@ -150,18 +148,6 @@ def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
             "own code",
             f"{setting}, but a client without torch would send its whole model to the server in the clear; install "
             "torch, or ask the hub for a course without it",
-        )
-
-
-def _first_weights(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """No mask and no noise covers them, and the site's code may have trained them before."""
-    rules = policy.hiding_rules
-    if site.gives_model and rules and not site.own_course:
-        yield Breach(
-            rules[0],
-            f"the policy has {rules[0]}, but the hub has no model, and asks for the weights of yours in the clear; if "
-            "they were not trained on your data, give the course yourself with p2pfl.join(..., course=FILE), or else "
-            "let another site join first",
         )
 
 
@@ -309,7 +295,7 @@ def _noise(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         if terms.noise.plain:
             cause = "privacy.mode of the course is 'plain', which adds no noise; "
             fix = f"ask the hub for {terms.kind.with_noise}"
-            fix += ", pass noise=p2pfl.RecordNoise(...) to p2pfl.join" * (site.own_code and policy.takes_record_noise)
+            fix += ", pass noise=p2pfl.RecordNoise(...) to a Group" * (site.own_code and policy.takes_record_noise)
             cause += _NO_TORCH if site.without_torch else fix
         elif rule not in (_NOISE, limit):
             cause = f"privacy.unit of the course is {terms.noise.unit!r}, whose epsilon does not count against that "

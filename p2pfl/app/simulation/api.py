@@ -113,7 +113,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     `prepare`. `ended`: is called after each round.
     `model`: a name, a class, a function that makes a module, or a module, of which a copy is trained. `algorithm`: a
     name, an `Algorithm`, a settings object, which replaces the table [course], or a pair of the last two.
-    `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node, as in `join`.
+    `roles`: a function such as `lambda seat: [MyRole()]`, which adds roles of your own to each node.
     `rounds`: replaces `course.rounds`. `compute`: runs the training; by default the simulation's own thread does.
     `told`: is called with the time, the seat and the event, for every other event. `start`: the checkpoint to continue
     from, such as `outcome.end`.

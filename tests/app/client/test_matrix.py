@@ -1,4 +1,7 @@
-"""Every kind of client with own code in every algorithm: it gets the models of a simulation, or is refused."""
+"""A client with a function in every algorithm: it gets the models of a simulation, or is refused.
+
+tests/app/script_courses/test_effects.py does the same for scripts.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,16 @@ from tests.sweeps import OF_EACH_KIND
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
-USUAL = {"module": [*OF_EACH_KIND, "fedprox", "feddyn", "fedopt, a part stays", "dpsgd, private"], "arrays": ["choco"]}
+USUAL = [*OF_EACH_KIND, "choco", "fedopt, a part stays", "dpsgd, private"]
 CELLS = [
-    pytest.param(kind, name, marks=() if name in USUAL[kind] else pytest.mark.full)
-    for kind in ("module", "arrays")
+    pytest.param(name, marks=() if name in USUAL else pytest.mark.full)
     for name in ALGORITHMS
-    if not refusal(kind, name.partition(",")[0])
+    if not refusal("arrays", name.partition(",")[0])
 ]
 
 
-async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: float = 1e-5, **options: Any) -> None:
-    found = await federation(setup, home, **options)
+async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: float = 1e-5) -> None:
+    found = await federation(setup, home)
     outcome = await asyncio.to_thread(simulate, setup) if in_step else None
     for seat, weights in enumerate(found):
         assert not torch.equal(flat(weights), setup.model.initial) or setup.config.course.name == "local"
@@ -43,22 +45,17 @@ async def agrees(setup: Setup, home: Path, *, in_step: bool = True, within: floa
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("kind", "name"), CELLS)
-async def test_a_cell_that_runs(kind: str, name: str, tmp_path: Path) -> None:
-    await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step, arrays=kind == "arrays")
-
-
-async def test_an_optimizer_may_have_the_momentum_with_which_the_algorithm_calculates(tmp_path: Path) -> None:
-    await agrees(course("fednova", {"train": {"momentum": 0.5}}), tmp_path)
+@pytest.mark.parametrize("name", CELLS)
+async def test_a_cell_that_runs(name: str, tmp_path: Path) -> None:
+    await agrees(course(name), tmp_path, in_step=ALGORITHMS[name].in_step)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_the_other_cells_are_refused(name: str) -> None:
-    for kind in ("module", "arrays"):
-        if reason := refusal(kind, name):
-            with pytest.raises(ConfigError, match=f"course.name is '{name}'") as refused:
-                refuse_own_code({"course": {"name": name}}, hooks=kind == "module")
-            assert reason in str(refused.value)
+    if reason := refusal("arrays", name):
+        with pytest.raises(ConfigError, match=f"course.name is '{name}'") as refused:
+            refuse_own_code({"course": {"name": name}}, hooks=False)
+        assert reason in str(refused.value)
     offered = not protection_of(Terms({"course": {"name": name}})) and bool(prepared(name).plain_layout)
     assert offered == (not refusal("without torch", name))
 

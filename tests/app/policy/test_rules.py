@@ -78,7 +78,6 @@ def test_a_limit_for_epsilon_refuses_the_unit_that_it_cannot_count() -> None:
         assert broken(example, tables) == ["example_epsilon_max"]
     assert not broken(example, EXAMPLES) + broken(example, MULTIPLIED) + broken({"require": "noise"}, EXAMPLES)
     assert not broken(node | example, EXAMPLES) + broken(node | example, noisy("ldp"))
-    assert broken(example, EXAMPLES, gives_model=True) == ["example_epsilon_max"]
 
 
 @pytest.mark.smoke
@@ -216,12 +215,6 @@ def test_columns() -> None:
 def test_a_client_with_its_own_code_plays_only_what_it_can_protect(tables: dict[str, Any]) -> None:
     assert broken({"single_rows": True}, tables, own_code=True, without_torch=True) == ["own"]
     assert "own" not in broken({}, tables, own_code=True), "the ordinary roles mask its update, and add the noise"
-
-
-def test_the_first_weights_of_a_site_leave_only_with_its_consent() -> None:
-    policy, giving = {"require": "secure-sum"}, {"own_code": True, "gives_model": True}
-    assert broken(policy, SUM, **giving) and not broken(policy, SUM, own_code=True)
-    assert not broken(policy, SUM, own_course=True, **giving) and not broken({}, SUM, **giving)
 
 
 @pytest.mark.parametrize(

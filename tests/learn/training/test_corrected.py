@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import SGD, AdamW, Optimizer
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.own_module import OwnModule
+from p2pfl.group.loop.models import shared_model
 from p2pfl.learn.training.corrected import CorrectedSteps
 
 
@@ -37,7 +37,7 @@ def test_the_term_is_added_once_in_each_step(closure: bool) -> None:
         for _ in range(4):
             optimizer.step(backward if closure else backward())
 
-    steps = CorrectedSteps(OwnModule(hooked).tensors, drift, 0.7, None)
+    steps = CorrectedSteps(shared_model(hooked).tree, drift, 0.7, None)
     try:
         train(hooked, by_hand=False)
         train(plain, by_hand=True)  # another module is left alone
@@ -63,7 +63,7 @@ def test_other_steps_than_the_algorithm_assumes_are_refused(
     momentum: float, other: Callable[..., Optimizer], field: str
 ) -> None:
     module = nn.Linear(1, 1)
-    steps = CorrectedSteps(OwnModule(module).tensors, {}, 0.0, 0.5, momentum)
+    steps = CorrectedSteps(shared_model(module).tree, {}, 0.0, 0.5, momentum)
     try:
         SGD(module.parameters(), lr=0.5, momentum=momentum, weight_decay=0.1).step()
         other(nn.Linear(1, 1).parameters()).step()  # another module may train as it likes
@@ -77,7 +77,7 @@ def test_other_steps_than_the_algorithm_assumes_are_refused(
 def test_a_training_may_end_while_another_node_in_the_process_is_in_its_step(monkeypatch: pytest.MonkeyPatch) -> None:
     module = nn.Linear(3, 2)
     ours, *others = (
-        CorrectedSteps(OwnModule(each).tensors, {}, 0.0, None) for each in (module, nn.Linear(3, 2), nn.Linear(3, 2))
+        CorrectedSteps(shared_model(each).tree, {}, 0.0, None) for each in (module, nn.Linear(3, 2), nn.Linear(3, 2))
     )
     monkeypatch.setattr(ours, "_correct", lambda *_: others[0].remove())  # as another thread can at this moment
     try:

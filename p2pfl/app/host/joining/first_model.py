@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cache
 from typing import TypeVar
 
@@ -18,8 +18,6 @@ from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
-from p2pfl.app.policy.rules import SiteFacts
-from p2pfl.app.policy.terms import Terms
 from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
@@ -122,9 +120,7 @@ class FirstModelServer:
         return FirstWeights(Tensors(_schema(len(params)), (params.data,)))
 
 
-async def offer_model(
-    policy: PolicyCheck, draft: CourseText, first: Callable[[], FirstModel] | None, terms: Terms, site: SiteFacts
-) -> CourseText:
+async def offer_model(policy: PolicyCheck, draft: CourseText, first: Callable[[], FirstModel] | None) -> CourseText:
     """Wait, with a seat, until the hub has completed its draft. It may ask this site for the first model meanwhile.
 
     `first`: gives the model of the site's own code, if it has one. Raises UserError if the hub has ended for lack of
@@ -136,9 +132,8 @@ async def offer_model(
         if first is None:
             raise ConfigError(
                 "the hub has no model, and p2pfl client has none to give; name one in the course file, as model.name = "
-                "'./task.py:Net', or let a script with p2pfl.join join first"
+                "'./task.py:Net'"
             )
-        policy.check(terms, replace(site, gives_model=True))
         return with_checked_buffers(first(), policy)
 
     node, server = policy.node, FirstModelServer(given, lambda peer_id: peer_id == draft.hub and not done)
@@ -192,19 +187,16 @@ def _site_in(seat: int, node: Node) -> str:
 
 
 async def first_of_contact(
-    node: Node,
-    course: CourseText,
-    check: Callable[[ModelLayout], Awaitable[None]],
-    own: Callable[[], FirstModel] | None,
+    node: Node, course: CourseText, check: Callable[[ModelLayout], Awaitable[None]]
 ) -> FirstModel:
     """Fetch the first model of an open course from any of its nodes. Raises CourseError.
 
-    `check`: may refuse the layout, before the weights are fetched; `own`: see `fetch_weights`.
+    `check`: may refuse the layout, before the weights are fetched.
     """
 
     async def fetch(peer: Peer) -> FirstModel:
         await check(told := await fetch_layout(peer, is_hub=False))
-        first = await fetch_weights(peer, told, own, is_hub=False)
+        first = await fetch_weights(peer, told, is_hub=False)
         if await asyncio.to_thread(vector_hash, first.params) == course.first:
             return first
         signed = f"the first weights of {peer.label} are not those that the course's author has signed"
@@ -224,7 +216,10 @@ async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:
     except RemoteError as error:
         raise CourseError(f"{who} does not send its model, which own code needs here; upgrade its p2pfl") from error
     if not told.layout:
-        raise CourseError(f"{who} has no model to give; name one in the course file, as model.name = './task.py:Net'")
+        raise CourseError(
+            f"{who} has given no model, and its output says why; for p2pfl client, name one in the course file, as "
+            "model.name = './task.py:Net'"
+        )
     try:
         check_layout(told.layout, told.trainable)
         node.agree(_schema(ArrayLayout(told.layout).numel))
@@ -233,22 +228,14 @@ async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:
     return told
 
 
-async def fetch_weights(
-    peer: Peer, told: ModelLayout, own: Callable[[], FirstModel] | None = None, *, is_hub: bool
-) -> FirstModel:
-    """Ask a node for the first weights of the layout that it has told. Raises CourseError and ConfigError.
-
-    `own`: gives this site's model, which stands in for weights that are withheld.
-    """
-    layout = ArrayLayout(told.layout)
+async def fetch_weights(peer: Peer, told: ModelLayout, *, is_hub: bool) -> FirstModel:
+    """Ask a node for the first weights of the layout that it has told. Raises CourseError and ConfigError."""
     if told.withheld:
-        params = None if own is None else await asyncio.to_thread(_relaid, own, layout)
-        if params is None or await asyncio.to_thread(vector_hash, params) != told.withheld:
-            raise ConfigError(
-                "the course starts from existing weights that each host needs, and those of your model differ; load "
-                "the hub's file of model.start into your model before p2pfl.join"
-            )
-        return told.with_weights(params)
+        raise ConfigError(
+            "model.start names weights that each host must bring, which your own code cannot; ask the hub for a "
+            "course without it, or let p2pfl train, with p2pfl join"
+        )
+    layout = ArrayLayout(told.layout)
     tensors = (await _ask(peer, FetchWeights(), is_hub=is_hub)).params
     if tensors.schema == _schema(layout.numel):
         params = np.frombuffer(tensors[MODEL], "<f4")
@@ -258,11 +245,11 @@ async def fetch_weights(
 
 
 async def with_own_weights(told: ModelLayout, own: Callable[[], FirstModel] | None) -> FirstModel | None:
-    """The course's model with this site's own weights, for roles that never read them. None at an edge server."""
+    """The course's model with this site's own weights, for roles that never read them. None if it has none."""
     if own is None:
         return None
-    params = await asyncio.to_thread(_relaid, own, ArrayLayout(told.layout))
-    return None if params is None else told.with_weights(params)
+    first = await asyncio.to_thread(own)
+    return told.with_weights(first.params) if first.layout == told.layout else None
 
 
 async def store_first(journal: Journal, first: FirstModel) -> None:
@@ -290,17 +277,3 @@ async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> Answer
 
 def _schema(numel: int) -> Schema:
     return (TensorSpec(MODEL, "f32", (numel,)),)
-
-
-def _relaid(own: Callable[[], FirstModel], layout: ArrayLayout) -> Floats | None:
-    """This site's first weights in the course's layout; None if they have other shapes."""
-    first = own()
-    if first.layout == layout.entries:
-        return first.params
-    params = np.empty(layout.numel, np.float32)
-    arrays = ArrayLayout(first.layout).views(first.params)
-    with suppress(ConfigError, ValueError):  # other shapes
-        names = arrays if arrays.keys() == layout.shapes.keys() else layout.shapes  # they may begin differently
-        layout.write(params, dict(zip(names, arrays.values(), strict=True)))
-        return params
-    return None

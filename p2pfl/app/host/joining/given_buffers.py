@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.errors import PolicyError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
-from p2pfl.learn.state_entries import StateEntry
 from p2pfl.modules.buffers import KEEP_LOCAL, is_blank
 from p2pfl.text import joined, log_note
 
@@ -24,19 +22,17 @@ def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
     """The model that may leave. It names the buffers that may hold the site's data. Raises PolicyError."""
     buffers = list(ArrayLayout(first.layout).views(first.params).items())[first.trainable :]
     filled = [name for name, values in buffers if not is_blank(values)]
-    if rules := policy.options.hiding_rules:
-        if unknown := [name for name in filled if not name.endswith(_PRETRAINED)]:
-            raise PolicyError(
-                f"the policy has {rules[0]}, but the course would begin with this site's values of {joined(unknown)}, "
-                f"without a mask; to keep such a buffer at its site, {KEEP_LOCAL} everywhere; to average it, fill it "
-                "within the first round",
-                (rules[0],),
-            )
-        # Only Flower's clients would use the buffers that the course does not average.
-        state = (replace(each, values="") if _may_hold_data(each) else each for each in first.state)
-        first = replace(first, state=tuple(state))
-    if names := [*filled, *(each.name for each in first.state if _may_hold_data(each))]:
-        _tell_of_buffers(names, policy)
+    unknown = [name for name in filled if not name.endswith(_PRETRAINED)]
+    rules = policy.options.hiding_rules
+    if rules and unknown:
+        raise PolicyError(
+            f"the policy has {rules[0]}, but the course would begin with this site's values of {joined(unknown)}, "
+            f"without a mask; to keep such a buffer at its site, {KEEP_LOCAL} everywhere; to average it, fill it "
+            "within the first round",
+            (rules[0],),
+        )
+    if filled:
+        _tell_of_buffers(filled, policy)
     return first
 
 
@@ -51,7 +47,3 @@ def _tell_of_buffers(names: list[str], policy: PolicyCheck) -> None:
         log_note(logging.getLogger("p2pfl.events"), f"note: {sentence}")
     else:
         policy.display.line(f"WARNING: {sentence}")
-
-
-def _may_hold_data(entry: StateEntry) -> bool:
-    return bool(entry.values) and not entry.name.endswith("num_batches_tracked")

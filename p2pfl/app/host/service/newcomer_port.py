@@ -65,8 +65,8 @@ def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str
     """
     data = "" if is_named(source) else " --data THEIR_DATA"
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
-    if script:
-        return [f"p2pfl.join({address!r}, model)" for address in addresses]
+    if script:  # a script's server has told its sites how to start before the course began
+        return []
     if node.relay.doors and options.is_invited:
         return [f"p2pfl join INVITATION{data}  # `p2pfl invite` prints one"]
     if options.relay:

@@ -1,4 +1,4 @@
-"""`p2pfl.join(roles=...)`: roles of the program on hosts, and what the guard of a host lets them send."""
+"""Roles of the program in a simulation and on hosts, and what the guard of a host lets them send."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from p2pfl.app.terminal.console import Display
 from p2pfl.journal.sent import kind_of
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.wire.codec import Body, encode
-from tests.end_to_end.process import free_port
+from tests.app.script_courses.stars import star
+from tests.group.members import all_of
 
 PAGE = Path(__file__).parents[3] / "docs/how-to/extending.md"
 
@@ -34,11 +35,10 @@ class Weights(Message, reveals=Reveals.UPDATE):
 @pytest.mark.costly
 @pytest.mark.slow
 @pytest.mark.sockets
-@pytest.mark.parametrize("name", ["dpsgd", "fedavg"])
 async def test_the_role_of_the_manual_runs_in_a_simulation_and_on_hosts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The host in seat 2 lacks the role. With a server, the clients have no course file, and need no other roles."""
+    """The host in seat 2 lacks the role."""
     monkeypatch.chdir(tmp_path)
     [code] = [each for each in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) if "LoadMeter" in each]
     page: dict[str, Any] = {"__name__": __name__}
@@ -49,49 +49,30 @@ async def test_the_role_of_the_manual_runs_in_a_simulation_and_on_hosts(
         [meters[seat]] = made = page["roles"](seat)
         return made
 
-    (tmp_path / "course.toml").write_text(f'[course]\nname = "{name}"\nrounds = 2\n[topology]\nn = 3\n')
+    (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\nrounds = 2\n[topology]\nn = 3\n')
     await p2pfl.simulate("course.toml", settings={"data.source": "digits", "network.latency_ms": 100}, roles=roles)
     assert meters[0].loads.keys() == {1, 2}
     meters.clear()
-    peers = [f"127.0.0.1:{free_port()}" for _ in range(3)]
 
-    async def site(seat: int) -> Path:
-        own: dict[str, Any] = {"identity": f"{seat}.key", "runs": f"{seat}", "privacy_ledgers": f"{seat}/ledgers"}
-        own |= {"listen": peers[seat], "roles": (roles, roles, None)[seat]}
-        if name == "dpsgd" or seat == 0:
-            own["course"] = "course.toml"
-        known = peers[:1] if name == "fedavg" and seat == 0 else peers
-        async with p2pfl.join(known, nn.Linear(1, 1), **own) as rounds:
-            assert rounds.seat == seat
-            async for round in rounds:
-                await until(lambda: 1 in meters and 0 in meters[1].loads and 1 in meters[0].loads)
-                round.done(20)
-        return rounds.folder
+    async def site(group: p2pfl.Group) -> None:
+        async with group:
+            async for round in group.rounds(model := nn.Linear(1, 1), 2):
+                await until(lambda: 0 in meters[1].loads and 1 in meters[0].loads)
+                model.bias.data += 1
+                await round.average(20)
 
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
-        folders = {seat: group.create_task(site(seat)) for seat in (2, 1, 0)}
-    for seat, folder in folders.items():
-        sent = {json.loads(line)["what"] for line in (folder.result() / "sent.jsonl").read_text().splitlines()}
-        assert ("message Load" in sent) == (seat != 2)
+    await all_of(*map(site, star(tmp_path, 3, own={seat: {"roles": roles(seat)} for seat in (0, 1)})))
+    for seat in range(3):
+        assert ("message Load" in kinds_sent(tmp_path / f"state-{seat}")) == (seat != 2)
 
 
-@pytest.mark.slow
-@pytest.mark.sockets
-def test_the_loop_raises_the_error_of_a_role(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Broken:
-        async def run(self, node: Node) -> None:
-            raise KeyError("battery")
-
-    monkeypatch.chdir(tmp_path)
-    Path("course.toml").write_text('[course]\nname = "dpsgd"\n[topology]\nn = 3\n')
-    own: dict[str, Any] = {"course": "course.toml", "listen": "127.0.0.1:0", "privacy_ledgers": "ledgers"}
-    with pytest.raises(KeyError, match=r"Broken\.run at seat 0"):
-        for round in p2pfl.join(model=nn.Linear(1, 1), roles=lambda seat: [Broken()], **own):
-            round.done(20)
+def kinds_sent(folder: Path) -> set[str]:
+    lines = (line for file in folder.rglob("sent.jsonl") for line in file.read_text().splitlines())
+    return {json.loads(line)["what"] for line in lines}
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    while not holds():  # noqa: ASYNC110 - other threads make it true
+    while not holds():  # noqa: ASYNC110 - the roles tell nobody of a change
         await asyncio.sleep(0.02)
 
 

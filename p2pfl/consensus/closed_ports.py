@@ -67,7 +67,7 @@ class ClosedPorts:
                 await asyncio.sleep(_DIAL_BACK_SECONDS)
                 for peer in self._uncounted():  # again and again, since a host may restart
                     self._warn(f"nothing answers at {joined(self._silent())}")
-                    with suppress(LinkError, RemoteError, TimeoutError):  # it may have an older release
+                    with suppress(LinkError, RemoteError, TimeoutError):  # the next pass asks it again
                         async with asyncio.timeout(_DIAL_BACK_SECONDS):
                             await peer.ask(NoteUncounted())
         finally:

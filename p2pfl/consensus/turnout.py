@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pfl.consensus.actions import Claim
 from p2pfl.consensus.seating import Lineup
+from p2pfl.formats.votes import seats_in
 from p2pfl.journal.certificate import Certificate
 
 __all__ = ["Turnout"]
@@ -18,7 +19,7 @@ class Turnout:
         self.linked = linked
         self.lineup = Lineup({}, {})
         if committed is not None:
-            self.lineup = Lineup(committed.voters, committed.seats or committed.voters)  # 0.4.0 named only voters
+            self.lineup = Lineup(committed.voters, seats_in(committed))
         self.voters = tuple(sorted(self.lineup.voters.values())) or first_voters
         self.members = tuple(member for member in linked if not self.lineup.contradicts(member))
         self.linked_voters = tuple(filter(self.votes, linked))

@@ -7,13 +7,13 @@ leads from every earlier set to the present one, and a peer that comes and goes 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import msgspec
 
 from p2pfl.consensus.quorums import Verify, is_certified, majority
+from p2pfl.formats.votes import may_lack_chain
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
@@ -21,8 +21,7 @@ from p2pfl.link.base import Transport, random_name
 
 __all__ = ["VoterChain", "VoterChange", "chained_name"]
 
-_NAME_BYTES = 9  # releases without a chain drew 8
-_CHAINED = re.compile(r"[0-9a-f]{18}\b")
+_NAME_BYTES = 9  # `may_lack_chain` knows a run with a whole chain by this length
 
 
 def chained_name(transport: Transport | None = None) -> str:
@@ -49,7 +48,7 @@ class VoterChange:
 
 @dataclass(frozen=True, slots=True)
 class VoterChain:
-    """The changes, ordered by round. Those before the round `since` are unknown, as in a run that a release began."""
+    """The changes, ordered by round. Those before the round `since` are unknown (see `saved`)."""
 
     changes: tuple[VoterChange, ...] = ()
     since: int = 0
@@ -85,9 +84,9 @@ class VoterChain:
         last = VoterChange(chain.voters_of(certificate.round, known, known_round), certificate)
         if last.is_signed(verify):
             return chain.merged([last])
-        is_unrecorded = known_round < shown.since and not _CHAINED.match(certificate.run)
+        is_unrecorded = known_round < shown.since and may_lack_chain(certificate.run)
         if is_unrecorded and is_certified(certificate, certificate.signatures, 1, verify):
-            return VoterChain(chain.changes, certificate.round + 1)  # a release has kept no more than this
+            return VoterChain(chain.changes, certificate.round + 1)
         return None
 
     async def save(self, journal: Journal) -> None:

@@ -279,7 +279,7 @@ class Tofu(TrustPolicy):
             return
         if label not in self._pins:
             port, _, path = label.partition("/")
-            if (known := self._pins.get(port, peer_id)) != peer_id:  # older pins have no path
+            if (known := self._pins.get(port, peer_id)) != peer_id:  # another path must not get around a pin
                 raise UntrustedPeer(
                     f"{port} was {known}, and {peer_id} answers there at /{path}; if two nodes share that port, add "
                     f'the line "{label}": "{peer_id}" to {self._path}'
@@ -295,7 +295,7 @@ class Tofu(TrustPolicy):
         """Move the pins of the old key to the new one; see TrustPolicy."""
         old, new = peer_id_of(succession.old_key), peer_id_of(succession.new_key)
         known, pinned = self._successors.all(), self._pins.values()
-        # its pins were moved by a version that did not remember successions
+        # A peer that was pinned only under its new key may revoke one old key, which could still dial in.
         moved = new in pinned and new not in known.values()
         if succession.valid and old not in known and old not in pinned and not moved:
             return  # strangers may sign anything; nothing is stored about them

@@ -122,7 +122,7 @@ class Introductions:
             try:
                 link = await self._call(relay, peer)
                 wait = self._transport.limits.renew_seconds
-            except (LinkError, RemoteError, TimeoutError) as error:  # RemoteError: the relay has an older version
+            except (LinkError, RemoteError, TimeoutError) as error:
                 log.debug("no direct link to %s: %s", peer.label, error)
                 wait, pause = pause, min(4 * pause, self._node.settings.direct_seconds)
             with suppress(TimeoutError):

@@ -102,7 +102,7 @@ class OwnAddresses:
         return found + [str(replace(bound, host=host)) for bound, host in hosts if host]
 
     async def _ask(self, peer: Peer, addresses: list[str]) -> None:
-        with suppress(LinkError, RemoteError):  # RemoteError: the peer has an older version
+        with suppress(LinkError, RemoteError):  # the addresses then stay untested
             await peer.ask(TryAddresses(addresses))
 
     @TryAddresses.handler

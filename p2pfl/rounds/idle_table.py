@@ -1,6 +1,6 @@
 """The rows of the compatibility table for settings that would have no effect, or not the promised one.
 
-Earlier releases accepted these settings, so they never stop a stored run or a peer's course.
+They stop only a new course file, and never a stored run or a peer's course, whose user could not correct them.
 """
 
 from __future__ import annotations

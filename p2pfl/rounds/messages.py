@@ -13,7 +13,6 @@ from p2pfl.wire.tensor import Tensors
 __all__ = ["MODEL", "Evaluate", "Finish", "Finished", "Rating", "Score", "Train", "Update", "UpdateLate", "number"]
 
 MODEL = "params"  # the name of the model's vector among the tensors of a message
-_NUM_TESTED = "#tested"  # travels among the metrics; it is no plain name, so no release shows it as one
 
 
 class Update(Message, reveals=Reveals.UPDATE):
@@ -60,21 +59,21 @@ class Rating:
 
     metrics: dict[str, float]
     num_examples: int
+    tested: int | None = None
+    """See `num_tested`; None if that equals `num_examples`."""
 
     def __post_init__(self) -> None:
         _check_count(self.num_examples)
+        _check_count(self.num_tested)
 
     @property
     def num_tested(self) -> int:
         """The number of examples behind the metrics whose names begin with `test_`."""
-        count = number(self.metrics.get(_NUM_TESTED))
-        return self.num_examples if count is None else max(0, int(count))
+        return self.num_examples if self.tested is None else self.tested
 
     def with_tested(self, count: int) -> Rating:
         """The same with this `num_tested`."""
-        if count == self.num_tested:
-            return self
-        return Rating(self.metrics | {_NUM_TESTED: float(count)}, self.num_examples)
+        return Rating(self.metrics, self.num_examples, None if count == self.num_examples else count)
 
 
 class Score(Message, reveals=Reveals.METRICS):

@@ -208,7 +208,7 @@ async def serve_sites(
         question = msgspec.msgpack.encode(asked)
         total = (await adder.total(question)).counts.get(_TOPIC)
         if total is None or len(total) != len(asked.ids) * max(1, asked.stop - asked.start):
-            raise CourseError("the sites have answered for other nodes; install the same p2pfl on all hosts")
+            raise CourseError("the sites have answered for other nodes than they were asked about")
         await ask(asked.seat, TakeNodeSums(question, total.tobytes()))
         return list(total)
 

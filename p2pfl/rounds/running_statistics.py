@@ -101,14 +101,13 @@ class GossipStatistics:
         self._sent = SentStatistics(layout, parts)
         self._is_averaged = is_mean and bool(self._sent)
         self._local = local_statistics(layout, {entry.name for entry in layout.entries if parts.has_tensor(entry.name)})
-        # Sent in place of the local ones. It is the last mean, so that nodes of older releases can go on using it.
-        self._passed_on = self._local.take(model.initial)
+        self._stand_in = self._local.take(model.initial)  # is sent in place of the local ones
 
     def hidden(self, params: Tensor) -> Tensor:
         """The model without the statistics that stay local."""
         if not self._local.numel:
             return params
-        return self._local.put(params, self._passed_on)
+        return self._local.put(params, self._stand_in)
 
     def restored(self, params: Tensor, own: Tensor) -> Tensor:
         """The model with the statistics of `own` that stay local."""
@@ -134,5 +133,4 @@ class GossipStatistics:
         """The next model: the weights that the strategy has made, with the statistics that the rule gives."""
         if mean is not None:
             taken = self._sent.into_model(with_statistics(self._layout, taken, trained), mean)
-            self._passed_on = self._local.take(taken)
         return with_sound_variances(self._layout, self.restored(taken, trained), trained)

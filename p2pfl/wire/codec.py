@@ -204,7 +204,7 @@ def pack(kind: str, number: int, body: Body | None = None, **fields: object) -> 
 def unpack(packet: Packet) -> tuple[str, int, Incoming]:
     """Split a packet into its kind, its id and its content. Raises RemoteProtocolError for an invalid head.
 
-    Elements after the fifth are ignored, because later versions can add some.
+    Elements after the fifth are ignored.
     """
     if packet.said is not None:
         kind, number, body = packet.said

@@ -15,7 +15,7 @@ depends on the order.
     ping     token             nothing; answered by pong with the same token
     bye      0                 {"reason": ...}: no more asks and tells will follow
 
-Packets of other kinds and unknown causes are ignored, because later versions can add some.
+Packets of other kinds and unknown causes are ignored.
 """
 
 from __future__ import annotations
@@ -260,7 +260,7 @@ class Session:
                 self._pause = max(self._pause, min(number, MAX_PAUSE_SECONDS))
             case "bye":
                 return Farewell(_text(content, "reason"))
-        return None  # a later version of the protocol may have more kinds
+        return None
 
     def _count_ping(self, now: float) -> None:
         passed, self._ping_at = now - self._ping_at, now

@@ -52,7 +52,7 @@ async def test_a_node_says_once_that_a_caller_has_another_protocol(caplog, reade
 
 
 @each_hello
-@pytest.mark.parametrize("reader", ["host"])
+@pytest.mark.parametrize("reader", ["group", "host"])
 async def test_a_node_says_once_that_a_listed_host_has_another_protocol(
     caplog, reader: str, hello: str, who: str
 ) -> None:

@@ -124,7 +124,7 @@ def test_tofu_tells_nodes_that_share_a_port_apart(tmp_path: Path) -> None:
     refuses(policy, BOB, "ward:9000/a/p2pfl/v1")
 
 
-def test_tofu_takes_an_older_pin_for_any_path(tmp_path: Path) -> None:
+def test_the_pin_of_a_port_holds_for_its_other_paths(tmp_path: Path) -> None:
     path = tmp_path / "known_peers.json"
     path.write_bytes(orjson.dumps({"ward:9000": ALICE.peer_id}))
     message = refuses(Tofu(path), BOB, "ward:9000/b/p2pfl/v1")
@@ -277,7 +277,7 @@ def test_tofu_rejects_the_old_key_everywhere(tmp_path: Path) -> None:
             each.succeed(ALICE.succeeded_by(CAROL))
 
 
-def test_pins_that_an_older_version_moved_teach_who_was_replaced(tmp_path: Path) -> None:
+def test_a_peer_that_is_pinned_under_its_new_key_revokes_its_old_one(tmp_path: Path) -> None:
     (tmp_path / "known_peers.json").write_bytes(orjson.dumps({"ward:9000": BOB.peer_id}))
     policy = Tofu(tmp_path / "known_peers.json")
     policy.succeed(ALICE.succeeded_by(BOB))

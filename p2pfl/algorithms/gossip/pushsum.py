@@ -137,7 +137,6 @@ class PushSumNode(OwnPace):
         self._links: dict[int, Connection] = {}  # by receiver: its link when we split off the shares of this round
         self._couriers: dict[int, asyncio.Task[None]] = {}  # by receiver: tasks that deliver shares
         self._closed: set[int] = set()  # receivers that have finished and refuse our shares
-        self._outdated: set[int] = set()  # receivers with an older release, which refuse shares of repeated rounds
         self._leaving = False
         self._through = asyncio.Event()
         if journal is not None and journal.last() is None and (kept := journal.kept(JournalEntry.PURSE)) is not None:
@@ -235,7 +234,7 @@ class PushSumNode(OwnPace):
         Not while one is unanswered, unless we wait for the answer anyway.
         """
         waits = self._settings.pace == "rounds" and not self._settings.deadline_seconds
-        return receiver not in self._closed | self._outdated and (waits or receiver not in self.purse.outgoing)
+        return receiver not in self._closed and (waits or receiver not in self.purse.outgoing)
 
     async def _stand(self, node: Node, round: int, receivers: Collection[int]) -> None:
         await node.tell_all([peer for other in receivers if (peer := node.at(other))], RoundsDone(round))
@@ -268,8 +267,6 @@ class PushSumNode(OwnPace):
                 continue  # unclear whether the share arrived; ask again
             except RemoteError:
                 outcome = OfferResult.REFUSED
-                if share.round >= self._settings.rounds:
-                    self._outdated.add(receiver)
             if outcome is OfferResult.TAKEN or (outcome is OfferResult.AGAIN and known):
                 self.purse.acknowledge(receiver)
             else:

@@ -41,6 +41,7 @@ from p2pfl.algorithms.personal.ifca import beginnings
 from p2pfl.bounds import bounded
 from p2pfl.data.dataset import Shard
 from p2pfl.errors import ConfigError
+from p2pfl.formats.rounds import mixture_weights
 from p2pfl.learn.arrays import Laid
 from p2pfl.learn.evaluation.evaluate import Evaluation
 from p2pfl.learn.model import Model
@@ -199,9 +200,7 @@ class Weighing(Training):
         return means / means.sum()  # the sum is 1, except for rounding
 
     def resume(self, state: RoleState) -> None:
-        weights = as_tensor(state["weights"]) if "weights" in state else self._weights
-        if not weights.isfinite().all():  # earlier releases had no bound and saved the resulting values
-            weights = torch.full_like(weights, 1 / len(weights))
+        weights = mixture_weights(as_tensor(state.get("weights", self._weights)))
         self._weights = weights.clamp(min=_LEAST)
 
 

@@ -7,8 +7,7 @@ and capitals do no harm.
 A personal invitation begins with `p2pfl8`, and has two bytes of length, a MessagePack array and the check sum. In place
 of the network key it has the two keys that the handshake derives from it, so its owner cannot make a shared invitation.
 
-Both may have an ending: `0x0`, two bytes of length, `since`, `author` and a check sum. Releases up to 0.3.0 ignore it,
-like any text after an invitation.
+Both may have an ending: `0x0`, two bytes of length, `since`, `author` and a check sum.
 
 An invitation with relays has `p2pfl9`, two bytes of length, their addresses and a check sum in front of all that.
 """

@@ -8,6 +8,7 @@ from enum import Enum
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.consensus.objections import StateRefused
 from p2pfl.consensus.replica import ProposedState, RoundStep
+from p2pfl.formats.votes import has_only_model, may_lack_witnesses
 from p2pfl.journal.certificate import Certificate
 from p2pfl.node.peer import Peer
 from p2pfl.sums.sliced.checksums import addends_hash
@@ -50,8 +51,8 @@ class RoundChecks:
         """See replica.Keeper."""
         base = proposed.base
         values = proposed.snapshot.manifest.values
-        if base is not None and "round" not in base.manifest.values and "round" not in values:
-            return []  # of a run of 0.3.0, whose states are only the model
+        if base is not None and has_only_model(base.manifest.values) and has_only_model(values):
+            return []
         wrong = _wrong_in_state(proposed)
         if certificate is None or wrong:
             return wrong
@@ -76,7 +77,7 @@ class RoundChecks:
             proposed.round, certificate.term, proposed.peer.active,
         )  # fmt: skip
         if self._source is MeanSource.MASKED_SUM:
-            if not is_begun_here and self._is_before_witnesses():
+            if not is_begun_here and may_lack_witnesses(self._consensus.committed):
                 return []
             return proposed.wrong_in_masked_sum(certificate, members, self._is_member(proposed))
         if step is None:
@@ -104,11 +105,6 @@ class RoundChecks:
             )
         listed = addends_hash([Addend(each.seat, each.update_hash, each.weight, each.peer) for each in contributions])
         return {each.addends for each in step.recipe.slices} == {listed}
-
-    def _is_before_witnesses(self) -> bool:
-        """Whether an earlier release has committed the last round, and so may have proposed this one."""
-        committed = self._consensus.committed
-        return committed is not None and bool(committed.contributions) and not committed.witnesses
 
     def _is_member(self, proposed: ProposedState) -> Callable[[str], bool]:
         """A witness may have died, and a restarted node does not know the records of the dead."""

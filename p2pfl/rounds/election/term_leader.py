@@ -56,7 +56,7 @@ class PeersGivenUp(Message, reveals=Reveals.NODE):
 
     seats: list[int]
     paces: dict[str, PaceSummary] = field(default_factory=dict)
-    """By id, the paces by which it gives peers up. Older peers skip this field, but would warn of a new message."""
+    """By id, the paces by which it gives peers up."""
 
 
 async def digest_of(tensors: Tensors) -> str:

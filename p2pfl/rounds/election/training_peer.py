@@ -41,6 +41,7 @@ from p2pfl.errors import (
     RemoteProtocolError,
     RequestOutdated,
 )
+from p2pfl.formats.votes import state_hash_in, whole_state
 from p2pfl.journal.certificate import Certificate
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.node.events import AggregationFailed, RoundEnded
@@ -240,15 +241,14 @@ class TrainingPeer:
         clients.profiles = parts.profiles
         leader = TermLeader(settings, clients, aggregation)
         leader.announcer = parts.announcer
-        if state is not None:  # up to 0.3.0, a state was only the model
-            counts = {} if "round" in state else {**leader.state(), "round": rounds, "updates": rounds}
-            leader.resume({**counts, **state})
+        if state is not None:
+            leader.resume(whole_state(state, leader.state, rounds))
         return leader
 
     def hash_in(self, certificate: Certificate) -> str:
-        """See replica.Keeper. In the runs of releases up to 0.3.0, a state is only the model."""
+        """See replica.Keeper."""
         model = TensorHash(certificate.aggregate_hash, "f32", (len(self.common),))
-        return certificate.state or Manifest({}, {"params": model}).hash
+        return state_hash_in(certificate, lambda: Manifest({}, {"params": model}).hash)
 
     def check(self, state: RoleState) -> None:
         """See replica.Keeper."""

@@ -9,8 +9,7 @@ another has finished.
 With this news, each node also sends the list of its linked neighbours. So each side of a partition ends by itself, and
 no node waits without limit for one that is gone. A neighbour that was cut off counts as linked for a while, because it
 may return: at most until it would have run its rounds, and `course.rejoin_seconds` more. A neighbour that has ended no
-longer counts, because it neither trains nor exchanges models. This includes nodes of older releases, which end after
-their own rounds.
+longer counts, because it neither trains nor exchanges models.
 """
 
 from __future__ import annotations
@@ -405,7 +404,7 @@ class OwnPace(Gossiping):
         self._restore(state if kept is None or int(kept["round"]) < int(state["round"]) else kept)
 
     def _restore(self, state: RoleState) -> None:
-        """Restore exactly this state, which may come from an older release."""
+        """Restore exactly this state."""
         self.params, self._round = as_tensor(state["params"]), int(state["round"])
         self._training.repeats, self._lone = int(state.get("repeats", 0)), int(state.get("alone", 0))
         self._learner.client_state.resume(state)

@@ -70,8 +70,7 @@ class RowCounts:
     def __init__(self, context: SeatContext, neighbors: Callable[[], Collection[int]], *, in_step: bool) -> None:
         """`neighbors` gives the seats of the present neighbours. `in_step`: the node mixes all of them in a round."""
         journal = context.journal
-        # Up to 0.7.0 the count was kept under ROWS, where a host with its own table has the hashes of its rows.
-        kept = {} if journal is None else journal.kept(JournalEntry.ROW_COUNT) or journal.kept(JournalEntry.ROWS) or {}
+        kept = {} if journal is None else journal.kept(JournalEntry.ROW_COUNT) or {}
         known = 0 if context.learner.is_script else len(context.learner.shard or ())
         rows = kept.get("rows", max(1, known))
         self.rows: float = rows if isinstance(rows, float) else int(rows)

@@ -475,7 +475,7 @@ class Mixer(Stepping):
             return MixedModel(mean, heard, len(heard) + 1, hidden=label.seats, unused=heard.keys())
         labels = self._round_weights.of_models[round]
         for seat in sorted(heard.keys() - labels.keys()):
-            reason = "its model has come without a weight; install the same p2pfl on all hosts"
+            reason = "its model has come without a weight"
             node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
             del heard[seat]
         if self._has_bridges:

@@ -15,6 +15,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from p2pfl.errors import AggregationAborted
+from p2pfl.formats.rounds import first_sum_bases, was_given_unnamed
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.noise.distributed import Distributed
 from p2pfl.node.node import Node
@@ -180,9 +181,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         basis = script_basis(request.run, request.round, request.lost_sums, model) if is_script else model
         session = AggregationSession(request.run, request.round, request.session, basis, self._secrecy.terms)
         is_new = not self._is_pledged_to(session)
-        # Before format 9, a script's first sum of a round was recorded by its model too.
-        is_used = self._pledges.is_used(basis) or (not request.lost_sums and self._pledges.is_used(model))
-        if is_new and is_used:
+        bases = (basis,) if request.lost_sums else first_sum_bases(basis, model)
+        if is_new and any(map(self._pledges.is_used, bases)):
             self._leave()
             return Keys(b"", "")
 
@@ -253,7 +253,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         digest = name.rpartition("/")[2]
         given = self._pledges.given
         if isinstance(session.terms.encoding, Distributed):
-            return name in given or f"{session.round}/{digest}" in given  # 0.4.0 did not name the model
+            return name in given or was_given_unnamed(given, session.round, digest)
         if steering_of(node) is not None:  # a healthy script can repeat a change, as with the absolute error as loss
             return False
         suffix = f"/{digest}"

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from p2pfl.crypto.drg import SEED_BYTES
 from p2pfl.errors import AggregationAborted, ConfigError, CourseError, JournalError, LinkError, RemoteProtocolError
+from p2pfl.formats.rounds import left_out_record
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, UpdateMissing
@@ -176,10 +177,8 @@ class SummingMixer(Stepping):
             self._scales[self._round - 1] = float(state.get(_SCALE, 0.0))
 
     def _recall(self, state: Mapping[str, object]) -> None:
-        """Take a stored record, unless ours is newer. Older releases stored none, and left nobody out."""
-        stored = LeftOutSeats(last=self._round - 1)
-        if _LEFT_OUT in state:
-            stored = msgspec.json.decode(str(state[_LEFT_OUT]), type=LeftOutSeats)
+        """Take a stored record, unless ours is newer."""
+        stored = msgspec.json.decode(left_out_record(state, _LEFT_OUT, self._round), type=LeftOutSeats)
         newest = max(self._left_out, stored, key=lambda each: each.first)
         self._left_out = replace(newest, last=max(self._left_out.last, stored.last))
 

@@ -59,7 +59,7 @@ class Totals:
         return {"updates": self._updates, "examples": self._examples, "exact": int(self._exact)}
 
     def resume(self, state: RoleState) -> None:
-        """Restore the counts. Runs of older releases have none."""
+        """Restore the counts."""
         self._updates = int(state.get("updates", 0))
         examples = state.get("examples", 0)
         self._examples = examples if isinstance(examples, float) else int(examples)  # a script's weights are floats

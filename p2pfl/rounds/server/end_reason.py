@@ -45,7 +45,7 @@ class EndReason:
     def stored(cls, sentence: str, rounds: int) -> EndReason | None:
         """The reason in a state that was saved after so many rounds; None if the course was not over.
 
-        The states of all releases hold only the sentence, and peers sign their hashes. So these words are a format.
+        States hold only the sentence, and peers sign their hashes. So these words are a format.
         """
         if sentence == f"all {rounds} rounds are done":
             return cls.done(rounds)

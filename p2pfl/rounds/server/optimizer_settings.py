@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-from abc import ABCMeta
 from dataclasses import dataclass, fields
-from inspect import get_annotations
 from typing import Any, Literal
 
 from p2pfl.bounds import bounded, check_bounds
 from p2pfl.errors import require
 from p2pfl.learn.specs import TrainSpec
 
-__all__ = ["DEFAULTS", "KeepsPositions", "OptimizerName", "OptimizerSpec", "RateSchedule"]
+__all__ = ["DEFAULTS", "OptimizerName", "OptimizerSpec", "RateSchedule"]
 
 OptimizerName = Literal["none", "sgd", "adagrad", "adam", "yogi"]
 RateSchedule = Literal["constant", "step", "cosine"]
@@ -67,19 +65,3 @@ class OptimizerSpec:
 
 
 DEFAULTS: dict[str, Any] = {each.name: each.default for each in fields(OptimizerSpec)}
-
-
-class KeepsPositions(ABCMeta):
-    """A subclass that declares a field of `DEFAULTS` has it at that place among its positional arguments.
-
-    `dataclass` would move it to the place of the inherited keyword, and so change what released calls mean.
-    """
-
-    def __setattr__(cls, name: str, value: Any) -> None:
-        if name == "__dataclass_fields__":  # it is set before `__init__` is made from it
-            root = next(base for base in reversed(cls.__mro__) if isinstance(base, KeepsPositions))
-            later = reversed(cls.__mro__[: cls.__mro__.index(root)])
-            for each in dict.fromkeys(each for base in later for each in get_annotations(base) if each in value):
-                if each in DEFAULTS or each not in get_annotations(root):
-                    value[each] = value.pop(each)
-        super().__setattr__(name, value)

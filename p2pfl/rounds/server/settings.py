@@ -15,7 +15,7 @@ from p2pfl.learn.training.per_seat import check_allowance
 from p2pfl.rounds.endless import lift_rounds
 from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.client_sampling import SAMPLERS, SamplerSpec
-from p2pfl.rounds.server.optimizer_settings import DEFAULTS, KeepsPositions, OptimizerName, OptimizerSpec, RateSchedule
+from p2pfl.rounds.server.optimizer_settings import DEFAULTS, OptimizerName, OptimizerSpec, RateSchedule
 from p2pfl.rounds.server.round_rules import RoundRules
 from p2pfl.rounds.stopping import Better, Goal
 
@@ -33,7 +33,7 @@ _LAGGING_MOMENTUM = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class FedAvgSettings(metaclass=KeepsPositions):
+class FedAvgSettings:
     """The settings of fedavg, in the table [course] of a course file."""
 
     _lags: ClassVar[bool] = False  # whether old updates act on later steps, as momentum does

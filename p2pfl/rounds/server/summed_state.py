@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from p2pfl.formats.rounds import contributor_record
 from p2pfl.node.events import Event
 from p2pfl.rounds.algorithm import Remembering, RoleState, below, prefixed
 from p2pfl.rounds.server.strategy import Strategy
@@ -151,10 +152,8 @@ class Contributors:
         }
 
     def resume(self, state: RoleState, seats: Collection[int], rounds: int) -> None:
-        """Restore the record after so many rounds. Older releases kept none, and counted the updates of all `seats`."""
-        if not state:
-            self._counted = dict.fromkeys(seats, rounds - 1)
-            return
+        """Restore the record after so many rounds. `seats`: those of all clients that train."""
+        state = contributor_record(state, self.state(), seats, rounds)
         self.first_round = int(state["first_round"])
         self._counted = {seat: int(round) for seat, round in _read(str(state["counted"])).items()}
         self._missed = _read(str(state["missed"]))

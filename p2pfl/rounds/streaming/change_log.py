@@ -105,7 +105,7 @@ class ChangeLog:
         """Restore the log. Returns the changes that the model contains."""
         self.first, self.forgotten, self.changes = int(state["first"]), int(state["forgotten"]), {}
         left, applied = as_tensor(state["changes"]), set()
-        text = as_tensor(state["signatures"]).numpy().tobytes() if "signatures" in state else b""  # or an older state
+        text = as_tensor(state.get("signatures", torch.empty(0, dtype=torch.uint8))).numpy().tobytes()
         signatures = iter(text.decode().split("\n"))
         for round, seat, work, contained, size in as_tensor(state["index"]).view(-1, 5).tolist():
             self.changes[ChangeId(round, seat)] = FragmentChange(work, left[:size], next(signatures, ""))

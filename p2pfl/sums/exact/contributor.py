@@ -80,8 +80,7 @@ class QuestionHistory:
         known = self.entries[first : first + len(entries)]
         if known != list(entries[: len(known)]):
             raise AggregationAborted(
-                "this question has another history than the earlier ones of this run; install the same p2pfl on all "
-                "hosts, and start a new run with --fresh"
+                "this question has another history than the earlier ones of this run; start a new run with --fresh"
             )
         for entry in entries[len(known) :]:
             if self._bytes + len(entry) > _MAX_BYTES:

@@ -88,7 +88,7 @@ def jax_node(value: Any) -> tuple[list[tuple[str, Any]], Rebuild] | None:
         return None
     found, structure = jax.tree_util.tree_flatten_with_path(value, is_leaf=lambda each: each is not value)
     if isinstance(value, Mapping) and not all(isinstance(key, jax.tree_util.DictKey) for (key,), _ in found):
-        return None  # its own keys are better names, and stored runs have them
+        return None  # its own keys are better names
     return [(_name_of(key), child) for (key,), child in found], structure.unflatten
 
 

@@ -12,14 +12,12 @@ from p2pfl.algorithms.gossip.adpsgd import ADPSGD, AdpsgdSettings
 from p2pfl.algorithms.gossip.epidemic import EPIDEMIC, EpidemicSettings
 from p2pfl.algorithms.gossip.gossip_learning import GOSSIP_LEARNING, GossipLearningSettings
 from p2pfl.algorithms.gossip.pens import PENS, PensSettings
-from p2pfl.algorithms.gossip.pushsum import PUSHSUM, Give, PushSumNode, PushsumSettings, Receipt
+from p2pfl.algorithms.gossip.pushsum import PUSHSUM, PushsumSettings
 from p2pfl.algorithms.gossip.swift import SWIFT, SwiftSettings
 from p2pfl.data.specs import PartitionSpec
-from p2pfl.errors import RemoteProtocolError
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.node.events import CourseEnded, MessageIgnored, RoundEnded, RoundStarted
-from p2pfl.node.peer import Peer
+from p2pfl.node.events import CourseEnded, RoundEnded, RoundStarted
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.gossip.own_pace import _NOTES_AT_ONCE, FinishLine, FinishNews, FinishNote, packed
@@ -282,39 +280,6 @@ def test_a_state_of_the_first_release_is_gone_on_from(name):
 
     played = play(name, rounds=2, recast=first, evaluate="none").play()
     assert [event.round for event in played.told(RoundEnded, 0)] == [2]
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("slow", [1, 2])
-@pytest.mark.parametrize("name", IN_ORDER)
-def test_a_run_with_nodes_of_the_first_release_ends(name, slow):
-    """Seats 1 and 3 end by their own count, write no notes, and refuse shares of rounds that do not exist."""
-
-    def older(seat, roles):
-        (role,) = roles
-        if seat in (1, 3):
-            role.__class__ = type("Older", (type(role),), {"finish_news": None, "give": refusing(type(role))})
-            role._at_own_pace = False
-        return roles
-
-    played = play(name, slow=[slow], recast=older, evaluate="none").play()
-    assert sorted(ends(played)) == [0, 1, 2, 3]
-    assert {event.message for event in played.told(MessageIgnored)} <= {"FinishNews"}
-    assert all(seat.node.statistics().violations <= 2 for seat in played.world.seats.values())
-
-
-def refusing(role):
-    """The handler of shares that the first release has."""
-    if role is not PushSumNode:
-        return None
-
-    @Give.handler
-    async def give(self, ask: Give, peer: Peer) -> Receipt:
-        if ask.round >= self._settings.rounds:
-            raise RemoteProtocolError(f"a share of round {ask.round + 1} came, of {self._settings.rounds}")
-        return await PushSumNode.give(self, ask, peer)
-
-    return give
 
 
 @pytest.mark.smoke

@@ -9,11 +9,13 @@ from torch import nn
 import p2pfl
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import to_mapping
-from p2pfl.app.course.stored_rows import stored_rows
+from p2pfl.app.course.stored_rows import store_rows, stored_rows
 from p2pfl.app.policy.disclosures import barred
 from p2pfl.app.policy.terms import Terms
 from p2pfl.compute.inline import Inline
+from p2pfl.data.row_history import UsedRows
 from p2pfl.errors import ConfigError, ImpossibleValue
+from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.privacy.policy import Policy
@@ -119,14 +121,24 @@ async def test_a_host_keeps_both_the_count_and_the_hashes_of_its_own_rows(tmp_pa
             counts = RowCounts(host.setup.context(0, Inline(), journal=host.kept.journal), list, in_step=True)
             assert counts.rows == rows
             await counts.count(node, 7)
+            upgraded(host.kept.folder.path).save()
             assert len(stored_rows(host.kept.folder.path).keys) == 60
 
 
 async def test_a_count_is_read_under_its_released_name(tmp_path):
     journal = Journal(Folder(tmp_path), "run")
     await journal.keep("rows", {"rows": 7})
+    upgraded(tmp_path).save()
+    assert not len(stored_rows(tmp_path).keys)
     context = prepare(course(course={"name": "dpsgd"})).context(0, Inline(), journal=journal)
     assert RowCounts(context, list, in_step=True).rows == 7
+
+
+async def test_the_hashes_of_a_small_table_are_not_taken_for_a_count(tmp_path):
+    journal = Journal(Folder(tmp_path), "run")
+    await store_rows(journal, UsedRows.empty())
+    upgraded(tmp_path).save()
+    assert journal.names() == ["rows"]
 
 
 @pytest.mark.parametrize(

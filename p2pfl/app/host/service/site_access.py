@@ -18,6 +18,7 @@ from p2pfl.consensus.voter_chain import chained_name
 from p2pfl.crypto.identity import peer_id_of
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import ConfigError, NotAdmitted, UntrustedPeer
+from p2pfl.formats.invitations import names_only_inviter
 from p2pfl.host.access_files import ACCESS, AccessFiles, NodeCard
 from p2pfl.host.link_options import IdentityOptions
 from p2pfl.link.successors import Successors
@@ -26,11 +27,8 @@ from p2pfl.node.access.access_list import Entry
 from p2pfl.node.access.guard import AccessGuard
 from p2pfl.node.credentials.invitation import network_secret, shared_key
 from p2pfl.node.node import Node
-from p2pfl.node.run_links import COURSE_CAPS
 
-__all__ = ["REVISIONS", "SiteAccess", "access_of", "appoint_managers", "new_run"]
-
-REVISIONS = COURSE_CAPS
+__all__ = ["SiteAccess", "access_of", "appoint_managers", "new_run"]
 
 log = logging.getLogger("p2pfl.app")
 _LOOK_SECONDS = 0.25
@@ -124,8 +122,8 @@ class SiteAccess:
         """Raise NotAdmitted if this node's invitation is for another author than that of a run, or for later runs."""
         if (invitation := self._invitation) is None:
             return
-        if sender == invitation.hub and not (invitation.personal or invitation.author or invitation.since):
-            self._author = author  # an older shared invitation names only its inviter, which may be a manager
+        if sender == invitation.hub and names_only_inviter(invitation):
+            self._author = author
         self._check_author(author)
         if _number_of(run) < invitation.since:
             raise NotAdmitted(f"the offered course is older than the invitation; {_ASK_ELSEWHERE}")

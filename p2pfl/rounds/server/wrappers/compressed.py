@@ -338,7 +338,8 @@ class _Sender(WrappedAveraging):
     def resume(self, state: RoleState) -> None:
         if self._codec.incremental:
             assert isinstance(self._codec.up, Coded), "only encoded updates can be sent as changes"
-            stored = as_tensor(state[_KNOWN])  # older releases also estimated the summed parts
+            stored = as_tensor(state[_KNOWN])
+            # The summed parts arrive whole, so an estimate of them would be added on top in every round.
             self._known = self._codec.up.of_coded(stored, without=self._codec.summed)
         self._inner.resume({name: value for name, value in state.items() if name != _KNOWN})
 

@@ -40,9 +40,9 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = (".", "examples", "examples/compare", "examples/deploy", "tests/benchmarks", "topologies")
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 PAGES = [*sorted(path for folder in FOLDERS for path in (ROOT / folder).glob("*.md")), *DOCS]
-CHANGELOGS = [ROOT / "CHANGELOG.md", ROOT / "CHANGELOG-earlier.md"]
+CHANGELOG = ROOT / "CHANGELOG.md"
 BESIDE_DOCS = ("README.md", "PROTOCOL.md", "tests/benchmarks/README.md", "topologies/README.md")
-MANUAL = [*(ROOT / name for name in BESIDE_DOCS), *CHANGELOGS, *DOCS]
+MANUAL = [*(ROOT / name for name in BESIDE_DOCS), CHANGELOG, *DOCS]
 
 
 def commands() -> list[str]:
@@ -207,8 +207,8 @@ def test_the_guides_for_scripts_say_site() -> None:
 
 
 def test_no_page_sends_a_user_to_a_source_file() -> None:
-    """Only the pages for those who change p2pfl name files of the package. "p2pfl/own" is a field on the wire."""
-    package = r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE|own\b)[\w/.]+"
+    """Only the pages for those who change p2pfl name files of the package."""
+    package = r"(?<![\w./])(\.\./)?p2pfl/(?![\w/]*[A-Z-]+LICENSE)[\w/.]+"
     tests = r"\]\((\.\./)*tests/(?!benchmarks/README\.md)[\w/.]+"
     source = re.compile(f"{package}|{tests}")
     none_of(
@@ -220,18 +220,17 @@ def test_no_page_sends_a_user_to_a_source_file() -> None:
 
 
 def test_each_release_in_the_changelog_has_a_date_and_begins_with_its_upgrade() -> None:
-    text = "\n".join(page.read_text("utf-8") for page in CHANGELOGS)
-    releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)\n\n(.*)", text, re.MULTILINE)
+    text = CHANGELOG.read_text("utf-8")
+    releases = re.findall(r"^## (\S+) \(\d{4}-\d\d-\d\d\)$", text, re.MULTILINE)
     assert len(releases) == text.count("\n## ") - text.partition("\n## ")[2].startswith("Unreleased\n")
-    versions = [tuple(map(int, version.split("."))) for version, _ in releases]
+    versions = [tuple(map(int, version.split("."))) for version in releases]
     assert versions == sorted(set(versions), reverse=True)
-    for (_, start), (before, _) in itertools.pairwise(releases):
-        assert start in ("| If you | then |", "### Breaking", f"**To upgrade from {before}**")
+    assert set(re.findall(r"^## .+\n\n(.*)", text, re.MULTILINE)) == {"| If you | then |"}
 
 
 @pytest.mark.smoke
 def test_the_newest_release_has_a_table_of_who_should_act_and_four_parts() -> None:
-    newest = re.split(r"\n## (?=\d)", (ROOT / "CHANGELOG.md").read_text("utf-8"))[1]
+    newest = re.split(r"\n## (?=\d)", CHANGELOG.read_text("utf-8"))[1]
     assert re.match(r".+\n\n\| If you \| then \|\n\|---\|---\|\n(\| .+ \| .+ \|\n)+\n### ", newest)
     assert re.findall(r"### (.+)", newest) == ["Breaking", "Changed results", "Added", "Fixed"]
 

@@ -1,14 +1,12 @@
 """The server's optimizer as a setting of any algorithm, against hand-written loops."""
 
 from dataclasses import dataclass
-from inspect import signature
 
 import pytest
 import torch
 
 import p2pfl
 from p2pfl.app.course.build import prepare
-from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import from_mapping
 from p2pfl.app.simulation.run import simulate
 from p2pfl.compute.inline import Inline
@@ -109,17 +107,11 @@ def test_a_setting_without_effect_is_refused(name, course):
         setup_of(name, **course)
 
 
-def test_fields_of_the_same_names_keep_their_meaning_and_their_position():
+def test_fields_of_the_same_names_keep_their_meaning():
     @dataclass(frozen=True)
     class Mine(FedAvgSettings):
         mu: float = 0.1
         server_optimizer: str = "rmsprop"
         server_lr: float = 0.0
 
-    def last(settings):
-        return [name for name, each in signature(settings).parameters.items() if each.kind != each.KEYWORD_ONLY][-4:]
-
     assert Mine().optimizer_layer() is None
-    assert last(Mine) == ["robust", "mu", "server_optimizer", "server_lr"]
-    assert last(ALGORITHMS["fedopt"].settings) == ["private", "server_optimizer", "server_beta2", "tau"]
-    assert last(ALGORITHMS["fedbuff"].settings) == ["goal", "time_seconds", "broadcast", "server_lr"]

@@ -72,7 +72,7 @@ CONFINED = {  # library -> folders or modules that may import it
     "nacl": {"crypto"},
     "networkx": {"topology"},
     "aiohttp": {"link.web", "node", "host.status.routes", "app", "studies"},
-    "uvloop": {"node.__main__", "script_loop", "app"},
+    "uvloop": {"script_loop", "app"},
     "rich": {"app"},
     "prometheus_client": {"host.status.prometheus"},
     "matplotlib": {"topology", *LEARNING},
@@ -97,10 +97,10 @@ PURE_CALLS = {  # at import, a module may make values; it may not do anything
     "dict.fromkeys",
     "frozenset", "functools.lru_cache", "len", "logging.getLogger", "lru_cache", "max", "min", "np.dtype", "range",
     "re.compile", "struct.Struct", "threading.Lock", "threading.RLock", "time.get_clock_info", "tuple",
-    "slice", "type", "TypedDict", "options_of",
+    "slice", "type",
     "Aead", "Algorithm", "Disclosure", "NodeSettings", "Requirement", "Ring", "SessionLimits", "Traits", "Values",
     "Objection", "PrivacyAnswer", "Resilience",
-    "_ELSEWHERE.get", "form.partition", "Decision", "Declared", "HelpPage", "Metric", "Preset", "Versions",  # ours
+    "_ELSEWHERE.get", "form.partition", "Decision", "Declared", "HelpPage", "Metric", "Preset",  # ours
     "RowExposure", "np.arange", "np.ldexp", "np.sqrt",  # a declaration, and small constants
     "partial", "Setting", "Setting[dict[str, Any]]", "Setting[tuple[str, ...]]",  # declarations
     "_gossip", "_personal", "_server", "_tables", "_vertical",  # rows of the catalogue
@@ -272,6 +272,8 @@ def test_no_two_folders_import_each_other() -> None:
     for module in MODULES:
         if module.name not in COMPOSITION_ROOTS | FRONT_DOORS:
             for name, _, _ in module.ours:
+                if name == "formats.journal_files":  # converters that the journal calls; they import nothing of ours
+                    continue
                 here, there = [*packages[module.name], "*"], [*packages[name], "*"]
                 depth = next((i for i, (a, b) in enumerate(zip(here, there, strict=False), 1) if a != b), 0)
                 if depth:
@@ -367,6 +369,25 @@ def test_every_module_says_what_it_is_for(module: Module) -> None:
 @each_module
 def test_nothing_is_left_to_do(module: Module) -> None:
     assert not re.findall(r"\b(?:TODO|FIXME)\b", module.text)
+
+
+RELEASE = re.compile(r"(?<![\w.])0\.[1-9]\d?\.0(?!\.?\d)")
+"""The number of one of our releases. A part of an address such as 10.0.1.0 is none."""
+
+
+@pytest.mark.parametrize(
+    ("text", "is_named"),
+    [("as in 0.9.0.", True), ("0.10.0 wrote it", True), ("10.0.1.0", False), ("0.1.0.7", False), ("0.0.0.0", False)],
+)
+def test_a_release_is_told_from_an_address(text: str, is_named: bool) -> None:
+    assert bool(RELEASE.search(text)) == is_named
+
+
+@each_module
+def test_only_the_formats_know_of_releases(module: Module) -> None:
+    """Code for an earlier release belongs in formats/. Elsewhere, its number gives such code away."""
+    if module.folder != "formats":
+        assert not [line.strip() for line in module.text.splitlines() if RELEASE.search(line)]
 
 
 @each_module

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -30,7 +29,6 @@ class Launched:
     network_key: str = ""  # the file
     settings: dict[str, Any] = field(default_factory=dict)  # of the course, from options
     unmasked: bool = False
-    run: str = ""  # the name of the run folder of p2pfl.join; `folder` has that of a group
 
     @classmethod
     def here(cls) -> Launched | None:
@@ -46,27 +44,6 @@ class Launched:
         """The variables for the script. torchrun's names would make trainers look for a process group."""
         told = msgspec.json.encode(self).decode()
         return {_VARIABLE: told, "P2PFL_RANK": str(self.rank), "P2PFL_SIZE": str(self.size)}
-
-    @property
-    def peers(self) -> tuple[str, ...]:
-        """Replaces the first argument of `p2pfl.join`."""
-        return (self.hub,) if self.rank else ()
-
-    @property
-    def keywords(self) -> dict[str, Any]:
-        """Replace those of `p2pfl.join`."""
-        name = site_name(self.rank)
-        return {
-            "listen": "127.0.0.1:0" if self.rank else self.hub,
-            "advertise": (),
-            "seat": self.rank,
-            "name": name,
-            "identity": Path(".p2pfl") / f"launch-{name}.key",
-            "runs": Path("runs") / name,
-            **({"course": self.course} if self.course else {}),
-            **({"run": self.run} if self.run else {}),
-            **({"fresh": True} if self.fresh else {}),
-        }
 
 
 def site_name(index: int) -> str:

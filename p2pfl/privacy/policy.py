@@ -19,7 +19,7 @@ _LIMITS = ("epsilon_max", "example_epsilon_max")
 
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """The rules of a site. Each is a key of policy.toml, an option, and a keyword of `p2pfl.join`.
+    """The rules of a site. Each is a key of policy.toml and an option of the commands.
 
     A rule is a field here, and a check in app/policy/rules.py. Its docstring explains it to users. Its metadata have an
     `example` for policy.toml, and may say that the rule is `usual`, so that a new file sets it, or that it is
@@ -56,7 +56,7 @@ class Policy:
     or folders of pretrained models and of `hf:` data sets. The code itself always comes from this host."""
     seeds: Literal["auto", "secret", "course"] = field(default="auto", metadata={"example": "secret"})
     """The seeds of training code. `secret`: only this site knows them, which noise of the code's own needs. `course`:
-    they follow from the course, so a run equals its simulation. `auto`: secret for p2pfl.join, --fit and --flower,
+    they follow from the course, so a run equals its simulation. `auto`: secret for --fit and --flower,
     unless train.function names the same code."""
     unequal_sums: bool = field(default=False, metadata={"example": True})
     """Accept a masked sum whose members the course makes train differently, or in which this site has nine tenths

@@ -130,7 +130,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         shape = self._course.shape
         require(
             not (has_other_ranks() and (shape.corrects_gradients or shape.entry.counts_steps)),
-            f"{shape.algorithm} hooks into the optimizer, which a Group cannot on several ranks; use p2pfl.join",
+            f"{shape.algorithm} hooks into the optimizer, which a Group cannot on several ranks; use one rank, or "
+            "an algorithm such as fedavg",
         )
         program = await self.admitted()
         is_first = program.report.place.stage is ScriptStage.BEFORE

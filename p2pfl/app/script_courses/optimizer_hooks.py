@@ -60,5 +60,5 @@ def _why_no_hooks(model: SharedModel) -> str:
     if model.module is None:
         return "which needs a torch module; give group.rounds one, or use an algorithm such as fedavg or dpsgd"
     if has_other_ranks():
-        return "which a Group cannot on several ranks; use p2pfl.join, or an algorithm such as fedavg or dpsgd"
+        return "which a Group cannot on several ranks; use one rank, or an algorithm such as fedavg or dpsgd"
     return ""

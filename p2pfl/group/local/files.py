@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError, JournalError
-from p2pfl.formats.group_states import upgraded_local_facts
 from p2pfl.group.member.older_models import member_disk
 from p2pfl.journal.owned import make_owned_folder
 from p2pfl.journal.state import Pieces, parse
@@ -86,12 +85,12 @@ class LocalFiles:
             content = self._folder.read(path.name)
             if content is None:
                 return None, f"{path} is missing, as when its rank was killed before that save"
-            arrays, about = parse(content)
+            state = SavedState(*parse(content))
         except JournalError as error:
             return None, f"{path} cannot be used: {error}"
-        if about["origin"] != self._origin:  # a rank on another host keeps its files when the run is deleted
+        if state.about["origin"] != self._origin:  # a rank on another host keeps its files when the run is deleted
             return None, f"{path} belongs to an earlier run of this name"
-        return SavedState(arrays, upgraded_local_facts(about)), ""
+        return state, ""
 
     def _refuse_other_ranks(self) -> None:
         own = max((int(name["ranks"] or 1) for name in self._names()), default=0)

@@ -11,6 +11,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError
+from p2pfl.formats.group_states import upgraded_local_facts
 from p2pfl.group.local.files import LocalFiles, SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.node.events import Trouble
@@ -122,6 +123,7 @@ class LocalState:
             if rounds and not place.skips_rounds:
                 self._tell_of_missing(files, rounds)
             return False
+        saved = saved._replace(about=upgraded_local_facts(saved.about))
         self._objects.load(*saved, tensors, cure=f"delete {files.pattern} to begin the local state anew")
         self._first_settings = saved.about["settings"]
         if goes_on:

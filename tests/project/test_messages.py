@@ -19,7 +19,6 @@ from p2pfl.node.events import PeerUnreached
 
 PACKAGE = Path(errors.__file__).parent
 FOREIGN = {  # a library or the system gives nothing but text
-    "app/client/keyword_options.py:_typed",  # msgspec
     "app/course/building/data_function.py:described",  # a worker of torch's DataLoader
     "app/course/typed_tables.py:typed_table",  # msgspec
     "data/limits.py:within_memory",  # torch
@@ -38,7 +37,6 @@ FORMATS = {  # releases have stored or send these words, so they cannot change a
     "text.py:log_line",  # the prefix of a warning
 }
 NAMES = {  # these find an id, an option or a setting in any sentence, whatever its other words are
-    "app/client/keyword_options.py:as_keywords",
     "app/course/typed_tables.py:readable_tables",
     "node/naming.py:with_name",
     "node/naming.py:without_ids",

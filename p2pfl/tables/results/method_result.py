@@ -24,7 +24,7 @@ from p2pfl.learn.evaluation.totals import Quality
 from p2pfl.tables.results.drawings import notebook_figures
 from p2pfl.tables.results.origin import ORIGIN, ResultOrigin
 from p2pfl.tables.results.shown import Bars, ShownResult, worded
-from p2pfl.text import name_cell, one_line
+from p2pfl.text import aligned, name_cell, one_line
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -125,9 +125,7 @@ class TableModel(MethodResult, kw_only=True):
 def _as_text(block: str | TextTable) -> str:
     if isinstance(block, str):
         return one_line(block)
-    rows = [[*map(one_line, row)] for row in (block.columns, *block.rows)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join([one_line(block.title), *("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)])
+    return "\n".join([one_line(block.title), *aligned([block.columns, *block.rows])])
 
 
 def _as_html(block: str | TextTable) -> str:

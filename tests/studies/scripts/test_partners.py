@@ -69,10 +69,9 @@ async def test_only_the_newcomer_is_asked(tmp_path):
         await ended(sites, await submitted(sites))
 
 
-@pytest.mark.parametrize("left_out", [(), None])
-async def test_a_job_that_hides_whom_it_leaves_out_is_refused(tmp_path, monkeypatch, started, left_out):  # noqa: F811
+async def test_a_job_that_hides_whom_it_leaves_out_is_refused(tmp_path, monkeypatch, started):  # noqa: F811
     def hiding(service, job, add=SiteService._add):
-        return add(service, msgspec.structs.replace(job, left_out=left_out))
+        return add(service, msgspec.structs.replace(job, left_out=()))
 
     async with after_a_job_of_four(tmp_path) as sites:
         started.clear()

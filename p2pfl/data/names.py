@@ -30,7 +30,7 @@ _WHOLE = re.compile(r"([+-]?\d+)[.,]0{0,2}")
 
 
 def value_key(value: str) -> str:
-    """The key for all spellings of a category or class. Releases before 0.3.0 kept quotation marks after a space.
+    """The key for all spellings of a category or class. It drops quotation marks, which a stored name may have.
 
     >>> [value_key(value) for value in ("TRUE", "New  York ", "1,0", '"Bern"')]
     ['true', 'new york', '1', 'bern']

@@ -15,6 +15,7 @@ __all__ = ["Draft"]
 class _Write:
     name: str
     content: bytes
+    is_saved: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,10 @@ class Draft:
         """Give a file this content."""
         self._changes.append(_Write(name, content))
 
+    def show(self, name: str, content: bytes) -> None:
+        """Give a file this content for readers only, because a seal covers the stored one."""
+        self._changes.append(_Write(name, content, is_saved=False))
+
     def rename(self, source: str, name: str) -> None:
         """Give a file or a folder another name, which must be free."""
         self._changes.append(_Rename(name, source))
@@ -56,6 +61,8 @@ class Draft:
         Each change is atomic, and reaches the disk before the next begins. So a kill leaves the first few of them.
         """
         for change in self._changes:
+            if isinstance(change, _Write) and not change.is_saved:
+                continue
             target = self.path / change.name
             try:
                 if isinstance(change, _Write):

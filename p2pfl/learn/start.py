@@ -11,13 +11,13 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.checkpointed_buffers import lost_buffers
+from p2pfl.learn.formats.missing_tensors import optional_tensors
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.names import bare
 from p2pfl.modules.paths import plain_keys
 
-__all__ = ["load_start", "unsettled"]
+__all__ = ["load_start"]
 
 _OF_A_RUN = "model.safetensors"
 
@@ -39,8 +39,7 @@ def load_start(module: nn.Module, start: str) -> None:
         ) from error
     names = plain_keys(stored, {each.name for each in tensors_of(module)})
     found = {name: stored[key] for name, key in names.items()}
-    layout, optional = Layout.of(module), unsettled(module) | _beside_encoder(module, found)
-    optional |= lost_buffers(module, found)
+    layout, optional = Layout.of(module), optional_tensors(module, found) | _beside_encoder(module, found)
     own = "; to load only a part, make a model of your own that does this in its constructor"
     with torch.no_grad():
         for entry, tensor in zip(layout.entries, layout.tensors(module), strict=True):
@@ -66,15 +65,3 @@ def _beside_encoder(module: nn.Module, found: Collection[str]) -> set[str]:
     mend = "leave its requires_grad on, and detach the encoder's outputs in forward"
     require(not (lost and beside), f"model.start cannot load {lost!r}, as frozen tensors are never sent; {mend}")
     return beside
-
-
-def unsettled(module: nn.Module) -> set[str]:
-    """The tensors in which files of older releases may differ from the vector.
-
-    They lack flags, counters and frozen parameters that are averaged, and may have buffers that are constant.
-    """
-    return {
-        each.name
-        for each in tensors_of(module)
-        if each.kind == ("averaged" if each.is_parameter or not each.tensor.is_floating_point() else "constant")
-    }

@@ -53,7 +53,7 @@ _REFUSALS: dict[int, str] = {
     HTTPStatus.UNAUTHORIZED: "needs its token; copy the node's token file, and name it with --live-token FILE",
     HTTPStatus.FORBIDDEN: "answers only its own user; start it with --live-token FILE, and give a copy of it here",
     HTTPStatus.NOT_FOUND: (
-        "shows no status to this host, or runs an older p2pfl; start it with --live-token FILE, and give a copy of "
+        "shows no status to this host; start it with --live-token FILE, and give a copy of "
         "that file here. On its own host, give its run folder or :PORT"
     ),
 }

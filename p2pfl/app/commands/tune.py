@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import orjson
@@ -13,7 +15,7 @@ from p2pfl.app.commands.main import loading
 from p2pfl.app.commands.tune_options import PAUSING, TuneOptions, plan, warnings_of
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import entry_of
-from p2pfl.app.course.config import Config, check_end, idle_notes
+from p2pfl.app.course.config import Config, check_end, idle_notes, to_mapping, with_settings
 from p2pfl.app.course.identity import short_name
 from p2pfl.app.course.kinds import kind_of_family
 from p2pfl.app.course.options import parse_options, unnamed_data_notes
@@ -25,7 +27,7 @@ from p2pfl.app.terminal.help import HelpPage
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.inputs import code_of, inputs_of
 from p2pfl.app.tuning.options import Variants
-from p2pfl.app.tuning.record import Record, former_readings_of, goal_entries, searched_course, unknown_notes
+from p2pfl.app.tuning.record import Record, goal_entries, stored_search, unknown_notes
 from p2pfl.app.tuning.search import SearchPlan, TrialSearch
 from p2pfl.app.tuning.space import Choices, Point, Space
 from p2pfl.app.tuning.worker import TrialWorker
@@ -40,17 +42,18 @@ __all__ = ["tune_command"]
 _HELP = HelpPage("over scheduler trials workers metric course.rounds run verbose json")
 
 
-def tune_command(arguments: list[str]) -> int:
-    """Run the command. `arguments`: a course file and options. Returns the exit code."""
+def tune_command(arguments: list[str], reading: tuple[Any, ...] = ()) -> int:
+    """Run the command, and return its exit code. `arguments`: a course file and options; `reading`: see DataSpec."""
     refuse_script(next(iter(arguments), None), "p2pfl tune")
     with loading():  # the algorithm of the course
         options: TuneOptions = parse_options(TuneOptions, arguments, "p2pfl tune", _HELP)
+    options = replace(options, config=_with_reading(options.config, reading))
     make_reproducible()
     forget_loaded()
 
     def read(more: Sequence[str]) -> Config[Any]:
         again: TuneOptions = parse_options(TuneOptions, [*arguments, *more], "p2pfl tune") if more else options
-        return again.config
+        return _with_reading(again.config, reading)
 
     variants = Variants(options.over, read)
     planned = plan(options, variants)
@@ -59,20 +62,20 @@ def tune_command(arguments: list[str]) -> int:
     data_notes = dict.fromkeys(note for config in configs for note in unnamed_data_notes(config, arguments))
     data_notes |= dict.fromkeys(note for config in configs for note in idle_notes(config))
     search: dict[str, Any] = {
-        "course": searched_course(options.config),
+        "course": to_mapping(options.config),
         "over": {name: str(some) for name, some in variants.space.items()},
         "scheduler": [options.scheduler, options.eta, *(rungs[0].rounds for rungs in planned.ladders)],
         "goal": goal_entries(options.goal),
     }
-    if "seed" in variants.space and options.scheduler == "random":  # earlier releases drew other trials
+    if "seed" in variants.space and options.scheduler == "random":  # a stored search without this drew other trials
         search["over_seeds"] = "mean"
-    digest = hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()
-    name = options.run or f"tune-{short_name(options.config.course.name)}-{digest}"
-    if unset := [each for each in former_readings_of(options.runs / name) if not getattr(options.config.data, each)]:
-        return tune_command([*arguments, *(f"--data.{each.replace('_', '-')}" for each in unset)])
+    folder = _folder_of(options, search)
+    stored = tuple(stored_search(folder).get("course", {}).get("data", {}).get("reading", ()))
+    if stored and stored != options.config.data.reading:
+        return tune_command(arguments, stored)  # all trials must read their data as the first ones did
     inputs, read_notes = _prepare(planned, variants.space, configs)
     with (
-        Record(options.runs / name, search) as record,
+        Record(folder, search, config=options.config) as record,
         ExitStack() as ending,
         Display(as_json=options.json, total=planned.rounds, verbose=options.verbose) as display,
     ):
@@ -97,6 +100,23 @@ def tune_command(arguments: list[str]) -> int:
     code = ("--code", *options.code) if options.code else ()
     display.line(f"the best settings: {command_line('simulate', record.path / 'best.toml', *code)}")
     return Exit.DONE
+
+
+def _with_reading(config: Config[Any], reading: tuple[Any, ...]) -> Config[Any]:
+    return replace(config, data=replace(config.data, reading=reading)) if reading else config
+
+
+def _folder_of(options: TuneOptions, search: dict[str, Any]) -> Path:
+    """The folder that has this search, or else a new one. A setting that p2pfl adds changes the digest in its name."""
+    if options.run:
+        return options.runs / options.run
+    stem = f"tune-{short_name(options.config.course.name)}"
+    ignored = {"course.data.reading": []}
+    wanted = with_settings(orjson.loads(orjson.dumps(search)), ignored)
+    for folder in sorted(options.runs.glob(f"{stem}-*")):
+        if with_settings(stored_search(folder, options.config), ignored) == wanted:
+            return folder
+    return options.runs / f"{stem}-{hashlib.blake2b(orjson.dumps(search), digest_size=3).hexdigest()}"
 
 
 def _check(options: TuneOptions, planned: SearchPlan, space: Space, configs: Sequence[Config[Any]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from p2pfl.app.course.building.seats import AlreadyRead, build_topology, training_seats
@@ -54,9 +55,19 @@ def prepare(
 
         if is_trained_on_raw_data(setup):
             return prepare(replace(config, data=replace(config.data, standardise=False)), data=data)
+    if "wrapped-names" in config.data.reading and setup.kind.shares_model:
+        setup = _with_wrapped_names(setup)
     setup = setup if setup.parts else with_budgets(setup)
     setup.check()
     return setup
+
+
+def _with_wrapped_names(setup: Setup) -> Setup:
+    from p2pfl.learn.formats.wrapped_names import former_model  # noqa: PLC0415 - loads torch
+
+    former = cache(former_model)  # seats that share a model must go on sharing one
+    variants = None if setup.variants is None else setup.variants.with_models(former)
+    return replace(setup, model=former(setup.model), variants=variants)
 
 
 def with_natural_clients(config: Config[Any], written: Mapping[str, Any], data: Any = None) -> Config[Any]:

@@ -56,7 +56,7 @@ class ModelInputs:
 def read_inputs(folder: Path) -> dict[str, ModelInputs]:
     """Read data.json of a run folder: the inputs of the whole model, or of each part by seat.
 
-    Empty if there is none, as in folders of older releases. Raises ConfigError if the file is damaged.
+    Empty if there is none. Raises ConfigError if the file is damaged.
     """
     path = folder / INPUTS
     try:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from p2pfl.app.course.config import Config, config_of, course_hash, seat_tables, to_mapping
-from p2pfl.app.course.identity import agreed_settings
+from p2pfl.app.course.config import Config, config_of, default_tables, is_course_of, seat_tables, to_mapping
+from p2pfl.app.course.identity import agreed_settings, completed
 from p2pfl.app.course.references import GUARDED, HARMLESS, Reach, references, refuse, refuse_references_of
 from p2pfl.consensus.settings import disagreement
 from p2pfl.data.specs import DataSpec, is_named
@@ -39,7 +37,7 @@ def host_part(
     ConfigError.
     """
     if own is not None:
-        refuse_other_course(own, course_hash(course))
+        refuse_other_course(own, to_mapping(course))
         return own
     refuse_foreign_code(course, allowed)
     if seat_tables(course).with_data:  # the seat is not known yet, and decides which table counts
@@ -65,27 +63,24 @@ def with_sources(course: Config[Any], source: Callable[[DataSpec], str]) -> Conf
 def bare_part(course: Config[Any], own: Config[Any] | None, allowed: Collection[str]) -> Config[Any]:
     """As `host_part`, for a host that neither builds the course's model nor reads its data. Raises ConfigError."""
     if own is not None:
-        refuse_other_course(own, course_hash(course))
+        refuse_other_course(own, to_mapping(course))
         return own
     refuse("the peer's course", (reach for reach in reaches(course) if not reach.field.startswith(_UNUSED)), allowed)
     data, model = replace(course.data, files=()), replace(course.model, start="")
     return replace(course, data=data, model=model, availability=replace(course.availability, trace=""))
 
 
-def refuse_other_course(own: Config[Any], theirs: str, text: str = "") -> None:
-    """Raise ConfigError if the peers' course, given by its hash, is not the one in this host's own file.
-
-    `text`: their course as JSON, to say what differs.
-    """
-    if (ours := course_hash(own)) != theirs:
-        said = ""
-        with suppress(msgspec.DecodeError, AttributeError, KeyError, TypeError):  # no course has such tables
-            tables = msgspec.json.decode(text, type=dict[str, Any])
-            said = disagreement(agreed_settings(to_mapping(own)), agreed_settings(tables))
-        raise ConfigError(
-            f"--course has the hash {ours[:8]}, but the peers' course has {theirs[:8]}; use the same file and options, "
-            f"or leave --course out to use theirs{said and f' ({said})'}"
-        )
+def refuse_other_course(own: Config[Any], theirs: Mapping[str, Any]) -> None:
+    """Raise ConfigError if the peers' course, given as nested tables, is not the one in this host's own file."""
+    if is_course_of(own, theirs):
+        return
+    said = ""
+    with suppress(AttributeError, KeyError, TypeError):  # no course has such tables
+        said = disagreement(agreed_settings(to_mapping(own)), agreed_settings(completed(theirs, default_tables(own))))
+    raise ConfigError(
+        f"--course differs from the peers' course{said and f' ({said})'}; use the same file and options, or leave "
+        "--course out to use theirs"
+    )
 
 
 def refuse_foreign_code(config: Config[Any], allowed: Collection[str]) -> None:

@@ -30,7 +30,7 @@ def shares_items(shape: CourseShape) -> bool:
 
 def private_user_settings(shape: CourseShape, data: DataSpec, privacy: PrivacySpec) -> dict[str, Any]:
     """The changes to [course] without which it would average different users; none if no setting can prevent that."""
-    if data.former_ids or listed_ids(data, "user") or keeps_tensors(shape):
+    if "ids-by-place" in data.reading or listed_ids(data, "user") or keeps_tensors(shape):
         return {}
     settings, changes = shape.settings, dict[str, Any](private=["user.*"])
     if shape.is_fedavg:

@@ -225,7 +225,7 @@ class CourseShape:
 
     @property
     def has_client_tests(self) -> bool:
-        """Whether clients evaluated on other rows than they trained on, in a run of release 0.5.0 or earlier."""
+        """Whether the settings alone show that clients evaluate on other rows than they train on."""
         return self.client_holdout > 0 or self.divides_tests or (self.scheme == "own" and self.pools_metrics)
 
     @property

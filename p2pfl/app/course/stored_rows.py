@@ -18,7 +18,7 @@ __all__ = ["store_rows", "stored_rows"]
 
 
 def stored_rows(folder: str | Path) -> UsedRows:
-    """The rows of the run in a folder. There are none if an older p2pfl has begun it, or if their file is damaged.
+    """The rows of the run in a folder. There are none if their file is missing or damaged.
 
     A node reports such damage when it opens the run.
     """

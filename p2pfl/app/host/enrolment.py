@@ -14,7 +14,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, course_hash, stored_course, to_mapping
+from p2pfl.app.course.config import Config, is_course_of, stored_course, to_mapping
 from p2pfl.app.course.identity import stored_differences
 from p2pfl.app.course.permission import bare_part, host_part
 from p2pfl.app.course.shape import OWN_MODEL
@@ -36,6 +36,7 @@ from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.site_access import appoint_managers
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.host.source_files import SourceServer, sources_of
+from p2pfl.app.host.stored_settings import hash_in_run
 from p2pfl.app.host.voters.handover import add_archive, offer_results
 from p2pfl.app.host.voters.stored_runs import binding_run
 from p2pfl.app.terminal.console import Display
@@ -169,7 +170,7 @@ class Enrolment:
         if self.config is not None and not self.options.peers:
             await self._restore_lost_run()
             return self._own_run()
-        own_hash = None if self.config is None else course_hash(self.config)
+        own_hash = None if self.config is None else hash_in_run(self.options, self.node.id, self.config)
         if (over := await asyncio.to_thread(concluded, self.options, self.node.id, own_hash)) is not None:
             return self._stored_run(over)  # it needs no other node to end
         left = begun(self.options, self.node.id, own_hash)
@@ -198,12 +199,13 @@ class Enrolment:
     def _own_run(self) -> _OwnRun:
         """The run of this host's course file, with this host as its hub."""
         assert self.config is not None, "only a host with the course can found a run"
-        return _OwnRun(self.config, begun(self.options, self.node.id, course_hash(self.config)))
+        own_hash = hash_in_run(self.options, self.node.id, self.config)
+        return _OwnRun(self.config, begun(self.options, self.node.id, own_hash))
 
     def _stored_run(self, before: StoredRun) -> Offered | _OwnRun:
         """The run in a folder. The offer that this host has stored takes the place of a peer's."""
         course = stored_text(before.journal)
-        if course is None or course.hash != before.mark.course:  # an older p2pfl began the run
+        if course is None or course.hash != before.mark.course:
             return _OwnRun(self._stored(before), before)
         if course.hub == self.node.id:
             return _OwnRun(self._stored(before), before)
@@ -219,13 +221,13 @@ class Enrolment:
 
     def _refuse_other_course(self, binding: StoredRun) -> None:
         """Raise ConfigError if this host's course file would make it leave a run in which it votes."""
-        if self.config is None or binding.mark.course == course_hash(self.config):
+        if self.config is None or is_course_of(self.config, binding.course):
             return
         if binding.mark.may_be_at(self.options.peers) and (self.options.peers or not binding.mark.peers):
             said = stored_differences(binding.course, to_mapping(self.config))
             raise ConfigError(
                 f"{binding.path} has an unfinished run among peers, whose course is different "
-                f"({said or 'another version of p2pfl began it'}); restore that to resume it, or start all its nodes "
+                f"({said or 'its course.json is damaged'}); restore that to resume it, or start all its nodes "
                 "with --fresh to leave it"
             )
 

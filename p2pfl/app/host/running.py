@@ -96,9 +96,7 @@ async def run_roles(
     is_elected = any(course.terms.settings.is_elected for course in courses)
     served = () if is_elected else all_roles  # or by whoever leads
     if kept.mark.grant is None and node.transport.signer is not None and not hubless:
-        display.line(
-            "WARNING: an older p2pfl began this run, so its seats are not signed; start a safer run with --fresh"
-        )
+        display.line("WARNING: the seats of this run are not signed; start a safer run with --fresh")
     node.add_for_run(*(role for role in all_roles if role not in node.roles))  # a hub may be sending its course already
     node.dispatch.expecting = False
     await node.members.announce(seat=kept.mark.seat, run=kept.mark.run, grant=kept.mark.grant)

@@ -9,6 +9,7 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes
+from p2pfl.app.course.config import course_hash
 from p2pfl.app.course.model_inputs import WHOLE, ModelInputs
 from p2pfl.app.course.permission import code_notes
 from p2pfl.app.host.joining.policy_check import PolicyCheck
@@ -54,7 +55,7 @@ class SeatRun:
         mark = self.kept.mark
         hub = "" if mark.grant is None else mark.grant.registrar
         floors = self.policy.floors(terms_of(self.setup.config), mark.run, hub) if adds else self.options.floors
-        return replace(floors, terms=mark.course)
+        return replace(floors, terms=course_hash(self.setup.config))  # not the mark's, which the hub has chosen
 
     async def prepare(self) -> None:
         """Print the notes about the course, and create the roles."""

@@ -60,7 +60,7 @@ def sources_of(config: Config[Any]) -> dict[str, str]:
 async def different_sources(node: Node, first: str, config: Config[Any]) -> list[str]:
     """The source files of a course that differ from those of the node with the peer id `first`, usually the hub.
 
-    Empty if that node cannot tell, because it is not linked or has an older p2pfl.
+    Empty if that node cannot tell, because it is not linked.
     """
     ours = sources_of(config)
     if not ours or not node.peer(first).connected:

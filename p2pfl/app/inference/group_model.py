@@ -266,7 +266,7 @@ def _only_run(path: Path) -> StoredGroupRun:
 
 
 def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
-    """Without a loop, the model is the tree of `start_from`. Without that, as in 0.5.0, it is the mean of arrays."""
+    """Without a loop, the model is the tree of `start_from`. Without that, it is the mean of arrays."""
     results = state.results.values()
     early = f"{run.path} has no model yet, since its script is still before its first round, or has stopped there"
     require(not any(each.call.position.stage for each in results), f"{early}; {_OTHER_HOST}")

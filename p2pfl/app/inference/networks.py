@@ -307,7 +307,7 @@ def _of_store(source: str, trained: TrainedModel) -> PredictedRows:
     else:
         dataset, notes = stored_examples(source, trained)
         shard = Shard(dataset, dataset.test_indices.sort().values)
-        cells, whole = {"row": shard.indices.tolist(), **node_column(shard, trained)}, np.ones(len(shard), np.bool_)
+        cells, whole = {"row": shard.indices.tolist(), **node_column(shard)}, np.ones(len(shard), np.bool_)
     outputs = trained.model.task.logits(outputs_for(trained.params, trained.model, shard).values)
     sentence = f"model.name {trained.config.model.name!r} does not return one tensor with a row for each example"
     require(isinstance(outputs, Tensor) and len(outputs) == len(shard), f"{sentence}; use p2pfl.load_run in Python")

@@ -153,7 +153,8 @@ def _arrays(path: Path, trained: TrainedModel) -> NewRows:
     x = features_of(path, members["x"], keeps_axes=is_channels_last(trained.kind.shape))
     if "edges" not in members:
         return _numbered(x)
-    rows, ids = torch.arange(len(x)), None if trained.config.data.former_ids else members.get("common_ids")
+    rows = torch.arange(len(x))
+    ids = None if "ids-by-place" in trained.config.data.reading else members.get("common_ids")
     edges = (
         read_edges(path, members["edges"], len(x))
         if ids is None
@@ -229,7 +230,8 @@ def unlabelled_examples(source: str, trained: TrainedModel) -> Dataset:
     Raises ConfigError if the fields are not those of the run.
     """
     spec, kind = trained.config.data, trained.kind
-    keeps_axes = is_channels_last(kind.shape) or (bool(kind.fields) and not (spec.former_reading or spec.is_live))
+    is_converted = "converted-arrays" in spec.reading or spec.is_live
+    keeps_axes = is_channels_last(kind.shape) or (bool(kind.fields) and not is_converted)
     with seeded(trained.config.seed), closing(FieldRows(source, keeps_axes=keeps_axes)) as read:
         for example in _examples(given_by(source, trained.config.seed)):
             inputs = inputs_of_item(source, {key: value for key, value in example.items() if key != spec.group}, spec)
@@ -271,7 +273,7 @@ def _like(kind: FieldKind, values: Tensor | Uneven) -> Tensor | Uneven:
 
 def _graph_with_notes(given: Dataset, source: str, trained: TrainedModel) -> tuple[Dataset, tuple[str, ...]]:
     """A graph as the model takes it, and notes on the ids that the model does not know."""
-    known = given if trained.config.data.former_ids else as_in_graph_run(given, trained)
+    known = given if "ids-by-place" in trained.config.data.reading else as_in_graph_run(given, trained)
     return _as_graph(_fitted(known, source, trained), trained), known.notes[len(given.notes) :]
 
 
@@ -298,7 +300,7 @@ def _as_read(source: str, trained: TrainedModel) -> Dataset:
     if not (trained.kind.fields and names_function(source)):
         own = replace(own, live=False, collate="")
     own = SiteSpec.of(own, trained.inputs.own) if own.smiles else own
-    if own.task == "links" and not own.former_ids:
+    if own.task == "links" and "ids-by-place" not in own.reading:
         own = replace(SiteSpec.of(own), only_tested=True)
     if is_of_hub(source) and not trained.kind.features:
         own = replace(SiteSpec.of(own), unnamed_features=True)
@@ -320,7 +322,7 @@ def _for_images(spec: DataSpec, classes: tuple[str, ...]) -> DataSpec:
     """The settings for a new folder of images. It needs no natural ids, and its only sub-folder may be a class."""
     folder = Path(spec.source).expanduser()
     spec = replace(spec, group="") if ID in spec.group else spec
-    names = [*map(class_of, sub_folders(folder))] if folder.is_dir() and not spec.former_reading else []
+    names = [*map(class_of, sub_folders(folder))] if folder.is_dir() else []
     if len(names) == 1 and names[0] in classes:
         spec = replace(spec, labels=classes)
     return replace(SiteSpec.of(spec), only_tested=True) if names else spec
@@ -380,7 +382,7 @@ def ratings_of(path: Path, rows: NewRows) -> Tensor:
 def _raters(trained: TrainedModel, new: Mapping[str, Column]) -> Mapping[str, Sequence[str]]:
     """The names of users and items, in the order of their numbers in the model.
 
-    The folders of earlier releases, and those that a study publishes, have them only if `data.categories` lists them.
+    A folder without ids, such as one that a study publishes, has them only if `data.categories` lists them.
     `new`: the columns of the new rows, by role.
     """
     if ids := trained.inputs.ids:

@@ -47,10 +47,10 @@ def _known_nodes(trained: TrainedModel) -> Ids | None:
     return numbers if kind.node_hash in ("", hash_of_nodes(numbers.names)) else None
 
 
-def node_column(shard: Shard, trained: TrainedModel) -> dict[str, list[int]]:
-    """The column with the `common_ids` of these nodes, if they have some. Earlier runs print only their rows."""
+def node_column(shard: Shard) -> dict[str, list[int]]:
+    """The column with the `common_ids` of these nodes, if they have some."""
     store = shard.dataset.store
-    if not isinstance(store, LinkedStore) or store.border is None or trained.config.data.former_ids:
+    if not isinstance(store, LinkedStore) or store.border is None:
         return {}
     return {"node": store.border.ids[shard.indices].tolist()}
 

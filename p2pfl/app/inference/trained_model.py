@@ -45,12 +45,11 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.status.status_file import is_in_group
-from p2pfl.learn.checkpointed_buffers import lost_buffers
+from p2pfl.learn.formats.missing_tensors import optional_tensors
 from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach
-from p2pfl.learn.start import unsettled
 from p2pfl.learn.tasks.scores import scores_of
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.internals import internal
@@ -215,7 +214,7 @@ def weights_of(folder: Path, config: Config[Any], seat: int | None) -> tuple[Pat
         choose = f"each node of {folder} has a personal model; choose one with --seat, such as --seat 0"
         require(seat is not None, choose)
     if mark is None and config.shape.ends_with_own_models and seat in algorithm.learners(topology.union):
-        lacks = f"{folder} has no personal models, since they were too large or it is a trial of an earlier release"
+        lacks = f"{folder} has no personal models, since they were too large or were not stored"
         require(bool(held), f"{lacks}; simulate its course again, or run it on hosts")
     if mark is None:  # the final model of a simulation is the server's, even if its seat trains too
         leads = (seat or 0) not in algorithm.learners(topology.union)
@@ -253,7 +252,7 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
     with weights_file(path) as file:
         keys = [name.removeprefix(prefix) for name in file.keys() if name.startswith(prefix)]  # noqa: SIM118 - `file` cannot be iterated
         there = plain_keys(keys, {each.name for each in tensors_of(model.module)})
-        optional = unsettled(model.module) | lost_buffers(model.module, there)
+        optional = optional_tensors(model.module, there)
         odd = sorted((there.keys() ^ {entry.name for entry in layout.entries}) - optional)
         require(not odd, f"{path} and the model of the course differ in {', '.join(odd[:3])}; {_MEND}")
         for entry, view in zip(layout.entries, layout.views(flat), strict=True):
@@ -263,7 +262,7 @@ def read_weights(model: Model, path: Path, prefix: str = "") -> Tensor:
             shape = tuple(found.shape)
             differs = f"{path}: {entry.name} has shape {shape}, but the model needs {entry.shape}"
             require(shape in (entry.shape, entry.shape or (1,)), f"{differs}; {_MEND}")
-            view.copy_(found.reshape(entry.shape))  # older releases wrote a single number as an array of one
+            view.copy_(found.reshape(entry.shape))  # a file may have a single number as an array of one
     return flat
 
 
@@ -281,7 +280,7 @@ def inputs_in(folder: Path, config: Config[Any]) -> Mapping[str, ModelInputs]:
         why = "leaves out the means and deviations that scale its inputs, because the course hides them"
         return _read_again(folder, config, why, f"{_THERE}, or use the model that p2pfl export writes there")
     for name in hidden:
-        if _has_numbers(stored[name]):  # earlier releases also marked texts and categories as hidden
+        if _has_numbers(stored[name]):  # texts and categories have no means to hide
             stored[name] = replace(stored[name], means=_HiddenMeans(folder.absolute(), config, name))
     return stored
 

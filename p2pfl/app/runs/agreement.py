@@ -27,7 +27,7 @@ class Agreement:
 
     @classmethod
     def of(cls, journal: Journal) -> Self | None:
-        """Read the agreement; None for a run that an older p2pfl began, and where every host has columns of its own."""
+        """Read the agreement; None if the run has stored none, and where every host has columns of its own."""
         kept = journal.kept(JournalEntry.AGREEMENT)
         return None if kept is None else msgspec.json.decode(str(kept["agreement"]), type=cls)
 

@@ -21,7 +21,7 @@ class ScriptOrigin(msgspec.Struct, frozen=True, kw_only=True):
     submitted: float
     started: float | None = None
     ended: float | None = None
-    """For these three: seconds since 1970. None if that has not happened, or a site of 0.9.0 has not told it."""
+    """For these three: seconds since 1970. None if that has not happened, or is unknown."""
     unfinished: str = ""
     """The reason why the job has ended before its script did; empty for a job that is done."""
     earlier: tuple[ScriptOrigin, ...] = ()
@@ -39,7 +39,7 @@ class FetchedScript(msgspec.Struct, frozen=True, tag_field="kind", tag="fetched 
     warnings: tuple[str, ...] = ()
     """Those of the run, and those for whoever loads the model."""
     origin: ScriptOrigin | None = None
-    """The submitter's own service adds it. None in a result that 0.9.0 has fetched."""
+    """The submitter's own service adds it. None: unknown."""
 
 
 def fetched_script(folder: Path) -> FetchedScript | None:

@@ -73,7 +73,7 @@ def job_lines(job: FetchedScript, rows: Rows) -> list[str]:
 
 
 def counted_sites(job: FetchedScript, rows: Rows) -> list[CountedMember]:
-    """Each site with the rounds that have it and those that lack it. Empty if the rows name nobody, as in 0.9.0."""
+    """Each site with the rounds that have it and those that lack it. Empty if the rows name nobody."""
     from p2pfl.host.status.status import CountedMember  # noqa: PLC0415 - it loads asyncio, which `report` spares
 
     counted = {row["round"]: set(map(str, row["counted"])) for row in rows if row.get("counted")}

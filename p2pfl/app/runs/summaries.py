@@ -127,7 +127,7 @@ class Result:
         return lines
 
     def rows_note(self, metrics: Iterable[str]) -> str:
-        """A sentence if an earlier release has measured one of these metrics on training rows, or else empty."""
+        """A sentence if one of these metrics may have been measured on training rows, or else empty."""
         if not self.report or self.report.get(HELD_OUT):
             return ""
         return training_rows_note(self.config, metrics)

@@ -20,7 +20,7 @@ __all__ = [
 WARNING = "WARNING: "
 """The start of a line that warns."""
 HELD_OUT = "clients_measure_held_out_rows"
-"""The entry of report.json that earlier releases lack. Their clients could measure training rows."""
+"""The entry of report.json which says that no client has measured its training rows."""
 OWN_MODELS = "the sites' own models, not an agreed one"
 """In gossip, a script's rounds measure these models. Each may fit its own site far better than their mean does."""
 OWN_MODELS_NOTE = (
@@ -41,7 +41,7 @@ def means_note(metrics: Iterable[str]) -> str:
 
 
 def verdict_lines(report: Mapping[str, Any], entry: str = "verdict") -> list[str]:
-    """The sentences of the verdict in a report.json; none if the run has not ended, or is of an older release."""
+    """The sentences of the verdict in a report.json; none if the run has not ended, or has no verdict."""
     verdict = report.get(entry)
     lines = verdict.get("lines") if isinstance(verdict, Mapping) else None
     found = [str(line) for line in lines] if isinstance(lines, list) else []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -13,10 +14,11 @@ from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.script_tables import REPLACED_SETTINGS, USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings
+from p2pfl.app.course.config import Config, default_tables, from_mapping, to_mapping, with_settings
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
+from p2pfl.consensus.settings import disagreement
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.launched import coordinator_name, site_name
@@ -62,6 +64,10 @@ class ScriptCourse:
         members = loads(self.shape.topology_text).members if self.shape.topology_text else ()
         self.names = {member.seat: member.name for member in members}
         """Those that a topology file gives to seats."""
+
+    def differences(self, stored: Mapping[str, str]) -> str:
+        """Say how the `settings` of a stored run differ from these. One that p2pfl has got since has its default."""
+        return disagreement(self.settings, {**agreed_settings(default_tables(self._config)), **stored})
 
     @property
     def has_server(self) -> bool:
@@ -126,7 +132,7 @@ class ScriptCourse:
     def lifted_limits(self) -> list[str]:
         """The settings whose defaults would ban a site or cut its weight, unless the user has given them.
 
-        The course keeps these defaults, since the hashes of stored runs cover them.
+        The course itself keeps these defaults.
         """
         given = self._given["course"]
         chosen = set(given)

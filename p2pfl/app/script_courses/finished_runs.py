@@ -160,13 +160,19 @@ class FinishedRuns:
         self._note_question(peer)
         return home
 
+    def _has_run_of(self, home: RunHome, request: SeatScript) -> bool:
+        """Whether a finished run has the course of a site. It may lack settings that p2pfl has got since."""
+        stored = home.facts.settings
+        is_own = request.settings == self._course.settings and not self._course.differences(stored)
+        return is_own or request.settings == stored
+
     def seat_for(self, request: SeatScript, peer: Peer) -> ScriptSeated | None:
         """The place of a site whose folder lacks a finished run; None if there is no such run for this site."""
         if request.run is None or request.resumes:
             return None
         path = course_home(self._folder, request.run)
         home = next((each for each in self._homes() if each.path == path), None)
-        if home is None or home.facts.settings != request.settings:
+        if home is None or not self._has_run_of(home, request):
             return None
         seat = self._seat_of(peer, home)
         if seat is None:
@@ -202,7 +208,7 @@ class FinishedRuns:
     async def give_record(self, request: FetchRecord, peer: Peer) -> MeanRecord:
         home = self._finished_for(peer, request.run)
         seat = self._seat_of(peer, home)
-        if not (seat and self._course.has_server and home.facts.settings == self._course.settings):
+        if not (seat and self._course.has_server and not self._course.differences(home.facts.settings)):
             return MeanRecord()  # Only its own course can read the record, since that has the graph.
         means = await asyncio.to_thread(StoredMeans, self._course, home)
         return means.record_for(seat, request.round)

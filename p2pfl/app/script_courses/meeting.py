@@ -93,7 +93,7 @@ class ScriptMeeting:
         self._heard: dict[Peer, RunNews] = {}  # News waits here for `spread`, which begins once this node has a seat.
         facts = home.facts
         if facts.run:
-            said = disagreement(course.settings, facts.settings)
+            said = course.differences(facts.settings)
             require(not said, f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
         is_same = not facts.run or options.seat in (None, facts.seat)
         require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
@@ -263,7 +263,7 @@ class ScriptMeeting:
         A site that has its final model may still need the server for a pooled call, unless that `is_needless`.
         """
         facts = self.home.facts
-        request = SeatScript(facts.settings, name, self._options.name, facts.seat, None, facts.run)
+        request = SeatScript(self.course.settings, name, self._options.name, facts.seat, None, facts.run)
 
         def is_due() -> bool:
             return self.hub.connected and not (self.is_here(self.hub) or is_needless() or self.home.facts.has_left)
@@ -323,7 +323,7 @@ class ScriptMeeting:
         # A site of this run may ask a moment before the course has ended here.
         if request.resumes or (is_other_run and (self.is_over or self.seat_of(peer) is not None)):
             return ScriptSeated()
-        objection = objection_to(request, facts.settings)
+        objection = objection_to(request, self.course.settings)
         if objection:
             return ScriptSeated(refusal=objection)
         if is_other_run:

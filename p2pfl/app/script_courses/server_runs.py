@@ -17,7 +17,6 @@ from p2pfl.app.script_courses.meeting import ANEW, objection_to
 from p2pfl.app.script_courses.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.app.script_courses.record import RunHome, homes_in, upgrade_runs
 from p2pfl.app.script_courses.seat import make_home
-from p2pfl.consensus.settings import disagreement
 from p2pfl.errors import ConfigError, JournalError, require
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -62,7 +61,7 @@ class ServerRuns:
             return f"the server has lost this site's run {name!r}, or set it aside; restore its folder, or {ANEW}"
         if not facts.run or (self.is_fresh and not request.resumes):
             return ""
-        if said := disagreement(self.course.settings, facts.settings):
+        if said := self.course.differences(facts.settings):
             return f"the server has the run {name!r} with other settings ({said}); restore them, or {ANEW}"
         if facts.has_left and not request.resumes:
             return (

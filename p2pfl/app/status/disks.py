@@ -76,6 +76,6 @@ class DiskReports:
 
 
 async def _tell(peer: Peer, request: NoteDisk) -> None:
-    with suppress(P2pflError, TimeoutError):  # it may be gone, or run an older release; this node has warned already
+    with suppress(P2pflError, TimeoutError):  # it may be gone; this node has warned already
         async with asyncio.timeout(_ANSWER_SECONDS):
             await peer.ask(request)

@@ -1,4 +1,4 @@
-"""Makes the status of a run from its folder, also from one that an earlier release wrote. Needs no torch."""
+"""Makes the status of a run from its folder. Needs no torch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes the status of a group's member from its folder, also from one that an earlier release wrote."""
+"""Makes the status of a group's member from its folder."""
 
 from __future__ import annotations
 

@@ -6,12 +6,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.config import Config, is_course_of, to_mapping
+from p2pfl.app.course.run_files import stored_tables
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.search import AnnouncedTrial, SearchedSetting, space_faults
 from p2pfl.app.policy.terms import Terms
-from p2pfl.app.runs.run_folder import finished_trials
-from p2pfl.app.tuning.search import TrialSearch
+from p2pfl.app.runs.run_folder import finished_trials, searches_under_way
+from p2pfl.app.tuning.search import TrialSearch, TrialStep
 from p2pfl.app.tuning.space import Choices, Space
 from p2pfl.app.tuning.worker import TrialDone, TrialFailed
 from p2pfl.errors import ConfigError, require
@@ -82,14 +83,24 @@ class HubSearch:
 
     def advance(self) -> bool:
         """Judge the trials that have ended. Returns whether another one is due."""
-        ended = {mark.trial: path for path, mark in finished_trials(self._runs, self._code) if mark.is_first}
-        while self._step is not None and self._step.trial in ended:
-            rows = rows_of((ended[self._step.trial] / "metrics.jsonl").read_bytes())
+        while self._step is not None and (folder := self._ended_run(self._step)) is not None:
+            rows = rows_of((folder / "metrics.jsonl").read_bytes())
             rounds = [Round(row["round"], 0.0, 0, row["participants"], row["metrics"]) for row in rows]
             trained = any(done.participants for done in rounds)
             self._search.tell(self._step, TrialDone(rounds) if trained else TrialFailed("no round brought an update"))
             self._step = self._search.ask()
         return self._step is not None
+
+    def _ended_run(self, step: TrialStep) -> Path | None:
+        """The folder of a trial that has ended. An upgrade changes the code of a search, so its course counts too."""
+        for path, mark in finished_trials(self._runs, self._code):
+            if mark.is_first and mark.trial == step.trial:
+                return path
+        config = self._search.config(step)
+        for path, mark in searches_under_way(self._runs):
+            if mark.trial == step.trial and is_course_of(config, stored_tables(path)):
+                return path
+        return None
 
     def trial(self, options: NodeOptions) -> tuple[NodeOptions, Config[Any]]:
         """The options and the course of the trial that is due."""

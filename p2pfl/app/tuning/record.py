@@ -20,22 +20,20 @@ from typing import Any, Self
 import msgspec
 import orjson
 
-from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.course.identity import former_readings, without_named_reading
+from p2pfl.app.course.config import Config, default_tables
+from p2pfl.app.course.identity import completed
 from p2pfl.app.terminal.console import writing
 from p2pfl.app.tuning.space import Point
 from p2pfl.atomic import lock_file, whole_file
 from p2pfl.errors import ConfigError, require
+from p2pfl.formats.door import upgraded
 from p2pfl.journal.json_lines import Lines, object_of, rows_of
 from p2pfl.journal.owned import close_to_others, make_owned_folder, write_owned
 from p2pfl.rounds.common_settings import CommonSettings
 from p2pfl.rounds.stopping import Goal
 from p2pfl.sim.report import Round
 
-__all__ = [
-    "UNKNOWN", "Record", "TrialResult", "former_readings_of", "goal_entries", "judge", "searched_course",
-    "unknown_notes",
-]  # fmt: skip
+__all__ = ["UNKNOWN", "Record", "TrialResult", "goal_entries", "judge", "stored_search", "unknown_notes"]
 
 UNKNOWN = "unknown: "
 """In place of the hash of an input that cannot be compared. The reason follows."""
@@ -66,15 +64,21 @@ def goal_entries(goal: Goal) -> dict[str, Any]:
     return {name: value for name, value in asdict(goal).items() if name != "of_clients"}
 
 
-def searched_course(config: Config[Any]) -> dict[str, Any]:
-    """A course as search.json has it: without the former readings, which the folders of the trials tell."""
-    return without_named_reading(to_mapping(config))
+def stored_search(folder: Path, config: Config[Any] | None = None) -> dict[str, Any]:
+    """The settings of the search in a folder; empty if it has none.
+
+    `config`: a course of its algorithm, whose defaults stand in for the settings that p2pfl has got since.
+    """
+    try:
+        stored = msgspec.json.decode(upgraded(folder).read("search.json"), type=dict[str, Any])
+    except (OSError, msgspec.DecodeError):
+        return {}
+    return stored if config is None else completed(stored, {"course": _plain(default_tables(config))})
 
 
-def former_readings_of(search: Path) -> list[str]:
-    """The settings of [data] with which the trials in the folder of a search read as an earlier release did."""
-    trials = [former_readings(object_of(file)) for file in search.glob("trial-*/course.json")]
-    return [name for name in ("former_reading", "former_ids") if any(trial[name] for trial in trials)]
+def _plain(tables: Mapping[str, Any]) -> Any:
+    """The tables as they come back from a file, with lists for tuples."""
+    return orjson.loads(orjson.dumps(tables))
 
 
 def judge(rounds: Sequence[Round], goal: Goal, course: Any) -> tuple[float | None, Round]:
@@ -104,15 +108,22 @@ class Record:
     """The folder of a search, locked for this process."""
 
     def __init__(
-        self, path: Path, search: Mapping[str, Any], mend: str = "give --run another name", option: str = "--runs"
+        self,
+        path: Path,
+        search: Mapping[str, Any],
+        mend: str = "give --run another name",
+        option: str = "--runs",
+        config: Config[Any] | None = None,
     ) -> None:
         """`search`: all settings that affect the results. `mend`: the advice if the folder is taken.
 
-        `option`: that which names the folder. Raises ConfigError if the folder belongs to another search.
+        `option`: that which names the folder. `config`: see `stored_search`.
+
+        Raises ConfigError if the folder belongs to another search.
         """
         self.path, self._mend, self._option = path, mend, option
-        before = object_of(path / "search.json")
-        plain = orjson.loads(orjson.dumps(search))
+        before = stored_search(path, config)
+        plain = _plain(search)
         require(not before or before == plain, f"{path} belongs to another search; {mend}")
         with writing(option, path):
             make_owned_folder(path)

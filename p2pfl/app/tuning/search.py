@@ -116,7 +116,7 @@ class TrialSearch:
         return replace(self.goal, of_clients=self.goal.of_clients and evaluates)
 
     def _judged_again(self, known: TrialResult) -> TrialResult:
-        """A stored result. An earlier release may have judged it by the common model."""
+        """A stored result. It may have been judged by the common model."""
         if known.merit is None or not self.goal.of_clients:
             return known
         return replace(known, merit=self._goal_of(known.settings).merit(known.metrics))

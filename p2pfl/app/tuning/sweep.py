@@ -123,8 +123,7 @@ def _records(
     records = {}
     for label, contender in contenders.items():
         records[label] = locks.enter_context(label_record(folder, label))
-        [config] = contender.by_seed(alike[label], [0])
-        inputs = check_label(records[label], config, contender.data)
+        inputs = check_label(records[label], partial(contender.by_seed, alike[label]), contender.data)
         notes.say((f"note: {note}" for note in unknown_notes(inputs)), label)
     return records
 

@@ -20,7 +20,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 
 from p2pfl.app.course.build import Setup
-from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.config import Config, default_tables, to_mapping
+from p2pfl.app.course.identity import completed, flat_settings
+from p2pfl.app.course.run_files import stored_tables
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.simulation.run import Outcome
 from p2pfl.app.tuning.fingerprint import fingerprint
@@ -34,6 +36,8 @@ from p2pfl.sim.report import Round
 __all__ = ["check_label", "label_record", "run_and_store", "stored_outcome"]
 
 _OUTCOME = "outcome.safetensors"
+_SETTLED = {"data.source": "in memory", "data.standardise": False, "data.prepare": "alone"}
+"""The values that these settings may get when a course is prepared, and with which its run is then stored."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -53,14 +57,17 @@ def label_record(folder: Path, label: str) -> Record:
     return Record(folder / name, {"sweep": label}, "give the sweep another folder", option="folder")
 
 
-def check_label(record: Record, config: Config[Any], data: object) -> dict[str, str]:
+def check_label(record: Record, by_seed: Callable[[list[int]], list[Config[Any]]], data: object) -> dict[str, str]:
     """Raise ConfigError if the finished runs of a label had other settings, code or data. Returns their hashes.
 
-    Call this before any run, since training may change the globals of a function. `config`: with the seed 0.
+    Call this before any run, since training may change the globals of a function. `by_seed` gives its courses.
     """
+    [config] = by_seed([0])
     name = config.course.name
     require(config.shape.kind.trains, f"folder stores trainings, but {name} is a method on tables; leave folder out")
-    inputs = {"the course": fingerprint(to_mapping(config)), "data": fingerprint(data), **code_of(config)}
+    for finished in by_seed([seed for seed, _ in record.findings]):
+        _check_course(record, finished, is_prepared=False)
+    inputs = {"data": fingerprint(data), **code_of(config)}
     if not record.findings and (record.path / "inputs.json").exists():  # so a function that has failed can be mended
         for unfinished in record.path.glob("seed-*"):
             shutil.rmtree(unfinished)
@@ -69,11 +76,30 @@ def check_label(record: Record, config: Config[Any], data: object) -> dict[str, 
     return inputs
 
 
+def _check_course(record: Record, config: Config[Any], *, is_prepared: bool) -> None:
+    """Raise ConfigError if the finished run with this seed had another course. A deleted one is made again."""
+    stored = stored_tables(record.path / f"seed-{config.seed}")
+    if not stored:
+        return
+    then = flat_settings(completed(stored, _as_stored(default_tables(config))))
+    now = flat_settings(_as_stored(to_mapping(config)))
+    if not is_prepared:
+        now |= {name: value for name, value in _SETTLED.items() if then.get(name) == value}
+    changed = sorted(name for name in then.keys() | now.keys() if then.get(name) != now.get(name))
+    cure = "delete that folder, or give the sweep another folder"
+    require(not changed, f"the course changed since {record.path} began, in {', '.join(changed)}; {cure}")
+
+
+def _as_stored(tables: dict[str, Any]) -> Any:
+    return json.loads(json.dumps(tables))
+
+
 def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
     """The outcome of a run that has finished; None if it must run. Raises ConfigError if a file of it has changed."""
     record.check_inputs(inputs_of(setup))  # for each run, because each reads its files anew
     if (setup.config.seed, setup.config.course.rounds) not in record.findings:
         return None
+    _check_course(record, setup.config, is_prepared=True)
     try:
         with safe_open(_path(record, setup) / _OUTCOME, "pt") as file:
             vectors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - `file` cannot be iterated

@@ -54,7 +54,7 @@ _TOPIC, _HUB = "verdict", 0
 _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
 _ELECTION_SECONDS = 20.0  # peers that have had no leader for so long cannot elect one
-_INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so; earlier releases round it away
+_INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so
 _MOST_CHANGED = 0.05  # the share of a site's predicted classes that merging may change, and so of the accuracy
 
 

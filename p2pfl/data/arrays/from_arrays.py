@@ -106,7 +106,7 @@ def labelled(
     rows = torch.arange(len(x))
     if many := many_labels(path, labels, spec, sequences=x.shape == labels.shape and not x.is_floating_point()):
         return Dataset(path.stem, x, many.y, many.classes, rows[:size], rows[size:], task=many.task, notes=many.notes)
-    if not classes and not any(map(is_number, spec.labels)) and not spec.former_reading:
+    if not classes and not any(map(is_number, spec.labels)):
         classes = spec.labels
     if classes and spec.has_classes and labels.dtype.kind in "iu":
         if not bool(np.all((labels >= 0) & (labels < len(classes)))):

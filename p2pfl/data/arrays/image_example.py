@@ -24,12 +24,8 @@ def describe_image(spec: DataSpec, index: int = 0) -> list[str]:
     with opened(file.path) as image:
         values = np.asarray(image.convert() if image.mode == "P" else image, np.float32)
         kind = f"{image.width} wide, {image.height} high, mode {image.mode}, {depth_of(image)}"
-    if spec.former_reading:  # the other images decide its scale
-        pixels = read_files([each.path for each in files], spec, str(folder))
-        x = pixels.x[index]
-    else:
-        pixels = read_files([file.path], spec, file.path.name)
-        x = pixels.x[0]
+    pixels = read_files([file.path], spec, file.path.name)
+    x = pixels.x[0]
     shape = " x ".join(map(str, x.shape))
     lines = [
         f"file: {file.path}",
@@ -38,6 +34,6 @@ def describe_image(spec: DataSpec, index: int = 0) -> list[str]:
         f"class: {file.label}",
     ]
     for setting in ("person", "group"):
-        if not spec.former_reading and (pattern := pattern_of(spec, setting)):
+        if pattern := pattern_of(spec, setting):
             lines.append(f"{setting}: {pattern.id_of(file)}")
     return lines + [f"note: {note}" for note in pixels.notes]

@@ -10,13 +10,13 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from p2pfl.data.arrays.former_images import former_files, former_paths
 from p2pfl.data.arrays.from_arrays import grouped
 from p2pfl.data.arrays.image_files import FolderWalk, ImageFile, class_of, find_parts, is_image, is_part, sub_folders
 from p2pfl.data.arrays.image_ids import keys_of, pattern_of, person_notes
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.formats.images import former_files, former_listing
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.unused import IMAGE_SETTINGS, setting_notes
 from p2pfl.errors import ConfigError, needs_package
@@ -56,9 +56,10 @@ def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
     if names:
         dataset = replace(dataset, persons=torch.from_numpy(keys_of(names)))
         notes += _shared_notes(dataset, folder)
-    elif not spec.former_reading and not (isinstance(spec, SiteSpec) and spec.only_tested):
+    elif not (isinstance(spec, SiteSpec) and spec.only_tested):
         notes += person_notes(found.files, str(folder))
-    if isinstance(spec, SiteSpec) and spec.by_place and not (spec.former_reading or spec.train_per_class):
+    is_drawn = "coarse-images" in spec.reading or spec.train_per_class
+    if isinstance(spec, SiteSpec) and spec.by_place and not is_drawn:
         dataset = replace(dataset, origin=_origin(found, names))
     notes += setting_notes(spec, dataset, "a folder of images", ("group", *IMAGE_SETTINGS))
     return replace(dataset, notes=tuple(notes), has_deep_images=pixels.is_deep)
@@ -66,17 +67,18 @@ def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
 
 def list_folder(folder: Path, spec: DataSpec) -> ImageFolder:
     """The images of a folder with their classes. Raises ConfigError if a part has none, or the test another class."""
-    patterns = [] if spec.former_reading else [pattern_of(spec, "person"), pattern_of(spec, "group")]
+    patterns = [pattern_of(spec, "person"), pattern_of(spec, "group")]
     levels = max((pattern.levels for pattern in patterns if pattern), default=0)
     parts = [part for part in find_parts(folder, spec.labels, levels) if part is not None]
     walk = FolderWalk(folder)
     walk.pass_over(parts)
-    folders = [sub_folders(part) if spec.former_reading else walk.classes(part) for part in parts]
+    folders = [walk.classes(part) for part in parts]
     known = {*map(class_of, folders[0]), *spec.labels}
     if strange := next((each for each in folders[-1] if class_of(each) not in known), None):
         mend = "add it there, or remove it here"
         raise ConfigError(f"{strange}: the training part has no class {class_of(strange)!r}; {mend}")
-    files = [_former(each) if spec.former_reading else list(walk.labelled(each)) for each in folders]
+    labelled = former_listing if "coarse-images" in spec.reading else walk.labelled
+    files = [list(labelled(each)) for each in folders]
     for part, found in zip(parts, files, strict=True):
         if not found:
             flat = any(map(is_image, part.iterdir()))
@@ -96,28 +98,18 @@ def fitting_range(folder: Path, spec: DataSpec) -> tuple[int, ...]:
 
 def unlabelled_files(folder: Path, spec: DataSpec) -> tuple[list[Path], list[str]]:
     """All images in a folder, at any depth, and a note on what else it has."""
-    if spec.former_reading:
-        return former_paths(folder), []
     walk = FolderWalk(folder)
     return walk.images(folder), walk.notes()
 
 
 def read_files(paths: Sequence[Path], spec: DataSpec, name: str) -> Pixels:
     """These images as the course reads them. `name`: that of their source. Raises ConfigError, MissingPackage."""
-    return former_files(paths, spec) if spec.former_reading else ImageReader(name, spec).files(paths)
-
-
-def _former(classes: Sequence[Path]) -> list[ImageFile]:
-    return [
-        ImageFile(path, class_of(folder), path.relative_to(folder).parts)
-        for folder in sorted(classes, key=class_of)
-        for path in former_paths(folder)
-    ]
+    return former_files(paths, spec) if "coarse-images" in spec.reading else ImageReader(name, spec).files(paths)
 
 
 def _ids(files: Sequence[ImageFile], spec: DataSpec, setting: str) -> list[str]:
     """The id of each image by `person` or `group`; empty if that is not set."""
-    pattern = None if spec.former_reading else pattern_of(spec, setting)
+    pattern = pattern_of(spec, setting)
     return [] if pattern is None else [pattern.id_of(file) for file in files]
 
 

@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.folder_splits import corrected_splits
-from p2pfl.data.arrays.former_images import former_pixels
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
+from p2pfl.data.formats.images import former_pixels
 from p2pfl.data.names import listed
 from p2pfl.data.specs import DataSpec, hub_folder
 from p2pfl.data.unused import IMAGE_SETTINGS, file_notes, not_used
@@ -114,10 +114,9 @@ def arrays_of(found: Any, spec: DataSpec) -> Arrays:
     images: list[Pixels] = []
     members["x"], members["y"] = _examples(train, spec, train.column_names, images)
     if test is not None:
-        order = test.column_names if spec.former_reading else train.column_names
-        members["x_test"], members["y_test"] = _examples(test, spec, order, images)
+        members["x_test"], members["y_test"] = _examples(test, spec, train.column_names, images)
     classes = _class_names(train, spec)
-    if test is not None and not spec.former_reading:
+    if test is not None:
         members["y_test"] = _numbered_as(classes, _class_names(test, spec), members["y_test"])
     notes = tuple(note for part in images for note in part.notes)
     inputs = _input_columns(train.column_names, spec)
@@ -240,7 +239,9 @@ def _pixels(images: Iterable[Any], count: int, spec: DataSpec, name: str) -> Pix
     from PIL.Image import DecompressionBombError  # noqa: PLC0415 - optional: only images need it
 
     try:
-        return former_pixels(images, spec) if spec.former_reading else ImageReader(name, spec).images(images, count)
+        if "coarse-images" in spec.reading:
+            return former_pixels(images, spec)
+        return ImageReader(name, spec).images(images, count)
     except (OSError, ValueError, DecompressionBombError) as error:
         raise ConfigError(f"data.source has an image that cannot be read ({error}); remove or replace it") from error
 

@@ -80,7 +80,7 @@ def read_streams(given: Given, parts: Sequence[Any], spec: DataSpec) -> Dataset:
 
     All inputs go into a temporary file. Labels stay in memory. Raises ConfigError for examples that do not fit.
     """
-    reader = _Reader(given, FieldRows(given.name, keeps_axes=not spec.former_reading))
+    reader = _Reader(given, FieldRows(given.name, keeps_axes="converted-arrays" not in spec.reading))
     with closing(reader.rows), closing(reader.fields):
         sizes: list[int] = []
         for part in parts:

@@ -31,8 +31,8 @@ EDGE_MASKS = ("train_edge_mask", "valid_edge_mask", "test_edge_mask")
 
 
 def given_names(names: Collection[str], spec: DataSpec) -> list[str]:
-    """Those of a graph's arrays that are read besides a plain list of edges. Earlier releases read none of them."""
-    if spec.former_ids:
+    """Those of a graph's arrays that are read besides a plain list of edges."""
+    if "ids-by-place" in spec.reading:
         return []
     read = ["edge_index", *EDGE_VALUES] if "edge_index" in names else []
     read += EDGE_MASKS if spec.task == "links" else ()

@@ -63,7 +63,7 @@ def read_triples(folder: Path, spec: DataSpec) -> Dataset:
     store = store_of_links(len(names), pairs, None, listed=listed.is_file())
     dataset = labelled_links(folder.name, store, triples[:, 1], len(parts[0]))
     notes = file_notes(folder, (folder / name for name in _FILES), f"only {joined(_FILES)} are read")
-    return with_notes(dataset if spec.former_ids else _by_ids(dataset, names.tolist()), *notes)
+    return with_notes(dataset if "ids-by-place" in spec.reading else _by_ids(dataset, names.tolist()), *notes)
 
 
 def _by_ids(dataset: Dataset, names: Sequence[str]) -> Dataset:

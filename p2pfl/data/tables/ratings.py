@@ -46,7 +46,7 @@ class Ratings:
     groups: Integers  # (rows,) the natural id of each row: its user, unless `data.group` is another column
     group_names: tuple[str, ...]
     test: npt.NDArray[np.bool_]  # (rows,) whether a row is held out; all false if the caller splits the data
-    ids: Vocabulary = field(default_factory=dict)  # the names of users and items; none with `data.former_ids`
+    ids: Vocabulary = field(default_factory=dict)  # the names of users and items, unless their places count
     drawn_rows: int = 0  # the number of last rows that `data.negatives` has added
 
 
@@ -86,7 +86,7 @@ def read_ratings(path: Path, spec: DataSpec, seed: int) -> Ratings:
     names = group.seen()
     found = Ratings(
         pairs, values.astype(np.float32), (len(user_names), len(item_names)), _codes(group, names), names,
-        np.zeros(len(pairs), np.bool_), {} if spec.former_ids else ids,
+        np.zeros(len(pairs), np.bool_), {} if "ids-by-place" in spec.reading else ids,
     )  # fmt: skip
     if not spec.negatives:
         return found

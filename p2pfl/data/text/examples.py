@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.data.arrays.streams import Given
+from p2pfl.data.formats.chats import FormerColumns, FormerTemplate
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.chat_template import ChatTemplate
 from p2pfl.data.text.conversations import Chat, Columns, has_answer
-from p2pfl.data.text.former_chats import FormerColumns, FormerTemplate
 from p2pfl.data.text.messages import ROLES
 from p2pfl.data.text.preferences import refuse_preferences
-from p2pfl.data.text.records import RecordReader, Split
+from p2pfl.data.text.records import Record, RecordReader, Split
 from p2pfl.errors import ConfigError, require
 from p2pfl.text import joined
 
@@ -57,7 +57,7 @@ class ExampleReader:
         self._counts: Counter[str] = Counter()  # of examples, by what is to say about them
         self._unused: Counter[str] = Counter()  # by the field of a record
         self._ignored: Counter[str] = Counter()  # by what the template leaves out
-        reader = RecordReader(former_reading=spec.former_reading)
+        reader = RecordReader()
         if given is None:
             path = Path(spec.source).expanduser()
             self.name = path.stem
@@ -72,7 +72,8 @@ class ExampleReader:
         self._entries = [*self._read_entries()]
         if given is None:
             SizeLimit.of(path).require_tokens(_characters(each.chat) for each in self._entries)
-        self.template = FormerTemplate(spec.tokenizer) if spec.former_reading else ChatTemplate(spec.tokenizer)
+        template = FormerTemplate if "plain-chats" in spec.reading else ChatTemplate
+        self.template = template(spec.tokenizer)
 
     def examples(self) -> Iterator[Example]:
         """The examples with a token to train on, in their order. Raises ConfigError if there is none."""
@@ -130,16 +131,11 @@ class ExampleReader:
         records = [*self.parts[0], *self.parts[1]]
         names = dict.fromkeys(name for record in records for name in record)
         read = [name for name in names if name not in spec.drop]
-        if not spec.former_reading:
-            refuse_preferences(source, records, read)
-        kind = FormerColumns if spec.former_reading else Columns
-        columns = kind(source, read)
+        columns = self._columns(records, read)
         if spec.group and spec.group not in names:
             raise ConfigError(
                 f"data.group is {spec.group!r}, but {source} has no such column; it has {', '.join(names)}"
             )
-        if not spec.former_reading and not spec.is_apart:  # under DP-SGD, no record may change another
-            self._notes += columns.compare_answers(records)
         for place, record in enumerate(records):
             where = f"{source}, example {place + 1}"
             chat = columns.chat(record, place + 1)
@@ -150,9 +146,17 @@ class ExampleReader:
                 continue
             group = record.get(spec.group) if spec.group else ""
             require(group is not None, f"{where} has no {spec.group}, which data.group names; fill it in")
-            if not spec.former_reading:
-                self._count(chat)
+            self._count(chat)
             yield _Entry(chat, str(group), place)
+
+    def _columns(self, records: list[Record], read: list[str]) -> Columns:
+        if "plain-chats" in self._spec.reading:
+            return FormerColumns(self._source, read)
+        refuse_preferences(self._source, records, read)
+        columns = Columns(self._source, read)
+        if not self._spec.is_apart:  # under DP-SGD, no record may change another
+            self._notes += columns.compare_answers(records)
+        return columns
 
     def _count(self, chat: Chat) -> None:
         self._unused.update(name or "one without a name" for name in chat.unused if not self._is_group(name))

@@ -35,10 +35,8 @@ _HEAD = 4096  # bytes that show whether a file has JSON
 class RecordReader:
     """Reads records, and keeps notes on what it guesses or leaves out."""
 
-    def __init__(self, *, former_reading: bool = False) -> None:
-        """`former_reading`: choose the files of a folder as releases before 0.6.0 did."""
+    def __init__(self) -> None:
         self.notes: list[str] = []
-        self._former_reading = former_reading
 
     def read(self, path: Path) -> Split:
         """Read a file, or the files of a folder.
@@ -73,7 +71,7 @@ class RecordReader:
             self.notes.append(f"these parts of {name} are not used: {joined(others, 20)}")
 
     def _of_folder(self, folder: Path) -> Split:
-        found = folder.rglob("*") if self._former_reading else _files_below(folder)
+        found = _files_below(folder)
         names = {file: file.relative_to(folder).as_posix() for file in sorted(found) if not file.is_dir()}
         names = {file: name for file, name in names.items() if "/." not in f"/{name}"}
         files = [file for file in names if file.is_file() and self._has_records(file)]
@@ -102,7 +100,7 @@ class RecordReader:
         return train, test
 
     def _has_records(self, file: Path) -> bool:
-        return is_json(file) or is_table(file) or (not self._former_reading and _begins_like_json(file))
+        return is_json(file) or is_table(file) or _begins_like_json(file)
 
     def _of_file(self, path: Path) -> Split:
         if not is_json(path) and not _begins_like_json(path):

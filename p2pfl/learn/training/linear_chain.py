@@ -1,8 +1,7 @@
 """Detects modules that are a chain of layers, by passing a symbol through their forward.
 
 A chain has linear layers and activations. Small convolutions and pooling may come before its first linear layer.
-Only such a chain may read the shape of an example, or use log_softmax: other models that do so keep the tier, and with
-it the bits, that they had in 0.2.0.
+Only such a chain may read the shape of an example, or use log_softmax.
 
 Each operation on the symbol is recorded, however the module is written or nested. An operation that a chain cannot have
 ends the search, and is given as the reason. torch.fx could do the same. But it replaces methods of nn.Module while it

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl.app.course.config import Config, from_mapping
-from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.references import refuse_algorithm
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.site_data import terms_of
@@ -110,7 +109,7 @@ def course_of(job: StudyJob, code: Collection[str]) -> Config[Any]:
     """Read the course of a job, which may import only `code`. Raises OpenRefusal."""
     try:
         refuse_algorithm("the job", job.tables, code)
-        course = from_mapping(as_released(job.tables))
+        course = from_mapping(job.tables)
     except ConfigError as error:
         raise OpenRefusal(str(error)) from error
     shape = course.shape

@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.crypto.signing import Signer
 from p2pfl.errors import CourseError
+from p2pfl.formats.courses import signed_course
 from p2pfl.formats.studies import upgraded_job_text
 from p2pfl.host.status.words import counted, number
 
@@ -123,7 +124,7 @@ class StudyJob(Struct, frozen=True):
     @property
     def tables(self) -> dict[str, Any]:
         """The course as nested tables. Raises msgspec.DecodeError."""
-        return msgspec.json.decode(self.course, type=dict[str, Any])
+        return signed_course(msgspec.json.decode(self.course, type=dict[str, Any]))
 
 
 class StudyProposal(Struct, frozen=True):

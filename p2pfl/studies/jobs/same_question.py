@@ -1,7 +1,6 @@
 """Tells whether two courses of jobs ask the same, however they are spelt.
 
-The key is computed from a job's stored text, so it also finds the jobs of earlier releases. In doubt, two courses
-differ: that costs a second job, while a false match would give a wrong answer.
+In doubt, two courses differ: that costs a second job, while a false match would give a wrong answer.
 """
 
 from __future__ import annotations
@@ -13,10 +12,13 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.app.course.config import default_tables, from_mapping
+from p2pfl.app.course.identity import completed
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.data.expression_syntax import Expression, parse
 from p2pfl.data.expressions.formula import Formula, read_formula
 from p2pfl.errors import ConfigError
+from p2pfl.formats.courses import signed_course
 
 __all__ = ["question_key"]
 
@@ -30,12 +32,20 @@ _UNORDERED = ("drop", "missing_values")
 @lru_cache(maxsize=4096)
 def question_key(course: str) -> str:
     """A hash that is equal for two spellings of one course, which is given as the JSON of a job."""
-    tables = msgspec.json.decode(course, type=dict[str, Any])
+    tables = signed_course(msgspec.json.decode(course, type=dict[str, Any]))
     try:
-        meaning = _course_meaning(tables)
-    except ConfigError:  # an earlier release has accepted a spelling that this one refuses
+        meaning = _course_meaning(_with_all_settings(tables))
+    except ConfigError:  # a stored job may have a spelling that is no longer accepted
         return course
     return hashlib.sha256(msgspec.json.encode(meaning, order="sorted")).hexdigest()
+
+
+def _with_all_settings(tables: dict[str, Any]) -> dict[str, Any]:
+    """A stored job lacks the settings that p2pfl has got since. A user's algorithm is not imported for them."""
+    shape = CourseShape(tables)
+    if not shape.is_built_in:
+        return tables
+    return completed(tables, default_tables(from_mapping({"course": {"name": shape.algorithm}}, check=False)))
 
 
 def _course_meaning(tables: dict[str, Any]) -> dict[str, Any]:
@@ -55,19 +65,12 @@ def _course_meaning(tables: dict[str, Any]) -> dict[str, Any]:
     for setting in _UNORDERED:
         data[setting] = sorted(data.get(setting, ()))
     meaning = tables | {"course": course, "data": data}
-    meaning["compress"] = {way: _effective(table) for way, table in tables.get("compress", {}).items()}
     for table, settings in _COLUMN_SETTINGS.items():
         for setting in meaning[table].keys() & settings:
             meaning[table][setting] = _renamed(meaning[table][setting], names)
     if shape.result == "summary" and not shape.noise.plain:  # only the order of the lines, which is worth no epsilon
         data["use"] = sorted(data.get("use", ()))
     return meaning
-
-
-def _effective(compression: dict[str, Any]) -> dict[str, Any]:
-    """A table of [compress] without the fraction that earlier releases wrote although all entries are sent."""
-    is_idle = compression.get("select", "all") == "all"
-    return {name: value for name, value in compression.items() if not (is_idle and name == "fraction")}
 
 
 def _computed_names(formula: Formula) -> _Names:

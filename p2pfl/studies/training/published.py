@@ -12,11 +12,10 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.identity import as_released
 from p2pfl.app.course.model_inputs import INPUTS, WHOLE, ModelInputs, read_inputs
 from p2pfl.app.course.run_files import MODEL, REPORT
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.app.host.joining.offers import stored_text
+from p2pfl.app.host.joining.offers import checked_tables, stored_text
 from p2pfl.app.host.joining.resume import StoredRun
 from p2pfl.app.report.results import quality_in
 from p2pfl.app.runs.run_folder import read_mark
@@ -62,7 +61,7 @@ def publish(run: Path) -> TrainingOutcome:
     course = None if mark is None else stored_text(StoredRun(run, mark).journal)
     if mark is None or course is None:
         raise CourseError(f"{run} is damaged; submit the course again")
-    own, kind, tables = read_inputs(run)[WHOLE], course.kind, as_released(msgspec.json.decode(course.text))
+    own, kind, tables = read_inputs(run)[WHOLE], course.kind, checked_tables(course)
     shape = CourseShape(tables)
     is_tuned = shape.settings.finetune_epochs or shape.settings.personal != "none"
     if shape.has_personal_models or is_tuned:

@@ -42,7 +42,7 @@ _SHOWN = 100  # classes in an advised setting
 
 
 def _has_own_module(config: Config[Any]) -> bool:
-    return config.model.name not in MODELS and not config.data.former_reading
+    return config.model.name not in MODELS and "converted-arrays" not in config.data.reading
 
 
 def keeps_scale(config: Config[Any], features: tuple[str, ...]) -> bool:
@@ -52,7 +52,7 @@ def keeps_scale(config: Config[Any], features: tuple[str, ...]) -> bool:
 
 def as_in_run(dataset: Dataset, kind: DataSchema, config: Config[Any]) -> Dataset:
     """New examples for a trained model of this kind: their axes and class numbers mean what they did in its run."""
-    values = [] if _is_table(dataset) or config.data.former_reading else _values(dataset)
+    values = [] if _is_table(dataset) else _values(dataset)
     has_names = bool(config.data.labels) and not any(map(is_number, kind.classes))
     has_numbers = _has_own_module(config) and kind.classes == _numbers(len(kind.classes))
     if values and (has_names or has_numbers) and 0 <= max(values) < len(kind.classes):
@@ -233,7 +233,7 @@ def _renumbered(dataset: Dataset, values: list[int], classes: tuple[str, ...]) -
 def with_numbering_note(config: Config[Any], dataset: Dataset) -> Dataset:
     """Name the outputs of classes that are numbers, if these differ. The classes must be those of all sites."""
     is_expected = _is_table(dataset) and not _has_own_module(config)
-    if is_expected or config.data.labels or config.data.former_reading:
+    if is_expected or config.data.labels:
         return dataset
     count = len(dataset.classes)
     if not _values(dataset) or dataset.classes == _numbers(count) or count < 2:

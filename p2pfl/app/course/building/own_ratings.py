@@ -27,9 +27,9 @@ from p2pfl.privacy.policy import MIN_ROWS
 __all__ = ["as_stored", "has_private_items", "with_agreed_rows"]
 
 _FIXED = "the model of the run has no rows for them"
-_FORMER = (
-    "an earlier release began this run, so each site numbers the users and items that data.categories does not list; "
-    "upgrade all hosts and begin a new run, in which they agree on them"
+_UNAGREED = (
+    "this run has no agreed ids, so each site numbers the users and items that data.categories does not list; begin a "
+    "new run, in which the sites agree on them"
 )
 
 
@@ -47,7 +47,7 @@ def with_agreed_rows(
     if like is None or like.outline:
         return dict(datasets)
     if like.kind.items is None:
-        return {seat: replace(dataset, notes=(*dataset.notes, _FORMER)) for seat, dataset in datasets.items()}
+        return {seat: replace(dataset, notes=(*dataset.notes, _UNAGREED)) for seat, dataset in datasets.items()}
     return {seat: _of_site(config, seat, dataset, like) for seat, dataset in datasets.items()}
 
 

@@ -180,7 +180,8 @@ def _prepared_together(
     config: Config[Any], holders: Sequence[int], datasets: dict[int, Dataset]
 ) -> ExpectedSchema | None:
     """The description on which hosts with these data would agree; None if the first of them decides."""
-    if config.data.files and not config.data.former_reading:  # data.source may still name the default data
+    if config.data.files and "unpooled-files" not in config.data.reading:
+        # data.source may still name the default data
         config = replace(config, data=replace(config.data, source=config.data.files[0]))
     seat, first = next(iter(datasets.items()))
     only_classes = pools_only_classes(config, len(holders), first)

@@ -115,7 +115,7 @@ def told_kind(config: Config[Any], dataset: Dataset) -> DataSchema:
 
 
 def settled(config: Config[Any], dataset: Dataset | None, *, blank: bool) -> Config[Any]:
-    """The course as the hub passes it on, without what its data do not need, so that older nodes can join.
+    """The course as the hub passes it on, without what its data do not need.
 
     `data.standardise` stays "auto" only if other hosts have to scale. A host without data (`blank`) cannot decide this
     where one data set is partitioned. A course on tables has no `dataset`.

@@ -48,7 +48,7 @@ def site_models(
 
 def refuse_mixed_rows(config: Config[Any], variants: SeatVariants) -> None:
     """Raise ConfigError if a course with [nodes], whose sites agree on no ids, would average different ones."""
-    if config.partition.scheme != "own" or config.data.former_ids or config.model.name != FACTORIZATION:
+    if config.partition.scheme != "own" or "ids-by-place" in config.data.reading or config.model.name != FACTORIZATION:
         return
     for kind in PAIR:
         is_mixed = f"{kind}.weight" in variants.general.variety.shared.names and not listed_ids(config.data, kind)

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from p2pfl.app.host.joining.offers import CourseText, FetchDraft, ask_hub, later_state
-from p2pfl.data.schema import DataSchema, is_withheld
-from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.data.schema import DataSchema
+from p2pfl.errors import ConfigError, CourseError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.wire.message import Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["DescribeData", "DraftServer", "describe_data", "refuse_older_hub"]
+__all__ = ["DescribeData", "DraftServer", "describe_data"]
 
 
 class DescribeData(Request[CourseText], reveals=Reveals.DESCRIPTION):
@@ -45,7 +45,7 @@ class DraftServer:
 
     @FetchDraft.handler
     async def fetch(self, request: FetchDraft, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes, items=request.items)
+        return self.course
 
     @DescribeData.handler
     async def describe(self, request: DescribeData, peer: Peer) -> CourseText:
@@ -62,13 +62,6 @@ class DraftServer:
                     ) from error
                 peer.node.notify_change()
             return self.course
-
-
-def refuse_older_hub(node: Node, draft: CourseText, ours: DataSchema) -> None:
-    """Raise ConfigError if the description has placeholders, and the hub would take them for values."""
-    signs = bool(draft.signature) or node.transport.signer is None
-    older = "this site withholds rare values, but the hub's p2pfl is too old to pass that on; upgrade the hub"
-    require(signs or not any(map(is_withheld, (*ours.features, *ours.classes))), older)
 
 
 async def describe_data(node: Node, draft: CourseText, ours: DescribeData) -> CourseText:

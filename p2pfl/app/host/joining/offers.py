@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import field, replace
 from functools import partial
@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 import orjson
 
-from p2pfl.app.course.identity import agreed_hash, check_names
+from p2pfl.app.course.identity import agreed_settings, check_names
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.resume import StoredRun, begun
 from p2pfl.app.host.service.process_options import ProcessOptions, SiteOptions
@@ -22,7 +22,7 @@ from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import finished_trials
 from p2pfl.consensus.founding import Founding
 from p2pfl.crypto.signing import Signer
-from p2pfl.data.schema import DataSchema, is_withheld
+from p2pfl.data.schema import DataSchema
 from p2pfl.errors import (
     ConfigError,
     CourseError,
@@ -33,6 +33,7 @@ from p2pfl.errors import (
     RunReplaced,
     require,
 )  # fmt: skip
+from p2pfl.formats.courses import signed_course
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import Laid
@@ -61,6 +62,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
 
     text: str
     hash: str
+    """That of the course when the run began. It only names the run's course; compare courses by their settings."""
     registrar: str  # the name that `hub` has on the wire
     run: str  # the name of this run, as one course may be run many times
     layout: Laid = ()
@@ -76,13 +78,13 @@ class CourseText(Message, reveals=Reveals.COURSE):
     classes: list[str] = field(default_factory=list)
     """The names of the classes, in the order of their numbers."""
     data: DataSchema | None = None
-    """The rest of the description of the data, for hosts without data. None in a first draft, from an older p2pfl, and
-    where every host has columns of its own."""
+    """The rest of the description of the data, for hosts without data. None in a first draft, and where
+    every host has columns of its own."""
     draft: bool = False
     """Whether the course is incomplete; see `lacks_description` and `lacks_statistics`."""
     signature: str = ""
-    """The hub's signature of all other fields, so that any node can pass the course on. Empty from an older
-    p2pfl, and where ids prove nothing."""
+    """The hub's signature of all other fields, so that any node can pass the course on. Empty where ids
+    prove nothing."""
     state: tuple[StateEntry, ...] = ()
     """The model's state dict, for clients that load a whole one. Empty if it has just the arrays of `layout`, in that
     order."""
@@ -106,7 +108,7 @@ class CourseText(Message, reveals=Reveals.COURSE):
     def terms(self) -> Terms:
         """The typed view of the text, unchecked. It is empty if that is no JSON, which `checked_tables` reports."""
         try:
-            return Terms(orjson.loads(self.text))
+            return Terms(signed_course(orjson.loads(self.text)))
         except orjson.JSONDecodeError:
             return Terms({})
 
@@ -121,23 +123,14 @@ class CourseText(Message, reveals=Reveals.COURSE):
         return self.draft and self.data is not None
 
     def continues(self, draft: CourseText) -> bool:
-        """Whether this is the course and the run of that draft."""
-        return (self.run, self.hash) == (draft.run, draft.hash)
+        """Whether this is the course and the run of that draft. Raises CourseError."""
+        is_named_alike = (self.run, self.hash) == (draft.run, draft.hash)
+        return is_named_alike and self.has_settings_of(checked_tables(draft))
 
-    def for_peer(self, *, placeholders: bool, classes: bool = False, items: bool = False) -> CourseText:
-        """This course. Raises CourseError if the peer is too old for it; see FetchCourse."""
-        if self.kind.item_list and not items:
-            raise CourseError("the sites agree on their items, which needs a newer p2pfl; upgrade the asking host")
-        if (self.only_classes or self.kind.image_scale) and not classes:
-            mend = "upgrade the asking host, or start the hub with --data.prepare alone"
-            agreed = "their classes" if self.only_classes else "the scale of their images"
-            raise CourseError(f"the sites agree on {agreed}, which needs a newer p2pfl; {mend}")
-        if not placeholders and self.data is not None and (self.draft or self.data.rows or self.data.label_scale):
-            mend = "upgrade the asking host, or start the hub with --data.prepare alone"
-            raise CourseError(f"the sites prepare their data together, which needs a newer p2pfl; {mend}")
-        if not placeholders and any(map(is_withheld, (*self.columns, *self.classes))):
-            raise CourseError("the course withholds rare values, which needs a newer p2pfl; upgrade the asking host")
-        return self
+    def has_settings_of(self, accepted: Mapping[str, Any]) -> bool:
+        """Whether this course has all settings of the one that a site has accepted. Raises CourseError."""
+        with readable():
+            return agreed_settings(accepted).items() <= agreed_settings(checked_tables(self)).items()
 
     def describing(self, kind: DataSchema) -> CourseText:
         """The same course with this description of the data."""
@@ -159,9 +152,8 @@ class CourseText(Message, reveals=Reveals.COURSE):
         """The signed bytes. Empty fields are left out, so that a later version can add some."""
         fields = msgspec.to_builtins(replace(self, signature=""))
         fields["data"] = {name: value for name, value in (fields["data"] or {}).items() if value}
-        fields["data"].pop("inputs", None)  # earlier releases could not check the signature; they only cause refusals
-        fields["data"].pop("class_values", None)  # nor with this, which only the hub uses
-        fields["data"].pop("column_order", None)  # nor with this, which only causes refusals too
+        for name in ("inputs", "class_values", "column_order"):  # only the hub uses these, or they only cause refusals
+            fields["data"].pop(name, None)
         given = {name: value for name, value in fields.items() if value}
         return b"p2pfl course v1\0" + msgspec.json.encode(given, order="sorted")
 
@@ -172,21 +164,11 @@ class CourseText(Message, reveals=Reveals.COURSE):
 
 
 class FetchCourse(Request[CourseText], reveals=Reveals.NOTHING, task="send the course"):
-    """Send me the course. `placeholders`: I can match withheld values to my own."""
-
-    placeholders: bool = False
-    classes: bool = False
-    """I can agree on the classes of data that are no table, and on the scale of images."""
-    items: bool = False
-    """I can agree on the items of ratings."""
+    """Send me the course."""
 
 
 class FetchDraft(Request[CourseText], reveals=Reveals.NOTHING):
-    """Send me the draft of the course, as far as it is known without any data. See FetchCourse."""
-
-    placeholders: bool = False
-    classes: bool = False
-    items: bool = False
+    """Send me the draft of the course, as far as it is known without any data."""
 
 
 class CourseServer:
@@ -197,7 +179,7 @@ class CourseServer:
 
     @FetchCourse.handler
     async def fetch(self, request: FetchCourse, peer: Peer) -> CourseText:
-        return self.course.for_peer(placeholders=request.placeholders, classes=request.classes, items=request.items)
+        return self.course
 
 
 async def fetch_offer(
@@ -323,11 +305,11 @@ def _refusal(peer: Peer, error: Exception) -> str:
 
 async def _asked(peer: Peer, *, drafts: bool) -> CourseText:
     try:
-        return await peer.ask(FetchCourse(placeholders=True, classes=True, items=True))
+        return await peer.ask(FetchCourse())
     except RemoteUnready as unready:
         if drafts:
             with suppress(RemoteError):
-                return await peer.ask(FetchDraft(placeholders=True, classes=True, items=True))
+                return await peer.ask(FetchDraft())
         raise unready from None
 
 
@@ -337,8 +319,11 @@ async def _trusted(node: Node, offered: CourseText, before: StoredRun | None, *,
     stored = stored_text(before.journal)
     if stored is not None and stored.hash == offered.hash:
         return stored
-    grant = before.mark.grant  # none in a run without a hub, nor in one of the first release
-    if grant is None and (offered.hash != before.mark.course or Terms(before.course).is_hubless):
+    is_named_alike = offered.hash == before.mark.course
+    if is_named_alike and before.course and not offered.has_settings_of(before.course):
+        raise CourseError(f"the hub offers the run of {before.path} with other settings; to join it anew, add --fresh")
+    grant = before.mark.grant  # none in a run without a hub, or with unsigned seats
+    if grant is None and (not is_named_alike or Terms(before.course).is_hubless):
         return await _vouched(node, offered, offered.hub, drafts=drafts)
     if grant is None:
         return replace(offered, draft=False)
@@ -348,12 +333,12 @@ async def _trusted(node: Node, offered: CourseText, before: StoredRun | None, *,
 async def _vouched(node: Node, offered: CourseText, hub: str, *, drafts: bool = False) -> CourseText:
     """The offered course if the node with the id `hub` has signed it; otherwise the course that the hub itself sends.
 
-    An older p2pfl neither signs a course nor passes the signature on. Raises CourseError.
+    Raises CourseError.
     """
     signer = node.transport.signer
     if offered.hub == hub and (signer is None or offered.is_genuine(signer.verifies)):
         return offered
-    if offered.terms.is_hubless:  # its author may be gone, and every p2pfl with such courses passes the signature on
+    if offered.terms.is_hubless:  # its author may be gone
         raise CourseError("the peer's course lacks the signature of its author; name another node with --peers")
     course = await fetch_from_hub(node, hub, drafts=drafts)
     if course.hub != hub:
@@ -417,7 +402,7 @@ def contacts(node: Node, run: str) -> list[Peer]:
 
 
 def stored_text(journal: Journal) -> CourseText | None:
-    """The course that this node has accepted for a run; None if an older p2pfl has not stored it."""
+    """The course that this node has accepted for a run; None if it has not stored one."""
     joined = journal.kept(JournalEntry.JOINED)
     return None if joined is None else msgspec.json.decode(str(joined["course"]), type=CourseText)
 
@@ -437,15 +422,14 @@ def readable() -> Iterator[None]:
 
 
 def checked_tables(course: CourseText) -> dict[str, Any]:
-    """The course as nested tables, after checking its hash. Raises CourseError."""
+    """The course as nested tables, after checking its names. Raises CourseError."""
     with readable():
-        tables = msgspec.convert(orjson.loads(course.text), dict[str, Any])
-        agreed, shape = agreed_hash(tables), CourseShape(tables)
+        tables = signed_course(msgspec.convert(orjson.loads(course.text), dict[str, Any]))
+        agreed_settings(tables)  # fails on tables that cannot be compared
+        shape = CourseShape(tables)
         check_names(course.run, shape.algorithm)
         if shape.topology_file and not shape.topology_text:  # a later reader would open that file
             raise CourseError(
                 "the peer's course names a topology file without its text; install the same p2pfl on both hosts"
             )
-    if agreed != course.hash:
-        raise CourseError("the hash of the peer's course does not match its text; install the same p2pfl on both hosts")
     return tables

@@ -12,7 +12,7 @@ from pathlib import Path
 import orjson
 
 from p2pfl.app.host.joining.offers import CourseText, ask_hub, checked_tables, readable
-from p2pfl.app.host.joining.resume import interrupted
+from p2pfl.app.host.joining.resume import begun, interrupted
 from p2pfl.app.host.joining.seats import Decline
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.policy.disclosures import barred
@@ -163,6 +163,10 @@ class PolicyCheck:
         Also those of a trial of a search that the user has not accepted. All of them bind.
         """
         found, accepted = self._weakening(terms, course), self.options.search
+        # The user has accepted a trial that this site resumes, but an upgrade changes the code of its search.
+        resumed = begun(self.options, self.node.id, course.hash, course.run)
+        if accepted and resumed is not None and resumed.mark.search:
+            return found
         if course.trial is not None or accepted:
             with readable():
                 tables = checked_tables(course)
@@ -219,7 +223,6 @@ class PolicyCheck:
         except PolicyError as error:
             if course.terms.is_hubless and not self.node.peer(course.hub).connected:  # its author may be gone for good
                 raise
-            # an older hub does not know the request
             recording = self.sent.written_to(self.options.runs, is_shared=True)
             with suppress(ConfigError, LinkError, RemoteError, TimeoutError), recording:
                 async with asyncio.timeout(_DECLINE_SECONDS):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from p2pfl.app.course.identity import agreed_hash, stored_differences
-from p2pfl.app.course.run_files import REPORT
+from p2pfl.app.course.run_files import REPORT, stored_tables
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.seats import OwnSeat
 from p2pfl.app.host.service.process_options import ProcessOptions
@@ -61,7 +61,7 @@ class StoredRun(NamedTuple):
     @property
     def course(self) -> dict[str, Any]:
         """The contents of course.json; empty if it is damaged."""
-        return object_of(self.path / "course.json")
+        return stored_tables(self.path)
 
     @property
     def journal(self) -> Journal:
@@ -146,12 +146,15 @@ def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -
         reasons.append(f"it belongs to the identity {before.mark.peer[:10]}, but this node has the key of {peer[:10]}")
         fixes.append("with that key (from a backup of .p2pfl, or --identity)")
     said = stored_differences(before.course, course)
-    if before.mark.course != agreed_hash(course) and (said or not (reasons or options.fresh)):
-        reasons.append(f"its course is different ({said or 'another version of p2pfl began it'})")
-        fixes.append("with those settings" if said else "with that version")
+    if said and before.mark.course != agreed_hash(course):
+        reasons.append(f"its course is different ({said})")
+        fixes.append("with those settings")
     if options.fresh:
         reasons.append("--fresh is given")
         fixes.append("without --fresh")
+    if not reasons:
+        reasons.append("its course.json is damaged")
+        fixes.append("with that file from a backup")
     if options.run or options.fresh:
         kept = name_aside(before.path, "unfinished") if options.run else before.path
         fixes.append(f"{'with ' if options.fresh else ''}--run {kept.name}")

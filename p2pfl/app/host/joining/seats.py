@@ -83,8 +83,8 @@ class SeatAnswer(Message, tag="Seated", reveals=Reveals.NODE):
     seat: int | None
     refusal: str = ""
     grant: Grant | None = None
-    """Proves the seat to all other nodes. None if seats are not signed: between nodes of one process, and in a run that
-    an older p2pfl began."""
+    """Proves the seat to all other nodes. None if seats are not signed: between nodes of one process, and in a stored
+    run without grants."""
     was_taken: bool = False
     """Whether the seat has been given before. It may have voted then."""
 

@@ -1,4 +1,4 @@
-"""Chats as releases before 0.6.0 read them, for the runs that they began. Do not correct anything here."""
+"""Reads chats for the runs of format 5 or less. Do not correct anything here."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Continues a run that an earlier release began with a wrapped module.
+"""Continues a run of format 5 or less that has a wrapped module.
 
-Those releases kept the levels of wrappers in the names, and so in the digests that hosts compare. They also left the
+Those formats kept the levels of wrappers in the names, and so in the digests that hosts compare. They also left the
 buffers within activation checkpointing out of the vector.
 """
 
@@ -11,7 +11,7 @@ from itertools import chain
 
 from torch import nn
 
-from p2pfl.learn.checkpointed_buffers import checkpointed_buffers, lost_buffers
+from p2pfl.learn.formats.missing_tensors import checkpointed_buffers, lost_buffers
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, hash_of_named, named_constants
 from p2pfl.learn.subset import Pieces
@@ -20,12 +20,11 @@ from p2pfl.learn.tensor_kinds import keep_local, tensors_of
 __all__ = ["former_model"]
 
 
-def former_model(model: Model, *, warns: bool) -> Model:
+def former_model(model: Model) -> Model:
     """The model with the vector and the digests that it had then. Without wrappers, that is the model itself."""
     if model.is_external or all(name == former for name, former in _former_names(model.module).items()):
         return model
-    if warns:
-        lost_buffers(model.module, stored=())
+    lost_buffers(model.module, stored=())
     module = model.copy().module
     lost = checkpointed_buffers(module)
     for each in lost:
@@ -35,11 +34,11 @@ def former_model(model: Model, *, warns: bool) -> Model:
     entries = [entry for entry in model.layout.entries if entry.name not in lost_names]
     layout = Layout.of_entries(entries, model.layout.trainable)
     schema = tuple((names[name], shape, stride) for name, shape, stride in layout.schema)
-    layout = replace(layout, former_digest=Layout.packed(schema, layout.trainable).digest)
+    layout = replace(layout, stored_digest=Layout.packed(schema, layout.trainable).digest)
     frozen = hash_of_named([(names[name], tensor) for name, tensor in named_constants(module)])
     initial = Pieces(model.layout, {entry.name for entry in entries}).take(model.initial)
     former = model.around(module, layout, initial, model.example)
-    return replace(former, wire=model.wire, width=model.width, former_frozen=frozen)
+    return replace(former, wire=model.wire, width=model.width, stored_frozen=frozen)
 
 
 def _former_names(module: nn.Module) -> dict[str, str]:

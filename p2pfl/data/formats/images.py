@@ -1,4 +1,4 @@
-"""Reads images as releases before 0.6.0 did, for the runs that they began; see `DataSpec.former_reading`.
+"""Reads images for the runs of format 5 or less.
 
 Linked folders within a class are left out. Of 16 bits the upper 8 are kept, unless no image has a value above 255.
 """
@@ -12,18 +12,20 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from p2pfl.data.arrays.image_files import is_image
+from p2pfl.data.arrays.image_files import ImageFile, class_of, is_image
 from p2pfl.data.arrays.image_pixels import Pixels, depth_of, opened, upright
 from p2pfl.data.specs import DataSpec
 
-__all__ = ["former_files", "former_paths", "former_pixels"]
+__all__ = ["former_files", "former_listing", "former_pixels"]
 
 _Read = tuple[npt.NDArray[np.uint8], int]  # the pixels, and the highest value if the image has more than 8 bits
 
 
-def former_paths(folder: Path) -> list[Path]:
-    """The images in a folder, at any depth."""
-    return sorted(filter(is_image, folder.rglob("*")))
+def former_listing(classes: Iterable[Path]) -> Iterator[ImageFile]:
+    """The images in the folders of these classes, at any depth. Their order decides which are held out."""
+    for folder in sorted(classes, key=class_of):
+        for path in sorted(filter(is_image, folder.rglob("*"))):
+            yield ImageFile(path, class_of(folder), path.relative_to(folder).parts)
 
 
 def former_files(paths: Iterable[Path], spec: DataSpec) -> Pixels:

@@ -1,4 +1,4 @@
-"""The buffers within activation checkpointing, which earlier releases neither averaged nor saved."""
+"""The tensors that the model files of earlier releases lack."""
 
 from __future__ import annotations
 
@@ -10,9 +10,22 @@ from torch import nn
 from p2pfl.learn.tensor_kinds import ModelTensor, tensors_of
 from p2pfl.modules.paths import CHECKPOINTED, tensor_paths
 
-__all__ = ["checkpointed_buffers", "lost_buffers"]
+__all__ = ["checkpointed_buffers", "lost_buffers", "optional_tensors"]
 
 log = logging.getLogger("p2pfl.learn")
+
+
+def optional_tensors(module: nn.Module, stored: Collection[str]) -> set[str]:
+    """The tensors in which a file with these names may differ from the model's vector.
+
+    Older files lack flags, counters and frozen parameters that are averaged, and may have buffers that are constant.
+    """
+    unsettled = {
+        each.name
+        for each in tensors_of(module)
+        if each.kind == ("averaged" if each.is_parameter or not each.tensor.is_floating_point() else "constant")
+    }
+    return unsettled | lost_buffers(module, stored)
 
 
 def checkpointed_buffers(module: nn.Module) -> list[ModelTensor]:

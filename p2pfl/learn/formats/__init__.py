@@ -1,0 +1,1 @@
+"""The tensors of models as earlier releases have stored them; see p2pfl/formats/."""

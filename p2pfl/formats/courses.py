@@ -23,9 +23,11 @@ _Tables = dict[str, Any]
 _READINGS = {
     "former_split": ("rows-singly",),  # up to format 3
     "former_visits": ("visits-singly", "unlisted-values"),  # up to format 4
-    "former_reading": ("converted-arrays", "coarse-images", "plain-chats", "unpooled-files", "wrapped-names"),  # to 5
+    "former_reading": (  # up to format 5
+        "converted-arrays", "coarse-images", "plain-chats", "any-graph", "unpooled-files", "wrapped-names",
+    ),
     "former_ids": ("ids-by-place",),  # up to format 6
-}
+}  # fmt: skip
 """The values of `data.reading` for each flag of [data]. A release wrote all flags it had, so a missing one is set."""
 _FIXED_BOUNDS = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 1000}
 """The defaults of [course.secagg] up to format 2. Up to format 10, a script stored them for automatic values too."""

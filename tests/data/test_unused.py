@@ -135,7 +135,7 @@ def test_of_several_citation_graphs_none_is_chosen_unless_a_run_has_begun(tmp_pa
         path.with_name(path.name.replace("tiny", "other")).write_bytes(path.read_bytes())
     with pytest.raises(ConfigError, match=r"data.source .* several data sets \(other and tiny\)"):
         told(tmp_path)
-    assert "the labels of 3 of the nodes are not used" in told(tmp_path, former_reading=True)
+    assert "the labels of 3 of the nodes are not used" in told(tmp_path, reading=("any-graph",))
 
 
 PARTS = {f"{part}_{role}": array for part in ("train", "val", "test") for role, array in (("images", X), ("labels", Y))}
@@ -193,20 +193,18 @@ def test_further_splits_and_columns_of_a_saved_folder_are_named(tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("former", "row"), [(False, [1, 2]), (True, [2, 1])])
-def test_columns_of_a_test_split_are_found_by_name(tmp_path: Path, former: bool, row: list[int]) -> None:
+def test_columns_of_a_test_split_are_found_by_name(tmp_path: Path) -> None:
     rows = {"a": [1] * 20, "b": [2] * 20, "label": Y}
     saved(tmp_path, train=rows, test=dict(reversed(rows.items())))
-    assert load_dataset(DataSpec(source=str(tmp_path), former_reading=former)).x[-1].tolist() == row
+    assert load_dataset(DataSpec(source=str(tmp_path))).x[-1].tolist() == [1, 2]
 
 
-@pytest.mark.parametrize(("former", "labels"), [(False, [2, 1]), (True, [0, 1])])
-def test_classes_of_a_test_split_are_found_by_name(former: bool, labels: list[int]) -> None:
+def test_classes_of_a_test_split_are_found_by_name() -> None:
     def split(*names: str) -> Split:
         return Split({"a": [1, 2], "label": [0, 1]}, label=SimpleNamespace(names=names))
 
     splits = {"train": split("ant", "bee", "cat"), "test": split("cat", "bee")}
-    assert arrays_of(splits, DataSpec(former_reading=former)).members["y_test"].tolist() == labels
+    assert arrays_of(splits, DataSpec()).members["y_test"].tolist() == [2, 1]
     with pytest.raises(ConfigError, match=r"data\.source has the classes 'dog'"):
         arrays_of(splits | {"test": split("cat", "dog")}, DataSpec())
 

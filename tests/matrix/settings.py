@@ -241,7 +241,6 @@ EXCEPTIONS = {
     "topology.least": "the same",
     "data.prepare": "it is about sites with files of their own",
     "metrics.pooled": "it acts in the verdict, after the run",
-    "course.secagg.former_words": "tests/releases has the runs that need it",
     ("gossip", "network.coordinator_mbps"): "profiles set it for all kinds, and this one has no node without data",
     ("gossip", "devices.coordinator_examples_per_second"): "the same",
     ("vertical", "network.coordinator_mbps"): "the same",
@@ -251,7 +250,7 @@ EXCEPTIONS = {
     "train.tier": "all tiers give the same model",
     "train.limit_seconds": "it counts real time",
     **dict.fromkeys(("course.hosts_may_set", "topology.managers", "train.checkpoint_seconds"), "only hosts use it"),
-    **_each("data", "former_split former_visits former_reading former_ids", "tests/releases has the runs that need it"),
+    "data.reading": "tests/releases has the runs that need it",
 }
 """The reason why the walk cannot see the effect of a setting, or of a setting in one kind."""
 

@@ -14,8 +14,8 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, is_course_of, stored_course, to_mapping
-from p2pfl.app.course.identity import stored_differences
+from p2pfl.app.course.config import Config, default_tables, is_course_of, stored_course, to_mapping
+from p2pfl.app.course.identity import completed, stored_differences
 from p2pfl.app.course.permission import bare_part, host_part
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
@@ -224,7 +224,8 @@ class Enrolment:
         if self.config is None or is_course_of(self.config, binding.course):
             return
         if binding.mark.may_be_at(self.options.peers) and (self.options.peers or not binding.mark.peers):
-            said = stored_differences(binding.course, to_mapping(self.config))
+            stored = completed(binding.course, default_tables(self.config))
+            said = stored_differences(stored, to_mapping(self.config)) if binding.course else ""
             raise ConfigError(
                 f"{binding.path} has an unfinished run among peers, whose course is different "
                 f"({said or 'its course.json is damaged'}); restore that to resume it, or start all its nodes "

@@ -12,7 +12,7 @@ import torch
 
 from p2pfl.data.arrays.from_arrays import grouped
 from p2pfl.data.arrays.image_files import FolderWalk, ImageFile, class_of, find_parts, is_image, is_part, sub_folders
-from p2pfl.data.arrays.image_ids import keys_of, pattern_of, person_notes
+from p2pfl.data.arrays.image_ids import IdPattern, keys_of, pattern_of, person_notes
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.described import ColumnRead, alike_notes
@@ -67,7 +67,7 @@ def image_dataset(folder: Path, spec: DataSpec) -> Dataset:
 
 def list_folder(folder: Path, spec: DataSpec) -> ImageFolder:
     """The images of a folder with their classes. Raises ConfigError if a part has none, or the test another class."""
-    patterns = [pattern_of(spec, "person"), pattern_of(spec, "group")]
+    patterns = [_pattern(spec, "person"), _pattern(spec, "group")]
     levels = max((pattern.levels for pattern in patterns if pattern), default=0)
     parts = [part for part in find_parts(folder, spec.labels, levels) if part is not None]
     walk = FolderWalk(folder)
@@ -107,9 +107,13 @@ def read_files(paths: Sequence[Path], spec: DataSpec, name: str) -> Pixels:
     return former_files(paths, spec) if "coarse-images" in spec.reading else ImageReader(name, spec).files(paths)
 
 
+def _pattern(spec: DataSpec, setting: str) -> IdPattern | None:
+    return None if "coarse-images" in spec.reading else pattern_of(spec, setting)
+
+
 def _ids(files: Sequence[ImageFile], spec: DataSpec, setting: str) -> list[str]:
     """The id of each image by `person` or `group`; empty if that is not set."""
-    pattern = pattern_of(spec, setting)
+    pattern = _pattern(spec, setting)
     return [] if pattern is None else [pattern.id_of(file) for file in files]
 
 

@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from string import ascii_uppercase
 from typing import Any
 
 import orjson
 
+from p2pfl.data.specs import is_json, is_table
 from p2pfl.data.text.chat_template import ChatTemplate, ChatTokens
 from p2pfl.data.text.conversations import Chat, Columns, Conversation
-from p2pfl.data.text.records import Record
+from p2pfl.data.text.records import Record, RecordReader
 from p2pfl.data.text.values import as_list
 from p2pfl.data.tokens import open_tokenizer
 from p2pfl.errors import require
 
-__all__ = ["FormerColumns", "FormerTemplate"]
+__all__ = ["FormerColumns", "FormerRecords", "FormerTemplate"]
 
 _ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant", "bot": "assistant", "model": "assistant"}
+
+
+class FormerRecords(RecordReader):
+    """Chooses the files of a folder by their endings alone, and follows no link to a folder."""
+
+    def _listed(self, folder: Path) -> Iterable[Path]:
+        return folder.rglob("*")
+
+    def _has_records(self, file: Path) -> bool:
+        return is_json(file) or is_table(file)
 
 
 class FormerColumns(Columns):

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.data.arrays.streams import Given
-from p2pfl.data.formats.chats import FormerColumns, FormerTemplate
+from p2pfl.data.formats.chats import FormerColumns, FormerRecords, FormerTemplate
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.chat_template import ChatTemplate
@@ -57,7 +57,7 @@ class ExampleReader:
         self._counts: Counter[str] = Counter()  # of examples, by what is to say about them
         self._unused: Counter[str] = Counter()  # by the field of a record
         self._ignored: Counter[str] = Counter()  # by what the template leaves out
-        reader = RecordReader()
+        reader = FormerRecords() if "plain-chats" in spec.reading else RecordReader()
         if given is None:
             path = Path(spec.source).expanduser()
             self.name = path.stem

@@ -71,7 +71,7 @@ class RecordReader:
             self.notes.append(f"these parts of {name} are not used: {joined(others, 20)}")
 
     def _of_folder(self, folder: Path) -> Split:
-        found = _files_below(folder)
+        found = self._listed(folder)
         names = {file: file.relative_to(folder).as_posix() for file in sorted(found) if not file.is_dir()}
         names = {file: name for file, name in names.items() if "/." not in f"/{name}"}
         files = [file for file in names if file.is_file() and self._has_records(file)]
@@ -98,6 +98,9 @@ class RecordReader:
         self.notes.append(f"files {note}")
         require(bool(train) or not test, f"{folder} has only files for testing; put train in the name of one")
         return train, test
+
+    def _listed(self, folder: Path) -> Iterable[Path]:
+        return _files_below(folder)
 
     def _has_records(self, file: Path) -> bool:
         return is_json(file) or is_table(file) or _begins_like_json(file)

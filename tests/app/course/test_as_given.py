@@ -209,8 +209,8 @@ def test_scaling_is_for_tables_or_on_request() -> None:
 
 def test_a_former_run_keeps_its_reading() -> None:
     x, y = examples([-100, *GAP])
-    found = read(linear(), (100 * x, y), former_reading=True)
+    found = read(linear(), (100 * x, y), reading=("converted-arrays",))
     assert (found.classes, found.y.tolist()) == (("-100", "0", "2", "3", "10"), [*range(5)] * 12)
     assert (len(found.train) + len(found.test), found.scaling is None) == (60, False)
     x, y = examples(GAP, (6, 6, 3))
-    assert torch.equal(read(linear(108), (x, y), former_reading=True).x, x.movedim(-1, 1))
+    assert torch.equal(read(linear(108), (x, y), reading=("converted-arrays",)).x, x.movedim(-1, 1))

@@ -32,7 +32,7 @@ def test_default_settings_learn_small_contrasts(tmp_path: Path) -> None:
         ({"model": {"name": "cnn"}}, 1),
         ({"data": {"augment": ["flip"]}}, 1),
         ({"data": {"standardise": False}}, 0),
-        ({"data": {"former_reading": True}}, 0),
+        ({"data": {"reading": ["coarse-images"]}}, 0),
     ],
 )
 def test_what_is_standardised(tmp_path: Path, tables: dict[str, Any], scales: int) -> None:

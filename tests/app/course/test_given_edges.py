@@ -117,7 +117,7 @@ def test_sites_name_their_given_edges_by_common_ids():
 
 def test_a_list_of_edges_and_earlier_runs_stay_undirected():
     listed = prepare(course(), data={"x": X, "y": GRAPH["y"], "edges": ENDS})
-    former = prepare(course(data={"former_ids": True}), data=GRAPH)
+    former = prepare(course(data={"reading": ["ids-by-place"]}), data=GRAPH)
     for setup in (listed, former, prepare(graph_course(), data=GRAPH)):
         inputs = inputs_of(setup.dataset.test)
         assert inputs.keys() == {"x", "edge_index"}

@@ -48,7 +48,7 @@ def written(folder, train, test=(), nodes=()):
 
 
 def course(source, negatives=0, former=False, **tables):
-    data = {"source": source, "task": "links", "negatives": negatives, "former_ids": former}
+    data = {"source": source, "task": "links", "negatives": negatives, "reading": ["ids-by-place"] * former}
     return graph_course(data=data, model={"name": f"{__name__}:Typed"}, **tables)
 
 

@@ -95,7 +95,7 @@ def test_former_runs_keep_their_pixels_and_files(tmp_path: Path) -> None:
     save(tmp_path / "other" / "b.png", LEVELS)
     (tmp_path / "data" / "cat" / "link").symlink_to(tmp_path / "other")
     (tmp_path / "data" / "dog").mkdir()
-    settings = {"image_size": (64, 64), "former_reading": True, "group": "site"}
+    settings = {"image_size": (64, 64), "reading": ("coarse-images",), "group": "site"}
     np.testing.assert_array_equal((read(tmp_path / "data", **settings).x[:, 0] * 255).round(), [LEVELS % 256])
     save(tmp_path / "data" / "cat" / "b.png", LEVELS)
     found = read(tmp_path / "data", **settings)

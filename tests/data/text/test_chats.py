@@ -325,7 +325,7 @@ def test_every_file_of_a_folder_is_accounted_for(bench: Bench, tmp_path: Path) -
     assert [*map(len, reader.parts)] == [3, 2]
     (note,) = reader.notes()
     assert "testing: test.jsonl and val.jsonl; not read: more.jsonl and notes.md" in note
-    former = ExampleReader(replace(bench.spec, source=str(folder), former_reading=True))
+    former = ExampleReader(replace(bench.spec, source=str(folder), reading=("plain-chats",)))
     assert [*map(len, former.parts)] == [1, 2]
     bench.write({part: [{"messages": [ASK, SAY]}] for part in ("train", "test", "val")})
     assert ["'val'" in note for note in bench.notes()] == [True]
@@ -334,12 +334,12 @@ def test_every_file_of_a_folder_is_accounted_for(bench: Bench, tmp_path: Path) -
 def test_stored_runs_keep_their_reading(bench: Bench) -> None:
     """The expected values are those of release 0.5.0."""
     bench.write({"messages": [*CALLING[:3], SAY | {"weight": 0}], "system": "Count", "tools": TOOLS})
-    assert bench.answers(former_reading=True) == ["</s>", "nine</s>"]
-    assert describe_chat(replace(bench.spec, former_reading=True))[1] == "context | <user>pears?</s>\\n"
+    assert bench.answers(reading=("plain-chats",)) == ["</s>", "nine</s>"]
+    assert describe_chat(replace(bench.spec, reading=("plain-chats",)))[1] == "context | <user>pears?</s>\\n"
     for source, letter in zip(
         both_files(bench, {"question": "?", "choices": [2, 3, 4], "answer": 2}), "CA", strict=True
     ):
-        assert bench.answers(source=source, former_reading=True) == [f"{letter}</s>"]
+        assert bench.answers(source=source, reading=("plain-chats",)) == [f"{letter}</s>"]
 
 
 def open_ended(folder: Path, between: str = "", settings: str = "generation_config.json") -> Bench:
@@ -420,7 +420,7 @@ def test_preferences_are_not_read_as_chats(bench: Bench, record: dict[str, Any],
         ({"messages": [ASK, SAY], "label": 0}, {}),
         ({"messages": [ASK, SAY], "kto_tag": True}, {}),
         ({"messages": [ASK, SAY], "kto_tag": False}, {"drop": ("kto_tag",)}),
-        ({"messages": [ASK, SAY], "label": False}, {"former_reading": True}),
+        ({"messages": [ASK, SAY], "label": False}, {"reading": ("plain-chats",)}),
     ],
 )
 def test_chats_that_only_look_like_preferences(bench: Bench, record: dict[str, Any], settings: dict[str, Any]) -> None:

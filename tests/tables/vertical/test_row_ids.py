@@ -157,7 +157,7 @@ def test_ids_may_be_corrected_before_the_first_round(tmp_path: Path) -> None:
 
 
 def test_a_run_of_an_earlier_release_knows_no_ids(tmp_path: Path) -> None:
-    parties = Parties(tmp_path, "vertical-boost", former_ids=True)
+    parties = Parties(tmp_path, "vertical-boost", reading=["ids-by-place"])
     parties.train(exported, stop=1)
     table = parties.read(0, exported_again(0)).dataset
     assert not table.ids and len(table.x) == 95

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from p2pfl.app.course.identity import agreed_hash, stored_differences
+from p2pfl.app.course.identity import agreed_hash, completed, stored_differences
 from p2pfl.app.course.run_files import REPORT, stored_tables
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.joining.seats import OwnSeat
@@ -131,10 +131,10 @@ def interrupted(options: ProcessOptions, peer: str) -> StoredRun | None:
     return None if any(mark is not None and mark.peer == peer for mark in later) else found
 
 
-def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -> str:
+def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any], defaults: Mapping[str, Any]) -> str:
     """A warning about the unfinished run that a hub abandons by a new run; empty if there is none.
 
-    `course`: the course of the new run, as nested tables.
+    `course`: the course of the new run, as nested tables; `defaults`: those of its algorithm.
     """
     runs = [StoredRun(*found) for found in all_unfinished(options.runs, None, options.run)]
     ours = [each for each in runs if each.mark.peer == peer] or [each for each in runs if each.mark.is_first]
@@ -145,7 +145,7 @@ def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any]) -
     if before.mark.peer != peer:
         reasons.append(f"it belongs to the identity {before.mark.peer[:10]}, but this node has the key of {peer[:10]}")
         fixes.append("with that key (from a backup of .p2pfl, or --identity)")
-    said = stored_differences(before.course, course)
+    said = stored_differences(completed(before.course, defaults), course) if before.course else ""
     if said and before.mark.course != agreed_hash(course):
         reasons.append(f"its course is different ({said})")
         fixes.append("with those settings")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace
 
@@ -12,9 +11,8 @@ import torch
 from safetensors.torch import save_file
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.host.joining.offers import FetchCourse
 from p2pfl.app.host.options import LocalData
-from p2pfl.errors import ConfigError, PolicyError, RemoteError
+from p2pfl.errors import ConfigError, PolicyError
 from p2pfl.wire.reveals import Reveals
 from tests.app.course.test_agreed_classes import pasted
 from tests.app.host.joining.test_pooled_statistics import TRAINS, enrol
@@ -104,16 +102,6 @@ async def test_under_noise_the_hub_is_advised_all_its_classes_also_those_that_ma
         with pytest.raises(PolicyError, match=r"data\.labels") as caught:
             await sites.enrol(hub, values=("diagnosis=it's c",))
     assert pasted(caught.value) == {"labels": names}
-
-
-async def test_an_older_host_is_told_to_upgrade(tmp_path):
-    sites = Sites(tmp_path, images(tmp_path, [0])[0])
-    async with sites.node("hub") as hub, sites.node("a") as a:
-        await sites.found(hub)
-        await a.linked()
-        await asyncio.sleep(1)
-        with pytest.raises(RemoteError, match="upgrade"):
-            await a.peer(hub.id).ask(FetchCourse(placeholders=True))
 
 
 async def test_existing_weights_have_outputs_for_classes_that_a_site_lacks(tmp_path):

@@ -55,14 +55,6 @@ def test_the_signature_covers_every_field() -> None:
     assert not replace(text, signature="").signed(other).signature
 
 
-@pytest.mark.smoke
-def test_an_older_host_gets_no_draft_whose_sum_it_would_misread() -> None:
-    draft = CourseText("{}", "hash", "hub", "run", data=DataSchema(shape=(1, 8, 8), image_scale="pixel"), draft=True)
-    assert draft.for_peer(placeholders=True, classes=True) is draft
-    with pytest.raises(CourseError, match="the scale of their images, which needs a newer p2pfl"):
-        draft.for_peer(placeholders=True)
-
-
 @pytest.mark.costly
 @pytest.mark.parametrize("stored", [True, False])
 async def test_a_guest_cannot_change_the_course_of_a_restarted_one(tmp_path: Path, stored: bool) -> None:
@@ -100,10 +92,11 @@ async def test_a_new_node_gets_the_hubs_course_through_another(tmp_path: Path, c
         a.add(CourseServer({"none": text, "no signature": replace(scaled, signature="")}.get(change, scaled)))
         joined = await sites.enrol(b, patients(tmp_path / "b.csv"), peers=("a",))
         assert joined.setup.dataset.scaling == (await founding).setup.dataset.scaling
-        assert (await a.peer(b.id).ask(FetchCourse(placeholders=True))) == text
+        assert (await a.peer(b.id).ask(FetchCourse())) == text
 
 
-async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> None:
+@pytest.mark.parametrize("keeps_hash", [False, True])
+async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path, keeps_hash: bool) -> None:
     config = course("absent.csv", course={"evaluate": "none", **SECURE})
     sites = Sites(tmp_path, config)
     async with sites.node("hub") as hub, sites.node("a") as a:
@@ -114,7 +107,7 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
         [inquiry] = [role for role in hub._roles if hasattr(role, "adopt")]
 
         async def other(first: DescribeData) -> CourseText:
-            plain = draft_of(course("absent.csv"), hub.id, draft.run)
+            plain = draft_of(course("absent.csv"), hub.id, draft.run, draft.hash if keeps_hash else "")
             return replace(plain, draft=False, data=first.kind).signed(hub.transport.signer)
 
         inquiry.adopt = other
@@ -122,3 +115,18 @@ async def test_a_draft_is_completed_only_to_the_same_course(tmp_path: Path) -> N
             await sites.enrol(a, patients(tmp_path / "a.csv"))
         founding.cancel()
         await asyncio.wait([founding])
+
+
+async def test_a_restarted_site_refuses_other_settings_under_the_hash_of_its_run(tmp_path: Path) -> None:
+    """A site that is killed before the course is complete has stored no offer, but only its settings."""
+    sites = Sites(tmp_path, course(course=SECURE))
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        await sites.enrol(hub)
+        before = await sites.enrol(a)
+        text = stored_text(before.kept.journal)
+        await before.kept.journal.drop("joined")
+    async with sites.node("hub") as hub, sites.node("a") as a:
+        plain = replace(text, text=draft_of(course(), hub.id, text.run).text)
+        hub.add(CourseServer(plain.signed(hub.transport.signer)))
+        with pytest.raises(CourseError, match="other settings"):
+            await sites.enrol(a)

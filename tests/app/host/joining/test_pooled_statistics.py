@@ -184,17 +184,6 @@ async def test_a_secure_course_gives_no_sum_that_singles_a_site_out(tmp_path, na
 
 
 @pytest.mark.costly
-async def test_older_nodes_can_join_data_that_need_no_preparation(tmp_path):
-    for name, config in (
-        ("digits", course()),
-        ("alone", course(patients(tmp_path / "t.csv"), data={"prepare": "alone"})),
-    ):
-        sites = Sites(tmp_path / name, config)
-        async with sites.node("hub") as hub:
-            assert "prepare" not in (await sites.enrol(hub)).courier.course.for_peer(placeholders=False).text
-
-
-@pytest.mark.costly
 async def test_a_misspelt_column_to_drop_is_no_column_to_use(tmp_path):
     file = patients(tmp_path / "t.csv")
     sites = Sites(tmp_path, course(file, data={"drop": ["presure"]}))

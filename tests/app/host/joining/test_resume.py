@@ -89,10 +89,10 @@ async def test_a_new_run_of_another_course_keeps_the_unfinished_one(tmp_path: Pa
     """The same command with --run NAME and other settings would otherwise delete rounds that nobody else has."""
     other = to_mapping(from_mapping({"course": {"name": "fedavg", "rounds": 7}}))
     options = ProcessOptions(runs=tmp_path, run="hospital")
-    assert left_behind(options, "me", other) == ""
+    assert left_behind(options, "me", other, {}) == ""
     with (first := begin(options, MARK, COURSE)).folder:
         await first.journal.commit(Commit(2, {"weights": np.ones(2)}))
-    sentence = left_behind(options, "me", other)
+    sentence = left_behind(options, "me", other, {})
     assert re.search(r"after round 2; its course is different \(course\.rounds=\d+\), so a new run", sentence), (
         "and nothing else"
     )

@@ -57,10 +57,14 @@ _DAMAGE = (OSError, orjson.JSONDecodeError, AttributeError, KeyError, TypeError)
 
 
 def signed_course(tables: _Tables) -> _Tables:
-    """The tables of a hub's offer or of a job, in the newest format. Each host has its own `data.reading`."""
+    """The tables of a hub's offer or of a job, in the newest format.
+
+    They choose no `data.reading`: only a host's own stored run may, since some of its ways would spoil an epsilon.
+    """
     with suppress(AttributeError, KeyError, TypeError):  # a peer wrote them, and their reader refuses them
         if "reading" not in tables["data"]:
             return _converted(tables, reading=[])
+        return {**tables, "data": {**tables["data"], "reading": []}}
     return tables
 
 

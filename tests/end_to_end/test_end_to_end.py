@@ -139,9 +139,7 @@ async def test_seats_are_given_once_and_a_joiner_passes_the_course_on(tmp_path: 
         with pytest.raises(ConfigError, match=r"^--seat is 9; the course has seats 0 to 2"):
             await joined(tmp_path / "lost", "--peers", await hub.address(), "--seat", "9")
         other = str(written(tmp_path, LONG.replace("seed = 7", "seed = 8")))
-        with pytest.raises(
-            ConfigError, match=r"^--course has the hash \w{8}, but the peers' course has \w{8}; use the same"
-        ):
+        with pytest.raises(ConfigError, match=r"^--course differs from the peers' course \(.+\); use the same"):
             await joined(tmp_path / "deviant", "--peers", await hub.address(), "--course", other)
         async with dev_node(tmp_path / "second", "--peers", await first.address()) as second:
             await second.row("course")

@@ -4,7 +4,15 @@ import orjson
 import pytest
 
 from p2pfl.app.commands.tune import tune_command
-from p2pfl.app.course.config import course_hash, course_text, from_mapping, load_config, stored_course, to_mapping
+from p2pfl.app.course.config import (
+    course_hash,
+    course_text,
+    from_mapping,
+    load_config,
+    stored_course,
+    to_mapping,
+    with_settings,
+)
 from p2pfl.app.course.seal import is_sealed, seal
 from p2pfl.formats.courses import signed_course
 from p2pfl.formats.door import upgraded
@@ -62,6 +70,8 @@ def test_a_signed_course_loses_the_fields_that_are_gone_and_chooses_no_reading()
     tables["course"]["secagg"]["former_words"] = True
     tables["data"]["former_visits"] = True
     assert from_mapping(signed_course(tables)) == COURSE
+    chosen = with_settings(to_mapping(COURSE), {"data.reading": ["unlisted-values"]})
+    assert from_mapping(signed_course(chosen)) == COURSE
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"{}", b'{"data": 1}', b'{"data": {"hops": 2}}'])

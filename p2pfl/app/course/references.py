@@ -188,6 +188,7 @@ HARMLESS = frozenset(
         "data.names",
         "data.person",
         "data.prepare",
+        "data.reading",
         "data.ranges",
         "data.standardise",
         "data.smiles",

@@ -19,6 +19,7 @@ from p2pfl.app.course.config import course_text, from_mapping, load_config
 from p2pfl.data.pooled import united
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError
+from tests.formats.courses import in_format
 
 pytestmark = pytest.mark.slow
 NET = """
@@ -127,7 +128,9 @@ def test_under_noise_only_public_ranges_give_a_scale():
 
 def test_a_course_that_a_release_has_stored_prepares_as_it_did(tmp_path):
     _, course = regions()
-    (tmp_path / "course.json").write_text(json.dumps(course))
+    stored = in_format(2, from_mapping(course))
+    del stored["data"]["prepare"]
+    (tmp_path / "course.json").write_text(json.dumps(stored))
     dataset = prepare(load_config("course.json")).dataset
     assert (dataset.pooled_rows, dataset.label_scale) == (0, None) and dataset.scaling.means[0] == pytest.approx(
         38, 0.01

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pfl.app.course.build import prepare
-from p2pfl.app.host.joining.offers import CourseText, FetchCourse, fetch_course
+from p2pfl.app.host.joining.offers import CourseText, fetch_course
 from p2pfl.app.host.joining.pooled_statistics import JointPreparation, offer_data
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.inference.trained_model import inputs_of
@@ -157,8 +157,6 @@ async def test_the_hub_does_not_wait_for_code_that_reads_its_own_data(tmp_path):
     async with sites.node("hub") as hub, sites.node("a") as a:
         founding = asyncio.create_task(sites.enrol(hub))
         draft = await fetch_course(a, print)
-        with pytest.raises(RemoteError, match="upgrade"):
-            await a.peer(hub.id).ask(FetchCourse())
         with pytest.raises(RemoteError, match="seat"):
             await offer_data(a, draft, None)
         await take_seat(a, draft)

@@ -21,7 +21,7 @@ from p2pfl.errors import ConfigError, CourseError, PolicyError, RunReplaced
 from p2pfl.node.credentials.records import Grant
 
 HUB, SITE, OTHER = (IdentitySigner(Identity.generate()) for _ in range(3))
-COURSE = CourseText('{"course": {"name": "fedavg"}}', "hash", HUB.peer_id, "run")
+COURSE = CourseText('{"course": {"name": "fedavg"}, "data": {"source": "digits"}}', "hash", HUB.peer_id, "run")
 HUBLESS = replace(COURSE, text='{"course": {"name": "dpsgd"}, "topology": {"open": true}}')
 DRAFT = replace(COURSE, draft=True)
 

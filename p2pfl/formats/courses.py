@@ -33,7 +33,7 @@ _FIXED_BOUNDS = {"bits": 16, "clip": 4.0, "most_loss": 16.0, "most_examples": 10
 """The defaults of [course.secagg] up to format 2. Up to format 10, a script stored them for automatic values too."""
 _USUAL_FRACTION = 0.01  # the same for the tables of [compress]
 _FORMER_DEFAULTS: Mapping[str, Any] = {
-    **{f"course.secagg.{name}": value for name, value in _FIXED_BOUNDS.items()},
+    **{f"course.secagg.{name}": _FIXED_BOUNDS[name] for name in _FIXED_BOUNDS},
     "compress.up.fraction": _USUAL_FRACTION,
     "compress.down.fraction": _USUAL_FRACTION,
     "data.dates": "categories",

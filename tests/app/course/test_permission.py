@@ -107,7 +107,7 @@ def test_a_host_takes_its_own_data_and_its_own_course_file() -> None:
     assert (taken.data.source, taken.availability.trace) == ("mine.csv", "")
     own = course(data={"source": "./mine.csv"}, train={"function": "mine:fit"})
     assert host_part(course(data={"source": "/x.csv"}, train={"function": "mine:fit"}), own, "", ()) is own
-    with pytest.raises(ConfigError, match="--course differs .*train.function"):
+    with pytest.raises(ConfigError, match=r"--course differs .*train\.function"):
         host_part(theirs, own, "", ())
 
 

@@ -249,7 +249,7 @@ async def test_a_host_says_once_that_earlier_charges_count(tmp_path: Path, monke
         enrolled = [await site.enrol(node, privacy_ledgers=tmp_path / "new") for node in (hub, a)]
         assert enrolled[1].setup.budgets.report().rounds == 3
         end(*enrolled)
-    assert sum("3 rounds that an earlier p2pfl charged in" in line for line in site.lines) == 1
+    assert sum("3 rounds that were charged in" in line for line in site.lines) == 1
 
 
 @pytest.mark.smoke

@@ -66,3 +66,7 @@ def test_zero_3_is_refused():
     model.weight.ds_id = 0
     with pytest.raises(ConfigError, match=r"zero_optimization\.stage"):
         load(model)
+
+
+def test_the_names_lack_the_engines_level():
+    assert list(shared_model(Engine(nn.Linear(4, 2, bias=False))).tree()) == ["weight"]

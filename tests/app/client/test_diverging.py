@@ -29,10 +29,11 @@ async def federation(home: Path, course: str, loss_in: Callable[[int], float]) -
     def fit(weights: dict[str, Any], round: int) -> Any:
         return {"weight": weights["weight"] + 1}, 50, {"loss": loss_in(round + 1)}
 
-    async with hub(home, MODEL.format(home=home) + course, "--without-data") as (address, run):
+    code = ("--code", f"{home}/task.py:Net")
+    async with hub(home, MODEL.format(home=home) + course, "--without-data", *code) as (address, run):
         seats = range(1, 3 if course == PEERS else 2)
         runs = [asyncio.create_task(client(home, seat, address, fit)) for seat in seats]
-        await asyncio.wait([run, *runs])
+        await asyncio.wait([run, *runs], timeout=6); print("DBG", run, runs)
         run.exception()  # the hub may fail too
     return [each.exception() for each in runs]
 

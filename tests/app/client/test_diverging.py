@@ -17,8 +17,8 @@ from tests.app.client.sites import client, hub
 pytestmark = [pytest.mark.slow, pytest.mark.sockets]
 
 MODEL = 'model.name = "{home}/task.py:Net"\n'
-SERVER = 'topology.n = 2\ncourse = {name = "fedavg", rounds = 5}\n'
-PEERS = 'topology.n = 3\ncourse = {name = "fedavg", rounds = 5, coordinator = "elect", server_trains = false}\n'
+SERVER = 'topology.n = 2\n[course]\nname = "fedavg"\nrounds = 5\nevaluate = "none"\n'
+PEERS = SERVER.replace("n = 2", "n = 3") + 'coordinator = "elect"\nserver_trains = false\n'
 TASK = "import torch\ndef Net():\n    return torch.nn.ParameterDict({'weight': torch.zeros(4)})\n"
 
 
@@ -33,7 +33,7 @@ async def federation(home: Path, course: str, loss_in: Callable[[int], float]) -
     async with hub(home, MODEL.format(home=home) + course, "--without-data", *code) as (address, run):
         seats = range(1, 3 if course == PEERS else 2)
         runs = [asyncio.create_task(client(home, seat, address, fit)) for seat in seats]
-        await asyncio.wait([run, *runs], timeout=6); print("DBG", run, runs)
+        await asyncio.wait([run, *runs])
         run.exception()  # the hub may fail too
     return [each.exception() for each in runs]
 

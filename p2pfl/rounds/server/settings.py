@@ -189,7 +189,8 @@ class FedAvgSettings:
 
     def _declarer(self, name: str) -> type:
         """The class that has declared a field last."""
-        return _declarers(type(self))[name]
+        settings: type = type(self)
+        return _declarers(settings)[name]
 
     def optimizer_spec(self) -> OptimizerSpec:
         """The settings of the server's optimizer. A field that a user's class declares is not among them."""

@@ -23,7 +23,6 @@ class Launched:
     size: int
     hub: str  # its address
     course: str = ""  # the file; empty: that of the script, or else fedavg
-    fresh: bool = False
     hosts: tuple[str, ...] = ()  # the addresses of a group, by rank
     folder: str = ""  # has the folders of its members
     network_key: str = ""  # the file

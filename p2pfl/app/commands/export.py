@@ -99,7 +99,7 @@ def _export_unfinished(run: Path, folder: Path) -> bool:
     with loading():
         from safetensors.numpy import save  # noqa: PLC0415 - --help needs none of it
 
-        from p2pfl.app.inference.unfinished_weights import unfinished_weights  # noqa: PLC0415 - the same
+        from p2pfl.app.host.unfinished_weights import unfinished_weights  # noqa: PLC0415 - the same
 
     weights = unfinished_weights(run)
     if weights is None:

@@ -73,7 +73,7 @@ def launch_command(arguments: list[str]) -> int:
         key = Path(secrets, "network.key")
         NetworkKey.generate().save(key)
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
-        first = Launched(0, len(hosts), hosts[0], course, options.fresh, hosts, str(folder.absolute()), str(key))
+        first = Launched(0, len(hosts), hosts[0], course, hosts, str(folder.absolute()), str(key))
         places = [
             replace(first, rank=rank, settings=settings, unmasked=options.unmasked) for rank in range(options.nodes)
         ]

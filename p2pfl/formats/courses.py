@@ -152,7 +152,7 @@ def _upgrade_search(draft: Draft) -> None:
         search = orjson.loads(draft.read("search.json"))
         if not _is_outdated(tables := search["course"]):
             return
-        flags = dict.fromkeys(_READINGS, False)
+        flags: _Tables = dict.fromkeys(_READINGS, False)
         for trial in sorted(draft.path.glob("trial-*/course.json"))[:1]:
             flags = orjson.loads(trial.read_bytes())["data"]
         reading = flags["reading"] if "reading" in flags else _reading_of(flags)

@@ -111,7 +111,7 @@ def _folder_of(options: TuneOptions, search: dict[str, Any]) -> Path:
     if options.run:
         return options.runs / options.run
     stem = f"tune-{short_name(options.config.course.name)}"
-    ignored = {"course.data.reading": []}
+    ignored: dict[str, Any] = {"course.data.reading": []}
     wanted = with_settings(orjson.loads(orjson.dumps(search)), ignored)
     for folder in sorted(options.runs.glob(f"{stem}-*")):
         if with_settings(stored_search(folder, options.config), ignored) == wanted:

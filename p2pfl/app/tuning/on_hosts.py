@@ -12,7 +12,8 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.search import AnnouncedTrial, SearchedSetting, space_faults
 from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import finished_trials, searches_under_way
-from p2pfl.app.tuning.search import TrialSearch, TrialStep
+from p2pfl.app.tuning.halving import TrialStep
+from p2pfl.app.tuning.search import TrialSearch
 from p2pfl.app.tuning.space import Choices, Space
 from p2pfl.app.tuning.worker import TrialDone, TrialFailed
 from p2pfl.errors import ConfigError, require

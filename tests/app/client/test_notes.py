@@ -12,6 +12,7 @@ import pytest
 import p2pfl
 from p2pfl.app.course.building.notes import privacy_notes
 from tests.app.client.sites import Weights, adding, client, hub
+from tests.app.script_courses.test_trust import NOTED, WARNED
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
@@ -52,3 +53,17 @@ async def test_a_site_that_is_nearly_the_whole_secure_sum_is_told(
     course = COURSE.format(course='privacy = "secagg"', more="")
     await play(tmp_path, course, adding, adding, giant)
     assert (capsys.readouterr().out + caplog.text).count("of the weight of the masked sum of round 1") == 1
+
+
+@pytest.mark.costly
+async def test_clients_without_a_list_are_told_so_but_not_their_server(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    course = COURSE.format(course='privacy = "secagg+consistency"', more="")
+    async with hub(tmp_path, course) as (address, run), asyncio.TaskGroup() as group:
+        group.create_task(client(tmp_path, 1, address, adding, require="secure-sum"))
+        for seat in (2, 3):
+            group.create_task(client(tmp_path, seat, address, adding))
+        await run
+    printed = "".join(capsys.readouterr())
+    assert (printed.count(WARNED), printed.count(f"note: the server {NOTED}")) == (1, 2)

@@ -27,7 +27,7 @@ from p2pfl.errors import ConfigError, RemoteError, RemoteProtocolError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.journal.json_lines import rows_of
-from p2pfl.learn.seeded import reseed
+from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.credentials.invitation import Invitation
 from p2pfl.node.node import Node
@@ -350,7 +350,7 @@ def test_the_seed_of_a_client_reaches_nobody_and_that_of_the_program_repeats_the
     app, runs = project(SEEDING), []
     FlowerProject.read(Path(app)).load("clientapp")
     for name in "ab":
-        reseed(5)
+        seed_generators(5)
         assert main(["flower", "simulate", app, "--nodes", "2", "--run", name]) == 0
         runs.append(model())
     assert runs[0] == runs[1] and [len(set(column)) for column in zip(*runs[0], strict=True)] == [9, 9, 9]

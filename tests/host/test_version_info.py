@@ -10,13 +10,14 @@ import torch
 
 from p2pfl.host import version_info
 from p2pfl.host.version_info import own_software
+from p2pfl.link.encrypted.handshake import PROTOCOL
 
 
 def test_it_is_what_runs() -> None:
     own = own_software()
     assert own.torch == torch.__version__
     assert own.python == platform.python_version()
-    assert own.protocol == "2 to 3"
+    assert own.protocol == str(PROTOCOL)
 
 
 def test_a_folder_of_sources_has_no_version(monkeypatch: pytest.MonkeyPatch) -> None:

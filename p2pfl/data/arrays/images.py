@@ -10,13 +10,13 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from p2pfl.data.arrays.formats import former_files, former_listing
 from p2pfl.data.arrays.from_arrays import grouped
 from p2pfl.data.arrays.image_files import FolderWalk, ImageFile, class_of, find_parts, is_image, is_part, sub_folders
 from p2pfl.data.arrays.image_ids import IdPattern, keys_of, pattern_of, person_notes
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
 from p2pfl.data.dataset import Dataset, Origin
 from p2pfl.data.described import ColumnRead, alike_notes
-from p2pfl.data.formats.images import former_files, former_listing
 from p2pfl.data.specs import DataSpec, SiteSpec
 from p2pfl.data.unused import IMAGE_SETTINGS, setting_notes
 from p2pfl.errors import ConfigError, needs_package

@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from p2pfl.data.arrays.arrays import class_name
 from p2pfl.data.arrays.folder_splits import corrected_splits
+from p2pfl.data.arrays.formats import former_pixels
 from p2pfl.data.arrays.image_pixels import ImageReader, Pixels
-from p2pfl.data.formats.images import former_pixels
 from p2pfl.data.names import listed
 from p2pfl.data.specs import DataSpec, hub_folder
 from p2pfl.data.unused import IMAGE_SETTINGS, file_notes, not_used

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pfl.data.arrays.streams import Given
-from p2pfl.data.formats.chats import FormerColumns, FormerRecords, FormerTemplate
 from p2pfl.data.limits import SizeLimit
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.text.chat_template import ChatTemplate
 from p2pfl.data.text.conversations import Chat, Columns, has_answer
+from p2pfl.data.text.formats import FormerColumns, FormerRecords, FormerTemplate
 from p2pfl.data.text.messages import ROLES
 from p2pfl.data.text.preferences import refuse_preferences
 from p2pfl.data.text.records import Record, RecordReader, Split

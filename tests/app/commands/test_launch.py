@@ -18,7 +18,7 @@ import os, sys
 from p2pfl.host.launched import Launched
 
 place = Launched.here()
-print(os.environ["P2PFL_RANK"], os.environ["P2PFL_SIZE"], *sys.argv[1:], place.course, len(place.peers), end="")
+print(os.environ["P2PFL_RANK"], os.environ["P2PFL_SIZE"], *sys.argv[1:], place.course, end="")
 """
 FAILING = """
 import os, pathlib, sys, time
@@ -38,7 +38,7 @@ def test_each_script_learns_its_place(tmp_path: Path, capsys: pytest.CaptureFixt
     (script := tmp_path / "train.py").write_text(TELLING)
     assert main(["launch", "--course", "digits", "2", str(script), "--data", "{rank}.csv"]) == 0
     lines = sorted(capsys.readouterr().out.splitlines())
-    assert lines == ["[0] 0 2 --data 0.csv digits 0", "[1] 1 2 --data 1.csv digits 1"]
+    assert lines == ["[0] 0 2 --data 0.csv digits", "[1] 1 2 --data 1.csv digits"]
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ def test_a_run_of_an_earlier_release_keeps_its_categories(capsys: pytest.Capture
     assert main(["simulate", "course.toml", "--run", "a", "--data.dates", "categories"]) == 0
     expected, run = predicted(capsys, [str(day) for day in DAYS]), Path("runs/a")
     course = orjson.loads((run / "course.json").read_bytes())
-    del course["data"]["dates"]
+    del course["data"]["dates"], course["data"]["reading"]
     (run / "course.json").write_bytes(orjson.dumps(course))
     assert stored_course(run).data.dates == "categories"
     (run / "data.json").write_text('{"whole": {"kind": {"features": ["size", "sex=f"]}}}')

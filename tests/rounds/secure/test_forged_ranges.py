@@ -73,7 +73,7 @@ def test_forged_totals_do_not_tell_near_weights_apart():
         except AggregationAborted as error:
             return str(error)
 
-    assert answer(1540, 160) and not answer(1540, 310) and "upgrade" in answer(1540, None)
+    assert answer(1540, 160) and not answer(1540, 310) and "has not sent the weight" in answer(1540, None)
     assert all(answer(1540, cover) == answer(1620, cover) for cover in range(0, 2000, 10))
 
 

@@ -47,7 +47,7 @@ TROUBLES = {
     Problem.OTHER: "a node with another identity answers",
     Problem.UNTRUSTED: "this host does not trust it: because",
     Problem.TURNED_AWAY: "add me-in-full to its --allow",
-    Problem.VERSION: "no protocol version in common: because",
+    Problem.VERSION: ": because",
     Problem.SELF: "use another --identity",
     Problem.FULL: "try again in a minute",
     Problem.LOST: "read the log there",

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import shutil
 import signal
-import subprocess
-import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.chaos.proxy import Proxy
-from tests.end_to_end.process import Running, Start, free_port, launch, node, places
+from tests.end_to_end.process import Running, free_port, launch, node, places
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
 
-RELEASE = "a00d6f5"
 COURSE = """
 [course]
 name = "{name}"
@@ -214,67 +210,3 @@ async def test_a_hub_goes_on_from_its_backup_and_a_client_without_its_runs(tmp_p
             shutil.rmtree(tmp_path / "a" / "runs")
             async with node(tmp_path / "a", *joins):
                 await goes_on(hub)
-
-
-@pytest.fixture
-def released(tmp_path: Path) -> Start:
-    """Starts a node of the last release."""
-    code, archive = tmp_path / "release", tmp_path / "release.zip"
-    command = ["git", "archive", "-o", str(archive), RELEASE, "p2pfl"]
-    if not shutil.which("git") or subprocess.run(command, cwd=Path(__file__).parents[2], check=False).returncode:
-        pytest.skip(f"this copy has no history with the release {RELEASE}")
-    shutil.unpack_archive(archive, code)
-
-    async def start(*options: str) -> Running:
-        line = (sys.executable, "-m", "p2pfl.node", *options, "--json")
-        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return Running(
-            await asyncio.create_subprocess_exec(*line, cwd=code, env=os.environ | {"PYTHONPATH": str(code)}, **pipes)
-        )
-
-    return start
-
-
-@pytest.mark.sockets
-@pytest.mark.preloaded
-@pytest.mark.compatibility
-async def test_hosts_are_upgraded_one_by_one_during_a_course(released: Start, tmp_path: Path) -> None:
-    """A client, then the hub, then the other client, which is first restarted in its old version."""
-    leads, joins = hosting(tmp_path, 3, "--course.min-clients", "2")
-    async with AsyncExitStack() as stack:
-
-        async def start(name: str, version: Start) -> Running:
-            options = leads if name == "hub" else joins
-            return await stack.enter_async_context(node(tmp_path / name, *options, start=version))
-
-        hosts = {name: await start(name, released) for name in ("hub", "a", "b")}
-        everyone = list(hosts.values())
-        await goes_on(hosts["hub"])
-        for name, version in (("a", launch), ("hub", launch), ("b", released), ("b", launch)):
-            await stopped(hosts[name])
-            hosts[name] = await start(name, version)
-            everyone.append(hosts[name])
-            await hosts[name].row("resumed")
-            await hosts["hub"].row("round", since=len(hosts["hub"].rows), participants=2)
-        assert participants(hosts["hub"]) == {2}
-    assert (await hosts["hub"].row("resumed"))["round"] >= 3
-    assert not [row for each in everyone for row in each.rows if row.get("event") == "PeerMisbehaved"]
-
-
-@pytest.mark.sockets
-@pytest.mark.preloaded
-@pytest.mark.compatibility
-async def test_gossip_nodes_are_upgraded_one_by_one(released: Start, tmp_path: Path) -> None:
-    leads, joins = hosting(tmp_path, 3, name="dpsgd")
-    options = {"a": joins, "first": leads, "b": joins}
-    async with AsyncExitStack() as stack:
-        old = [await stack.enter_async_context(node(tmp_path / n, *options[n], start=released)) for n in options]
-        new = []
-        for name, host in zip(options, old, strict=True):
-            await goes_on(host)
-            everybody = max(participants(host))
-            await stopped(host)
-            new.append(await stack.enter_async_context(node(tmp_path / name, *options[name])))
-            assert (await new[-1].row("resumed"))["round"] > 0
-            await new[-1].row("round", participants=everybody)
-    assert not [row for each in old + new for row in each.rows if row.get("event") == "PeerMisbehaved"]

@@ -130,12 +130,10 @@ def test_a_trainer_is_not_warned_of_dropped_changes(
 
 
 @both
-def test_the_options_reach_a_group_and_no_course(train: Any, tmp_path: Path) -> None:
+def test_the_options_reach_a_group_and_no_address(train: Any, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="outliers is 'drop'"):
         train(Training(tmp_path, outliers="drop"), alone(tmp_path)())
-    with pytest.raises(ConfigError, match="local is an option of groups"):
+    with pytest.raises(ConfigError, match="peers is no Group"):
         train(Training(tmp_path), "127.0.0.1:1")
-    with pytest.raises(ConfigError, match="outliers is an option of groups"):
-        train(Training(tmp_path, local=[], outliers="skip"), "127.0.0.1:1")
     with pytest.raises(ConfigError, match="model is a dict"):
         train(Training(tmp_path, model={"weight": torch.ones(1)}), alone(tmp_path)())

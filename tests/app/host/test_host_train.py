@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import orjson
 import pytest
 import torch
 
@@ -96,13 +95,6 @@ async def test_a_site_confirms_its_settings_once(tmp_path) -> None:
     (line,) = (line for line in sites.lines["a"] if "--train." in line)
     assert "--train.batch-size 8" in line
     assert not [line for line in sites.lines["b"] if "trains with" in line]
-
-
-async def test_a_course_without_the_setting_is_sent_as_before(tmp_path) -> None:
-    sites = Sites(tmp_path, course())
-    async with sites.node("hub") as hub:
-        sent = orjson.loads((await sites.enrol(hub)).courier.course.text)["course"]
-    assert not {"hosts_may_set", "ask", "deadline", "finetune_reset"} & set(sent)
 
 
 @pytest.mark.smoke

@@ -11,8 +11,8 @@ import torch
 
 from p2pfl.app.course.build import prepare
 from p2pfl.app.host.enrolment import Enrolled
-from p2pfl.app.host.joining.offers import FetchCourse, stored_text
-from p2pfl.errors import ConfigError, PolicyError, RemoteError
+from p2pfl.app.host.joining.offers import stored_text
+from p2pfl.errors import ConfigError, PolicyError
 from tests.app.host.kit import Sites, course, patients
 
 pytestmark = pytest.mark.slow
@@ -92,8 +92,6 @@ async def test_sites_with_the_same_rare_values_get_the_data_of_a_simulation(tmp_
         async with sites.node("hub") as hub, sites.node("a") as a:
             await sites.enrol(hub)
             joined = await sites.enrol(a, str(tmp_path / "1.csv"))
-            with pytest.raises(RemoteError, match="upgrade"):
-                await a.peer(hub.id).ask(FetchCourse())  # as an older node asks
         dataset, told = joined.setup.dataset, repr(stored_text(joined.kept.journal))
         assert (dataset.features, dataset.classes) == (simulated.features, simulated.classes)
         assert torch.equal(dataset.x, simulated.x) and torch.equal(dataset.y, simulated.y)

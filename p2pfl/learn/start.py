@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.learn.formats.missing_tensors import optional_tensors
+from p2pfl.learn.missing_tensors import optional_tensors
 from p2pfl.learn.params import Layout, typed_as
 from p2pfl.learn.tensor_kinds import tensors_of
 from p2pfl.modules.names import bare

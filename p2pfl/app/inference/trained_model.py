@@ -45,8 +45,8 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.status.status_file import is_in_group
-from p2pfl.learn.formats.missing_tensors import optional_tensors
 from p2pfl.learn.gradients import carry_hooks
+from p2pfl.learn.missing_tensors import optional_tensors
 from p2pfl.learn.model import Model, build_model
 from p2pfl.learn.module_state import computed
 from p2pfl.learn.params import attach

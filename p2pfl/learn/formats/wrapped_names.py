@@ -11,7 +11,7 @@ from itertools import chain
 
 from torch import nn
 
-from p2pfl.learn.formats.missing_tensors import checkpointed_buffers, lost_buffers
+from p2pfl.learn.missing_tensors import checkpointed_buffers, lost_buffers
 from p2pfl.learn.model import Model
 from p2pfl.learn.params import Layout, hash_of_named, named_constants
 from p2pfl.learn.subset import Pieces

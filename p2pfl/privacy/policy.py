@@ -30,10 +30,13 @@ class Policy:
         default=None, metadata={"example": "secure-sum", "usual": True}
     )
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
-    sites besides the hub, or among peers besides the one that reads it. `all-sites`: the same, and each sum has all
-    known hosts and no other node, so a missing site pauses the run. `noise`: updates leave only with differential
-    privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too. Without this rule, whoever
-    collects the updates can see those of this site."""
+    sites besides the hub, or among peers besides the one that reads it. `all-sites`: the same, and the first sum has
+    exactly the hosts that this site lists; only its own operator can leave one out later. `noise`: updates leave only
+    with differential privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too. Without
+    this rule, whoever collects the updates can see those of this site."""
+    may_be_left_out: bool = field(default=False, metadata={"example": True})
+    """Let a masked run go on while this site is missing, and let this site join one late. The sums with and without
+    it then show the others its update and its weight. Without this consent, the run waits for it."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a

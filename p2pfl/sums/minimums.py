@@ -15,6 +15,7 @@ from p2pfl.sums.cover import NEARLY_ALL, most_share_beside
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
+    from p2pfl.sums.absences.rule import AbsenceRule
     from p2pfl.sums.known_hosts import KnownHosts
     from p2pfl.sums.secagg import SessionRoster
     from p2pfl.sums.sum_record import SumRecord
@@ -59,7 +60,9 @@ class SiteMinimums:
     forbids_fallback: bool = False
     """Whether the site stays out of a sum among peers in which it would have to trust the leader."""
     needs_all_sites: bool = False
-    """Whether the site refuses a sum that lacks one of its known hosts, or has another node."""
+    """Whether the site's first sum must have exactly its known hosts."""
+    absences: AbsenceRule | None = None
+    """Keeps the sums of a run from showing a missing site. None where nobody is exposed, or each sum stands alone."""
     terms: str = ""
     """What decides the site's answers besides the question, such as the hash of its course. The masks of an exact sum
     cancel out only among sites with the same terms."""
@@ -102,24 +105,34 @@ class SiteMinimums:
         if strangers := tuple(peer for peer in peers if not self.admits(peer)):
             raise AggregationAborted("is on the list of clients, but is not admitted here", culprits=strangers)
         self.admit_contributors(peers)
+        is_first = self.absences is None or not self.absences.stance.founders
+        if self.needs_all_sites and is_first and (self.hosts is None or not self.hosts.are_exactly(peers)):
+            raise AggregationAborted(f"the sum lacks a listed host or has another node, which {ALL_SITES} forbids")
+        if self.absences is not None:
+            self.absences.check(peers)
+
+    def admit_part(self, peers: Collection[str], listed: Collection[str]) -> None:
+        """Raise AggregationAborted unless a session of the `listed` members may go on with only these."""
+        needs_all = self.needs_all_sites if self.absences is None else self.absences.needs_whole_list(listed)
+        if len(peers) < len(listed) and needs_all:
+            raise AggregationAborted("a member of the session is lost, and not all have consented to being left out")
+        self.admit_contributors(peers)
 
     def admit_contributors(self, peers: Collection[str]) -> None:
         """The part of `admit` that counts. It holds for each part of a list whose total somebody learns."""
         fewest = self.fewest(has_reader=self._has_reader(peers))
         if len(peers) < fewest:
             raise AggregationAborted(f"only {len(peers)} sites contribute to the sum, but this site asks for {fewest}")
-        if self.needs_all_sites and (self.hosts is None or not self.hosts.are_exactly(peers)):
-            raise AggregationAborted(f"the sum lacks a listed host or has another node, which {ALL_SITES} forbids")
         if self.hosts is not None:
             self.hosts.check(peers, may_fall_back=not self.forbids_fallback)
 
     def admit_weight(self, weight: float) -> None:
-        """Raise PolicyError if this site would be on the list of a sum of all sites, but not in its total."""
-        if self.needs_all_sites and not weight:
+        """Raise PolicyError if this site would be missing from a sum by its own choice, and has not consented."""
+        if self.absences is not None and not weight and not self.absences.has_consented:
             raise PolicyError(
-                f"the policy has {ALL_SITES}, but this update has the weight 0 or no privacy budget, which shows as "
-                "much as an absence; train in every round, or declare this site gone",
-                ("require",),
+                "the weight is 0 or the privacy budget is spent, so the sum would lack this site, and comparing it "
+                "with another would show this site's data; to accept that, set may_be_left_out",
+                ("may_be_left_out",),
             )
 
     def admit_share(self, weight: float, cover: float | None) -> None:

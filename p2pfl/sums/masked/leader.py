@@ -45,7 +45,7 @@ from p2pfl.sums.vectors import digest, hash_in, words_of, words_schema
 from p2pfl.text import some
 from p2pfl.wire.message import Message, Request
 
-__all__ = ["AskMembers", "MaskedSum", "OutliersWithdrawn", "SumSession", "WrongShares"]
+__all__ = ["AskMembers", "MaskedSum", "MembersLost", "OutliersWithdrawn", "SumSession", "WrongShares"]
 
 AggregatorT = TypeVar("AggregatorT", bound=ListKeeper)
 ReplyT = TypeVar("ReplyT", bound=Message)
@@ -68,6 +68,14 @@ class OutliersWithdrawn(AggregationAborted):
 
     def __init__(self, members: Collection[Peer]) -> None:
         super().__init__("a member has withdrawn as an outlier")
+        self.members = members
+
+
+class MembersLost(AggregationAborted):
+    """A session that needs its whole list has lost these members, by id. Nothing was revealed."""
+
+    def __init__(self, members: Collection[str], names: str) -> None:
+        super().__init__(f"{names} left the sum")
         self.members = members
 
 
@@ -105,6 +113,8 @@ class SumSession(Generic[AggregatorT]):
         self._exact_totals = b""
         self.check_size: Callable[[int], None] = lambda count: None
         """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""
+        self.needs_whole_list = False
+        """Whether the members refuse to go on after a loss; see sums/absences. Set it before the first stage."""
         self.is_revealing = False
         """Whether members have been asked to reveal. If the session fails then, its vectors enter no other."""
 
@@ -115,6 +125,12 @@ class SumSession(Generic[AggregatorT]):
     def name_of(self, peer_id: str) -> str:
         """The name of a member, which may be the leader."""
         return self.node.name if peer_id == self.node.id else self.node.peer(peer_id).name
+
+    def check_whole(self, members: Collection[str]) -> None:
+        """Raise MembersLost if the others would refuse to go on with only these. So an honest leader never asks."""
+        lost = [peer_id for peer_id in self.aggregator.roster.peers if peer_id not in members]
+        if lost and self.needs_whole_list:
+            raise MembersLost(lost, some([self.name_of(peer_id) for peer_id in lost]))
 
     async def find_ranges(self, members: Collection[str], adverts: list[tuple[str, bytes, str]]) -> list[Peer]:
         """Put the ranges of the sum into its roster. Returns those of the members whose vectors they cover."""
@@ -132,6 +148,7 @@ class SumSession(Generic[AggregatorT]):
             if len(summands) == len(members):
                 self._add_extents(summands.values())
                 return self.of(members)
+            self.check_whole(summands)
             members = list(summands)  # their masks cancel only without the lost ones
             summands.clear()
         raise AggregationAborted(f"only {len(members)} members have measured; {roster.plan.threshold} are needed")
@@ -151,6 +168,7 @@ class SumSession(Generic[AggregatorT]):
 
         The members have judged their weights beside a cover that had the lost ones. A new attempt finds a true one.
         """
+        self.check_whole(self.aggregator.roster.chosen(self.survivors))
         self.check_size(len(self.survivors))
         lost = len(self._counted) - len(self.survivors)
         if lost > 0 and may_expose(self._counted, lost):
@@ -259,6 +277,7 @@ class MaskedSum(SumSession[Aggregator]):
         aggregator = self.aggregator
         roster = aggregator.roster
         sharers = aggregator.close_shares()
+        self.check_whole(roster.chosen(sharers))
         # Those extents are masked among the whole list. If one is missing, the masks do not cancel, and the remaining
         # members measure again.
         if roster.session.terms.encoding.range_count and len(summands) == len(roster):
@@ -300,6 +319,7 @@ class MaskedSum(SumSession[Aggregator]):
         """Let the peers add the slices. Returns the confirmations of this sum that have come meanwhile, by id."""
         self.aggregator.check_losses()  # before the slices travel in vain
         hashes = self.aggregator.masked
+        self.check_whole(hashes)
         senders = {self.seats[peer.id]: peer.id for peer in self.of(hashes)}
         addends = [Addend(seat, hashes[sender].hex()) for seat, sender in senders.items()]
         clock = asyncio.get_running_loop().time

@@ -242,6 +242,8 @@ class MaskingMember(SumMember[Client]):
             adverts = [AdvertisedKeys(*each) for each in request.adverts]
             dealt = pledge.client.share(adverts, threshold=request.threshold)
             self._enter_list(peer.node, pledge)
+            await pledge.client.store_list()
+            self._still(pledge)
             if self.slicer is not None and request.plan is not None:
                 self.slicer.follow(peer.node, request.plan)
             if not self._finds_ranges:

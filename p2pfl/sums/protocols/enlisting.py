@@ -71,6 +71,11 @@ class ListedClient(ABC):
         """See SiteMinimums."""
         return self._floors.hosts
 
+    async def store_list(self) -> None:
+        """Save the accepted list, before anything that depends on it leaves. Raises AggregationAborted."""
+        if self._floors.absences is not None:
+            await self._floors.absences.enter(self.roster.peers)
+
     def measure(
         self,
         members: Sequence[int],
@@ -89,7 +94,7 @@ class ListedClient(ABC):
         partners = [peer for peer in self._partners() if peer in chosen]
         if self.me not in chosen or len(partners) + 1 < roster.plan.threshold:
             raise AggregationAborted(f"the ranges are asked of {len(chosen)} clients, which is too few to hide ours")
-        self._floors.admit_contributors(chosen)
+        self._floors.admit_part(chosen, roster.peers)
         secrets = {peer: self._agreed(peer) for peer in partners}
         scope = roster.sid + digest_of(chosen)
         factors = self._factors.setdefault(scope, factors)  # two blurs under the same masks would show the extents

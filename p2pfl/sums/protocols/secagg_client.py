@@ -273,7 +273,7 @@ class Client(ListedClient):
 
     def _enough(self, peers: frozenset[str], what: str) -> None:
         """Raise AggregationAborted if these clients are too few for our policy, or to recover our seeds."""
-        self._floors.admit_contributors(peers)
+        self._floors.admit_part(peers, self.roster.peers)
         there = peers.intersection(self.roster.holders(self.me))
         threshold = self.roster.plan.threshold
         if len(there) < threshold:

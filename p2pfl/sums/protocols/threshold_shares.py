@@ -65,7 +65,7 @@ class Sharer(Splitter):
             raise AggregationAborted(
                 f"{len(chosen)} clients are reported to have shared; {least} are needed, including us"
             )
-        self._floors.admit_contributors(chosen)
+        self._floors.admit_part(chosen, self.roster.peers)
         return tuple(peer for peer in self.others if peer in chosen)
 
     def _add(self, held: Words, share: Words) -> None:

@@ -1,0 +1,34 @@
+"""The consents that an operator gives with `p2pfl leave-out`. They are files, so a running node needs no restart.
+
+left-out/ID      in the folder of a run: the consent in place of the site with this id
+left-out/self    the site's own
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pfl.atomic import whole_file
+from p2pfl.journal.owned import make_owned_folder
+
+__all__ = ["OWN", "read_left_out", "store_left_out"]
+
+OWN = "self"
+_FOLDER = "left-out"
+
+
+def store_left_out(folder: Path, site: str) -> None:
+    """Consent for the site with this id, or for `OWN`, in the folder of a run. Raises OSError and ValueError."""
+    if not site.isalnum():  # the id may be a peer's word, and must not choose a path
+        raise ValueError(f"{site!r} is no id")
+    make_owned_folder(folder / _FOLDER)
+    with whole_file(folder / _FOLDER / site, shared=True):
+        pass
+
+
+def read_left_out(folder: Path) -> frozenset[str]:
+    """The ids for which the folder of a run has consent, and perhaps `OWN`. One that cannot be read has none."""
+    try:
+        return frozenset(path.name for path in (folder / _FOLDER).iterdir() if path.name.isalnum())
+    except OSError:
+        return frozenset()

@@ -1,0 +1,119 @@
+"""The rule by which a site accepts the members of a masked sum. There is no I/O here.
+
+The difference of two sums, with and without a site, is nearly that site's value. So the members of a site's first sum
+are its *founders*, and it adds to a later sum only if:
+
+1. every missing founder, and every member that is no founder, has consented to being left out; and
+2. it has consented itself, or at least two other members were in all its earlier sums.
+
+Without the second part, two consenting sites of four, each absent once, would show the other two to each other. A site
+cannot know whether the run had sums before its own first one, so the founders keep out a newcomer without consent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field, replace
+
+from p2pfl.sums.thresholds import FEWEST_MASKED
+
+__all__ = ["Objection", "Plan", "Stance", "planned"]
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """The reasons why a site refuses a list of members."""
+
+    missing: frozenset[str] = frozenset()
+    """Founders without consent that the list lacks."""
+    newcomers: frozenset[str] = frozenset()
+    """Members without consent that are no founders."""
+    lacking: frozenset[str] = frozenset()
+    """If too few sites would hide this one: those of all its earlier sums that the list lacks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stance:
+    """All that one site knows by itself. Nothing in it is another node's word."""
+
+    founders: frozenset[str] = frozenset()
+    """Empty before its first sum."""
+    steady: frozenset[str] = frozenset()
+    """The sites that were in all its sums."""
+    left_out: frozenset[str] = frozenset()
+    """The sites for which its own operator has consented."""
+    is_strict: bool = False
+    """Whether only its own operator can excuse another site, and that site's signature cannot."""
+
+    def excused(self, site: str, consented: AbstractSet[str]) -> AbstractSet[str]:
+        """The sites that a sum may show. `site`: the owner of this stance; `consented`: those whose consent it has."""
+        return self.left_out | (consented & {site} if self.is_strict else consented)
+
+    def objection(self, site: str, members: Collection[str], consented: AbstractSet[str]) -> Objection | None:
+        """The reasons against a sum of these members; None if the site adds to it.
+
+        >>> stance = Stance(frozenset("abcd"), frozenset("abcd"))
+        >>> stance.objection("a", "abc", set()).missing, stance.objection("a", "abc", {"d"})
+        (frozenset({'d'}), None)
+        >>> stance.after("abc").objection("a", "abd", {"c", "d"}).lacking
+        frozenset({'c'})
+        """
+        if not self.founders:
+            return None
+        members, excused = frozenset(members), self.excused(site, consented)
+        is_hidden = site in excused or len(self.steady & members) >= FEWEST_MASKED
+        objection = Objection(
+            missing=self.founders - members - excused,
+            newcomers=members - self.founders - excused,
+            lacking=frozenset() if is_hidden else self.steady - members,
+        )
+        return None if objection == Objection() else objection
+
+    def after(self, members: Collection[str]) -> Stance:
+        """The stance once the site has entered a sum of these members."""
+        if not self.founders:
+            return replace(self, founders=frozenset(members), steady=frozenset(members))
+        return replace(self, steady=self.steady.intersection(members))
+
+    def renamed(self, old: str, new: str) -> Stance:
+        """The stance after a site has renewed its key."""
+
+        def with_new(ids: frozenset[str]) -> frozenset[str]:
+            return ids - {old} | {new} if old in ids else ids
+
+        return Stance(with_new(self.founders), with_new(self.steady), with_new(self.left_out), self.is_strict)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The next sum, as the node that leads it sees it."""
+
+    members: frozenset[str]
+    """The largest list that all on it accept. It is empty if the run has to wait."""
+    newcomers: frozenset[str] = frozenset()
+    """The sites that are left out because they have come late, and have not consented."""
+    objections: Mapping[str, Objection] = field(default_factory=dict)
+    """The reasons of those that refuse the list of all others, by id."""
+
+
+def planned(present: Collection[str], objection_of: Callable[[str, frozenset[str]], Objection | None]) -> Plan:
+    """Leave sites out until the rest accept. `objection_of` gives the answer of a site to a list."""
+
+    def objections_to(members: frozenset[str]) -> dict[str, Objection]:
+        return {site: found for site in sorted(members) if (found := objection_of(site, members)) is not None}
+
+    members = frozenset(present)
+    objections = objections_to(members)
+    # Newcomers go first. Otherwise the founders that object to them would go, and leave them a sum of their own.
+    newcomers = frozenset[str]().union(*(each.newcomers for each in objections.values()))
+    if newcomers:
+        members -= newcomers
+        objections = objections_to(members)
+    refusing = objections
+    while refusing:
+        members -= refusing.keys()
+        refusing = objections_to(members)
+    if objections and len(members) < FEWEST_MASKED:
+        members = frozenset()
+    return Plan(members, newcomers, objections)

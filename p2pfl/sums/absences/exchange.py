@@ -115,6 +115,7 @@ class ConsentExchange:
         self._plan: tuple[object, Plan] | None = None
         self._saved = (0, len(rule.consents.names), rule.consents.is_passed_on)
         self._read_at = -math.inf
+        self._announced: dict[str, SiteWait] = {}  # by source, the oldest first
         self._pending: tuple[SiteWait, float] | None = None  # the leader's own wait, and when it has begun
         self._wait: SiteWait | None = None
         self._author: str | None = None  # the leader that has told the wait
@@ -150,12 +151,18 @@ class ConsentExchange:
         listed = set(members)
         return not all(self._stance_of(site).excused(site, self._held_by(site)) >= listed for site in members)
 
-    def announce(self, plan: Plan | None, step: str = "") -> None:
+    def announce(self, plan: Plan | None, step: str = "", *, source: str = "round") -> None:
         """Tell all sites if this plan has to wait, and its newcomers that they stay out. None: nothing waits.
 
-        `step`: words such as "round 12". A wait is told only once it has lasted some seconds.
+        `step`: words such as "round 12". A wait is told only once it has lasted some seconds. `source`: keeps apart
+        the waits of roles that lead sums side by side; the sites are told of the oldest.
         """
-        wait = None if plan is None else SiteWait.of(plan, step, self.name_of)
+        own = None if plan is None else SiteWait.of(plan, step, self.name_of)
+        if own is None:
+            self._announced.pop(source, None)
+        else:
+            self._announced[source] = own
+        wait = next(iter(self._announced.values()), None)
         newcomers = self._newcomers if plan is None else plan.newcomers
         if (wait, newcomers) == (self._pending and self._pending[0], self._newcomers):
             return
@@ -208,9 +215,11 @@ class ConsentExchange:
         if wait == self._wait:
             return
         self._wait = wait
-        if wait is not None:  # `p2pfl leave-out` takes these names
-            names = {site: name for site, name in wait.awaited.items() if site in self.rule.stance.founders}
-            self.rule.consents.names |= names
+        if wait is not None:  # `p2pfl leave-out` takes these names, also before this site's first sum
+            if founders := self.rule.stance.founders:
+                self.rule.consents.names |= {site: name for site, name in wait.awaited.items() if site in founders}
+            else:
+                self.rule.consents.names = dict(wait.awaited)
         if (awaited := self.awaited) is not None:
             self._node.emit(awaited)
         self._node.notify_change()
@@ -274,6 +283,7 @@ class ConsentExchange:
 
     def _show_own_wait(self) -> None:
         if not self._leads:
+            self._announced.clear()
             self._pending = None
             if self._author != self._place.leader():  # a new leader without a wait says nothing
                 self._show(None)

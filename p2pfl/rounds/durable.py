@@ -71,6 +71,11 @@ class RoundStore:
         """The name of the run."""
         return self.journal.run if self.journal is not None else ""
 
+    def last_certificate(self) -> Certificate | None:
+        """The certificate of the last saved round, if there is one. This reads that round's whole state."""
+        last = None if self.journal is None else self.journal.last()
+        return None if last is None else last.certificate
+
     async def commit(
         self,
         node: Node,

@@ -57,7 +57,6 @@ HASHED_BYTES = SEALED_BYTES + 2 * SHARE_HASH_BYTES
 """The same, followed by the hashes of the two shares."""
 HAS_AES = 1
 ASKS_FOR_COVER = 2
-NEEDS_ALL_SITES = 4
 IS_IDLE = 8
 WITHOUT_AES = "-no-aes"
 """Ends the nonce of a session whose server has no AES instructions. It has to unmask, and may not be in the list."""
@@ -138,8 +137,8 @@ class AggregationSession:
 class AdvertisedKeys:
     """A client's public keys for shares and for masks, and its nonce: 32 bytes each, in this order.
 
-    The client's claims follow, if it has any; see claims.py. The bits of the last byte are HAS_AES, ASKS_FOR_COVER,
-    NEEDS_ALL_SITES and IS_IDLE.
+    The client's claims follow, if it has any; see claims.py. The bits of the last byte are HAS_AES, ASKS_FOR_COVER and
+    IS_IDLE.
     """
 
     peer: str

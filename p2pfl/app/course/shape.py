@@ -20,6 +20,7 @@ from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
 from p2pfl.rounds.endless import ENDLESS
+from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["OWN_MODEL", "SCRIPT_MODEL", "CourseShape", "Flow", "Membership"]
@@ -169,6 +170,32 @@ class CourseShape:
     def is_endless(self) -> bool:
         """Whether the course goes on until its nodes are stopped."""
         return self.settings.rounds == ENDLESS
+
+    @property
+    def masks_updates(self) -> bool:
+        """Whether sites train, and their updates leave only in masked sums."""
+        return self.kind.trains and self.settings.privacy in (*PRIVACY[1:], HOOD)
+
+    @property
+    def absence_cause(self) -> str:
+        """The first reason why the masked sums of updates cannot wait for all sites; empty if they can."""
+        course = self.settings
+        causes = {
+            f"a sum of {self.algorithm} has only some sites": self.flow != "server" or self.entry.receivers != "usual",
+            "topology.open lets sites come and go": self.is_open,
+            "course.fraction is below 1": course.fraction < 1,
+            "course.quorum is below 1": course.quorum < 1,
+            "course.deadline_seconds ends a round without late sites": course.deadline_seconds,
+            "course.over_selection ends a round without the slowest sites": course.over_selection,
+            "course.unseen keeps some sites from training": course.unseen,
+            "course.robust.groups gives each group of sites its own sum": course.robust_groups > 1,
+        }
+        return next(filter(causes.get, causes), "") if self.masks_updates else ""
+
+    @property
+    def waits_for_sites(self) -> bool:
+        """Whether hosts keep the rule in sums/absences. In any other masked course, all sites have had to consent."""
+        return self.masks_updates and not self.absence_cause
 
     @property
     def result(self) -> Result:

@@ -21,7 +21,7 @@ from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.data.expected_schema import ExpectedSchema
 from p2pfl.data.specs import is_named
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure_settings import absence_notes, server_notes
+from p2pfl.rounds.secure_settings import server_notes
 
 __all__ = ["Review", "review_course"]
 
@@ -90,5 +90,4 @@ async def _review_own(enrolment: Enrolment, config: Config[Any]) -> Review:
 def _notes(config: Config[Any], seat: int | None) -> list[str]:
     """The risks that remain in a course with protection."""
     of_server = server_notes(config.course) if seat == 0 else []
-    absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
-    return [*of_server, *absences, *config.privacy.notes]
+    return [*of_server, *config.privacy.notes]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Any
@@ -56,6 +57,10 @@ class SeatRun:
         hub = "" if mark.grant is None else mark.grant.registrar
         floors = self.policy.floors(terms_of(self.setup.config), mark.run, hub) if adds else self.options.floors
         return replace(floors, terms=course_hash(self.setup.config))  # not the mark's, which the hub has chosen
+
+    def keeping_absences(self) -> AbstractContextManager[None]:
+        """The block around `prepare` and `run`, in which a masked training has its rule on absences."""
+        return nullcontext()
 
     async def prepare(self) -> None:
         """Print the notes about the course, and create the roles."""

@@ -368,6 +368,13 @@ DISCLOSURES = (
         "every node",
         (Reveals.NODE,),
     ),
+    Disclosure(
+        "Its consent to being left out, which sites were in its sums, and which ones its operator has left out",
+        "trainer",
+        "the server; the consent to every node",
+        (),
+        lambda terms: "yes" if terms.waits_for_sites else "",
+    ),
     Disclosure("That a request failed, and the kind of the error", "node", "the node that asked", (Reveals.FAILURE,)),
     Disclosure("The names of the rules by which it refuses a course", "trainer", "the hub", (Reveals.REFUSAL,)),
 )

@@ -20,8 +20,8 @@ from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, complete_thresho
 from p2pfl.text import name_key
 
 __all__ = [
-    "Breach", "SiteFacts", "breaches", "columns_of", "drowning", "noise_suffices", "protection_of", "refuse",
-    "single_rows",
+    "Breach", "SiteFacts", "breaches", "columns_of", "consents", "drowning", "noise_suffices", "protection_of",
+    "refuse", "single_rows",
 ]  # fmt: skip
 
 _NOISE = 'require = "noise"'
@@ -99,7 +99,7 @@ def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = terms.kind.own(sum_breaches)
     checks = (_abilities, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
-    return [breach for check in (*checks, _expressions, _all_sites) for breach in check(policy, terms, site)]
+    return [breach for check in (*checks, _expressions, _absences, _all_sites) for breach in check(policy, terms, site)]
 
 
 def refuse(found: Sequence[Breach]) -> None:
@@ -115,6 +115,11 @@ def noise_suffices(policy: Policy, terms: Terms, site: SiteFacts) -> bool:
     Whoever asks chooses the epsilon, and how often to ask. So the site must have set a budget, or the course itself.
     """
     return terms.is_noisy and (site.own_course or terms.budget_rule in policy.epsilon_rules)
+
+
+def consents(policy: Policy, terms: Terms, site: SiteFacts) -> bool:
+    """Whether a masked run may go on without this site. Noise that the site can rely on covers what that shows."""
+    return policy.may_be_left_out or noise_suffices(policy, terms, site)
 
 
 def columns_of(features: Iterable[str], policy: Policy) -> tuple[str, ...]:
@@ -223,21 +228,26 @@ def _lone_server(policy: Policy, terms: Terms) -> Iterator[Breach]:
     )
 
 
+def _absences(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """A masked course that cannot wait for every site needs the consent of each. `all-sites` refuses it anyway."""
+    if terms.absence_cause and site.trains and policy.require != "all-sites" and not consents(policy, terms, site):
+        yield Breach(
+            "may_be_left_out",
+            f"{terms.absence_cause}, so comparing two masked sums can show this site's update; change the course, or "
+            "consent with --may-be-left-out",
+        )
+
+
 def _all_sites(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """The first reason why a sum could lack a site. A course without masks breaks the rule in `sum_breaches`."""
     if policy.require != "all-sites" or not terms.sums:
         return
     course = terms.settings
-    is_one_sum = terms.flow == "server" and terms.entry.receivers == "usual"
     has_list = site.allowed is None or FEWEST_MASKED < len(site.allowed) <= terms.seats  # some may be gone
     causes = {
         "a study chooses the sites of each job; use p2pfl join": site.in_study,
-        f"{terms.algorithm} cannot keep it; choose a course.name such as fedavg, on a star": not is_one_sum,
-        "sites may come and go; remove topology.open": terms.is_open,
-        "a round asks only some sites; set course.fraction to 1": course.fraction < 1,
-        "a round can end without some sites; set course.quorum to 1": course.quorum < 1,
-        "some sites never train; remove course.unseen": course.unseen,
-        "a sum has only one group of sites; remove course.robust.groups": course.robust_groups > 1,
+        f"{terms.algorithm} cannot keep it; choose a course.name such as fedavg, on a star": not terms.masks_updates,
+        f"{terms.absence_cause}; change the course": terms.absence_cause,
         "the hub is not the server; give it seat 0": site.is_hub and site.seat and not course.server_trains,
         "this site must know all nodes, at least four; give exactly their ids in --allow or --allow-file": not has_list,
     }

@@ -13,7 +13,7 @@ from p2pfl.app.course.identity import agreed_hash
 from p2pfl.app.policy.disclosures import leaving
 from p2pfl.app.policy.exposure import exposures
 from p2pfl.app.policy.readers import who_can_read
-from p2pfl.app.policy.rules import Breach, SiteFacts, noise_suffices
+from p2pfl.app.policy.rules import Breach, SiteFacts, consents, noise_suffices
 from p2pfl.app.policy.terms import Terms
 from p2pfl.host.status.answers import SUMS_SHOW
 from p2pfl.host.status.words import as_sentence
@@ -133,6 +133,10 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         )
     else:
         yield f"{answer.answer}. {answer.detail}"
+    if terms.masks_updates and consents(policy, terms, site):
+        yield "The run may go on without this site. The sums with and without it then show its update and its weight."
+    elif terms.waits_for_sites:
+        yield "If this site is missing, the others wait for it, unless their operators all decide to leave it out."
     for each in exposures(terms, strict=bool(policy.row_rule), trusts_noise=noise_suffices(policy, terms, site)):
         if (sentence := as_sentence(each.sentence)) not in answer.detail:
             yield sentence

@@ -2,8 +2,9 @@
 
 Each site measures the model that it has ended with. So the question is empty, and no peer chooses a model for it. The
 sum has all sites or does not happen: totals over different sets of sites would show their difference. In an open
-or elected course it has those that are there at the end, and each site answers for one such set only. In an elected
-course the leader adds, and its successor if it dies. The consensus goes on after the last round for that.
+or elected course it has those that are there at the end, if the rule in sums/absences allows that, and each site answers
+for one such set only. In an elected course the leader adds, and its successor if it dies. The consensus goes on
+after the last round for that.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -35,6 +36,7 @@ from p2pfl.learn.evaluation.totals import MAX_RANKED, Quality, merged_classes, q
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.known_hosts import HostsUnverified, KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import Summand
@@ -297,7 +299,7 @@ class MetricsPool:
         from p2pfl.sums.exact.adder import SumAdder  # noqa: PLC0415 - as in __init__
 
         try:
-            if len(sites) < (FEWEST_MASKED if self._may_lack_sites else len(self._seats)):
+            if len(self._accepted(sites)) < (FEWEST_MASKED if self._may_lack_sites else len(self._seats)):
                 raise CourseError("too few sites are there")
             async with self._while_there(sites, end):
                 total = await SumAdder(self._node, self._journal.run, _TOPIC, sites, masked=self._masked).total(b"")
@@ -336,8 +338,14 @@ class MetricsPool:
     def _sites(self) -> tuple[str, ...]:
         """The sorted ids of the nodes in the seats with rows: all that this node knows, or else the linked ones."""
         if self._may_lack_sites:
-            return tuple(sorted(each for each, seat in self._linked().items() if seat in self._seats))
+            linked = [each for each, seat in self._linked().items() if seat in self._seats]
+            return tuple(sorted(self._accepted(linked)))
         return tuple(sorted(member.id for member in map(self._node.members.at, self._seats) if member is not None))
+
+    def _accepted(self, sites: Collection[str]) -> Collection[str]:
+        """The sites of the largest sum that these accept. One without a site that has not consented would show it."""
+        exchange = exchange_of(self._node)
+        return sites if exchange is None else exchange.plan(sites).members
 
     def _is_whole(self, sites: tuple[str, ...]) -> bool:
         """Whether a sum has the right sites: all, or if some may have gone, enough that have seats."""

@@ -75,6 +75,7 @@ from p2pfl.rounds.server.collector import Collected
 from p2pfl.rounds.server.pace_store import PaceStore
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.rounds.server.wrappers.compressed import Coded
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.known_hosts import KnownHosts
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sliced.slicer import Slicer
@@ -466,8 +467,7 @@ class TrainingPeer:
         if (secrecy := self._parts.secrecy) is None:
             return of_course
         own = self._context.floors or SiteMinimums()
-        of_site = max(own.fewest(has_reader=True), own.hosts.count if own.hosts else 0)
-        return max(of_course, of_site, self.fewest_in_a_sum, secrecy.terms.encoding.least(0))
+        return max(of_course, own.fewest(has_reader=True), self.fewest_in_a_sum, secrecy.terms.encoding.least(0))
 
     def is_leader(self, peer: Peer) -> bool:
         return self.consensus.is_leader(peer)
@@ -562,7 +562,8 @@ class TrainingPeer:
             self._leading = leader = self._leader(start.state, self.rounds)
             base = start.manifest.hash
             del start  # it would hold this state for the whole term
-            await leader.lead_term(node, base, partial(self._propose, leader))
+            with leader.keeping_founders(node, lambda: committed):
+                await leader.lead_term(node, base, partial(self._propose, leader))
             if leader.hung_seconds is not None and not leader.reason:
                 self.consensus.note_stall(leader.hung_seconds, limit=0.0)
         except Deposed:
@@ -585,6 +586,8 @@ class TrainingPeer:
                     reword(missing_seats(node, empty, len(empty)))
                     await node.change()
             since = asyncio.get_running_loop().time()
+        elif (exchange := exchange_of(node)) is not None and not exchange.rule.has_consented:
+            return  # the round waits for the sites that it needs, and names them
         with suppress(TimeoutError):
             async with asyncio.timeout_at(since + self._linger_seconds):
                 await node.meet(seat for seat in wanted if not was_linked(peer_at(node, seat)))

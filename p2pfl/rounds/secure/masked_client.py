@@ -24,7 +24,6 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.offload import offload, on_thread_if
 from p2pfl.rounds.learner import LARGE, Learner
 from p2pfl.rounds.messages import Evaluate, Score, Train, Update
-from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.cohort_hosts import HostSeats
 from p2pfl.rounds.secure.cuts import CutWatch
 from p2pfl.rounds.secure.messages import Abstention, AddMetrics, Enlist, EvaluateHidden, Keys
@@ -37,13 +36,11 @@ from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.masked.member import AggregationLeft, MaskingMember, SessionPledge, SumMember, signer_of
-from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
-from p2pfl.sums.protocols.enlisting import ListedClient, needs_all_sites
+from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import AggregationSession
-from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.updates import UpdateEncoding, changes_of
 from p2pfl.sums.vectors import chunks_hash, hash_of
 
@@ -89,7 +86,6 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         self._floors = floors or SiteMinimums()
         SumMember.__init__(self, Pledges(journal, self._floors, is_endless=self._duties.endless))
         self._cuts = CutWatch()
-        self._disclosures = DisclosureWatch()
         self._lasting = b""  # see `PledgedUpdate.lasting`
         self._runs = False  # whether it runs as a role of its node, and not as a part of a server
         self._scores = HiddenScores(learner, self.outbox, self._floors, self._pledges.record)
@@ -151,6 +147,8 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         await self.obey(peer)
         summand = self._scores.masked(request.adverts)
         members = [advert.peer for advert in request.adverts]
+        if self._floors.absences is not None:
+            await self._floors.absences.enter(members)
         hosts = self._scores.minimums.hosts
         if hosts is not None and hosts.needs_trust(members) and not self.has_fallen_back:
             peer.node.emit(HostsUnverified(hosts.among(members), len(members)))
@@ -217,8 +215,6 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     def _keys_of(self, node: Node, pledge: SessionPledge[ClientT], floors: SiteMinimums) -> Keys:
         """The keys of a pledge, with this client's demands, so that the leader can make a list that it accepts."""
         fewest = 0 if self.elected is None else floors.fewest(has_reader=True)
-        if floors.needs_all_sites and floors.hosts is not None:
-            fewest = max(fewest, floors.hosts.count)
         hosts = None
         if self.elected is not None and pledge.client.hosts is not None:
             hosts = HostSeats.of(pledge.client.hosts, node)
@@ -346,24 +342,10 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
     def _finds_ranges(self) -> bool:
         return self._secrecy.terms.encoding.range_count > 0
 
-    def _enter_list(self, node: Node, pledge: SessionPledge[ClientT]) -> None:
-        adverts = pledge.client.roster.adverts
-        if self._floors.needs_all_sites and not all(needs_all_sites(each.keys) for each in adverts):
-            raise AggregationAborted(f"{NOT_ALL_BOUND} the others")
-        super()._enter_list(node, pledge)
-
     def _asked(self, peer: Peer, session: str) -> SessionPledge[ClientT]:
         if self.elected is None:
             require_seat(peer, self.server)
         return super()._asked(peer, session)
-
-    def _note_sum(self, node: Node, pledge: SessionPledge[ClientT], members: Sequence[int]) -> None:
-        """Warn if a site of the last sum is absent from this one, since their difference may show its update.
-
-        A course among peers warns of absences before it begins, and shared noise covers them.
-        """
-        if self.elected is None and isinstance(self._secrecy.way, UpdateEncoding):
-            self._disclosures.note_sites(node, "updates", pledge.client.roster.chosen(members))
 
     async def _meet(self, node: Node, members: Sequence[str]) -> None:
         if self.elected is None:
@@ -377,10 +359,3 @@ class SecretTrainer(PledgedTrainer[Client], MaskingMember):
     """A client whose update is masked before it is sent."""
 
     client_type = Client
-
-    @Reveal.handler
-    async def reveal(self, request: Reveal, peer: Peer) -> Seeds:
-        pledge = self._asked(peer, request.session)
-        seeds = await super().reveal(request, peer)
-        self._note_sum(peer.node, pledge, request.survivors)
-        return seeds

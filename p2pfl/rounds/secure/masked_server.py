@@ -31,7 +31,6 @@ from p2pfl.offload import offload
 from p2pfl.rounds.client_metrics import weighted_mean
 from p2pfl.rounds.learner import seed_of
 from p2pfl.rounds.messages import MODEL, Train
-from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
 from p2pfl.rounds.secure.messages import Abstention, Enlist, Keys
 from p2pfl.rounds.secure.scores_server import MaskedScores
@@ -46,7 +45,7 @@ from p2pfl.rounds.update_similarity import Diagnosis
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.leader import MaskedSum, SumSession
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.protocols.enlisting import ListKeeper, needs_all_sites, session_nonce
+from p2pfl.sums.protocols.enlisting import ListKeeper, session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.secagg import AdvertisedKeys, AggregationSession
 from p2pfl.sums.sliced.recipe import Recipe
@@ -92,6 +91,7 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
     """
 
     fewest = FEWEST_MASKED
+    is_masked = True
 
     def __init__(self, secrecy: SecAggContext, clients: Clients) -> None:
         """A server that trains is a member of the sessions like any other client.
@@ -137,6 +137,9 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         finally:
             self._received = torch.empty(0)
             await self._clients.dismiss(node, cohort.peers)
+        founders = self._clients.founders
+        if found.mean is None and founders is not None and await founders.wait():
+            return Collected(None, 0, 0, None, must_repeat=True)
         if self._shortage:  # no update has left its client
             await self._clients.await_another(node, self._shortage)
             return Collected(None, 0, 0, None, must_repeat=True)
@@ -363,7 +366,11 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
 
         # A list that cannot give a sum is refused here, before any update leaves its client.
         self._check_refusals(state, joined, refusals)
-        self._check_all_sites(state, joined)
+        if (founders := self._clients.founders) is not None:
+            members = await founders.choose(joined)
+            joined = {each: keys for each, keys in joined.items() if each in members}
+            state.aggregator.keep_only(members)
+            state.needs_whole_list = founders.exchange.needs_whole_list(members)
         self._check_list(state.node, [keys.fewest for keys in joined.values()])
 
         if len(joined) <= MOST_COMPLETE:
@@ -396,19 +403,6 @@ class SecureAggregation(Aggregation, Generic[AggregatorT]):
         if self._rules.robust.groups:  # each group has its part of the quorum, and groups differ in size
             enough = enough * len(cohort) // self._rules.asked(self._clients.total)
         return min(enough, len(cohort))
-
-    def _check_all_sites(self, state: SumSession[AggregatorT], joined: Mapping[str, Keys]) -> None:
-        """Raise AggregationAborted if a client needs all sites, and one is missing or does not keep that rule."""
-        unbound = sorted(state.name_of(each) for each, keys in joined.items() if not needs_all_sites(keys.keys))
-        if len(unbound) == len(joined):  # no client has that rule
-            return
-        if unbound:
-            raise AggregationAborted(f"{NOT_ALL_BOUND} {some(unbound)}")
-        self.demanded = max(keys.fewest for keys in joined.values())
-        if self._clients.available(state.node) < min(self.demanded, self._clients.total):
-            self._shortage = "a site's policy asks for all sites"
-        if len(joined) < self.demanded:
-            raise AggregationAborted(f"a site's policy asks for all {self.demanded} sites, and {len(joined)} can add")
 
     def _check_list(self, node: Node, needs: list[int]) -> None:
         """Raise AggregationAborted if these clients are too few, before any of them sends its update.

@@ -21,7 +21,7 @@ class Keys(Message, reveals=Reveals.NOTHING):
     keys: bytes
     signature: str
     fewest: int = 0
-    """Among peers or with all-sites: the fewest members of a sum that the client accepts. The leader awaits them."""
+    """Among peers: the fewest members of a sum that the client accepts. The leader awaits them."""
     is_repeat: bool = False
     """Whether the client has sent this update to an earlier session, which it has not helped to reveal."""
     ignores_model: bool = False

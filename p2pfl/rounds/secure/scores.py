@@ -6,7 +6,7 @@ same reason, a client that lacks a metric adds a huge random number in its place
 A total has far more bits than a metric, so each client covers the last place of its own.
 
 Sums for different models can still be compared. Those before and after a client leaves or returns show its number of
-examples, and its metrics as closely as the two models are alike.
+examples, and its metrics as closely as the two models are alike. So the rule in sums/absences holds for them too.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from p2pfl.rounds.server.client import Outbox
 from p2pfl.rounds.server.strategy import PersonalModelTraining
 from p2pfl.sums.exact.messages import MaskedSummand, SumKey, bulk, bytes_of
 from p2pfl.sums.masked.member import signer_of
-from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.exact import PairMasks, SignedKey, Summand, SumWords
 from p2pfl.sums.sum_record import SumRecord
 
@@ -108,7 +108,7 @@ class HiddenScores:
         model = served + await self._personal_digest()
         score = await self._outbox.score(request.round, request.params)
         minimums.admit_rows(score.rating.num_examples)
-        scope = f"metrics {context.run} {request.round} {served} {seats[0]}" + ALL_SITES * minimums.needs_all_sites
+        scope = f"metrics {context.run} {request.round} {served} {seats[0]}"
         self._rating = HiddenRating(
             score.rating, self._learner.metrics.names, signer_of(server.node), scope, len(seats)
         )

@@ -41,17 +41,24 @@ class MaskedScores:
 
     async def rating(self, node: Node, cohort: Cohort, request: Evaluate) -> Rating | None:
         """The mean metrics of those in a cohort that evaluate the model. None if their sum fails."""
-        try:
-            return await self._summed(node, cohort, request)
-        except (P2pflError, ValueError) as error:
-            node.emit(MetricsMissing(request.round + 1, str(error)))
-            return None
+        founders = self._clients.founders
+        while True:
+            links = {} if founders is None else founders.linked()
+            try:
+                return await self._summed(node, cohort, request)
+            except (P2pflError, ValueError) as error:
+                if founders is None or not (await founders.wait() or founders.has_returned(links)):
+                    node.emit(MetricsMissing(request.round + 1, str(error)))
+                    return None
+            cohort = Cohort(tuple(filter(None, map(node.at, self._clients.seats))), cohort.own)
 
     async def _summed(self, node: Node, cohort: Cohort, request: Evaluate) -> Rating:
         _require_enough(len(cohort))
         keys = await self._ask(node, cohort, EvaluateHidden(request.round, request.params, len(cohort)), request.round)
+        if self._clients.founders is not None:
+            keys = {peer_id: keys[peer_id] for peer_id in await self._clients.founders.choose(keys)}
         _require_enough(len(keys))
-        members = Cohort(tuple(peer for peer in cohort.peers if peer.id in keys), cohort.own)
+        members = Cohort(tuple(peer for peer in cohort.peers if peer.id in keys), node.id in keys)
         adverts = [SignedKey(peer_id, key.key, key.signature) for peer_id, key in sorted(keys.items())]
         summands = await self._ask(node, members, AddMetrics(adverts), request.round)
         if len(summands) < len(members):  # a second sum without the others would show them, if they are only late

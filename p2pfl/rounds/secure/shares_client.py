@@ -31,10 +31,12 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
     async def _joined(self, request: MeasureExtents | Split, peer: Peer) -> SessionPledge[Splitter]:
         """The pledge for a request. Accepts its list, unless an earlier stage has brought one."""
         pledge = await self._listed(peer, request.session, [member for member, _, _ in request.adverts])
-        if pledge.client.stage == SessionStage.ADVERTISED:
-            with self._watched(peer.node, pledge.round):
+        with self._watched(peer.node, pledge.round):
+            if pledge.client.stage == SessionStage.ADVERTISED:
                 pledge.client.join([AdvertisedKeys(*each) for each in request.adverts], request.threshold)
                 self._enter_list(peer.node, pledge)
+            await pledge.client.store_list()  # in each stage, since a repeated request may overtake the first write
+            self._still(pledge)
         return pledge
 
     @MeasureExtents.handler
@@ -69,7 +71,6 @@ class AdditiveTrainer(PledgedTrainer[Splitter]):
             found = await digest(words)
             await self._pledges.reveal(pledge.basis, request.session)
             self._still(pledge)
-        self._note_sum(peer.node, pledge, request.dealers)
         return Masked(tensors_of(words), pledge.client.sign(found))
 
 

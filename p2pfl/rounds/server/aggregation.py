@@ -30,6 +30,8 @@ class Aggregation(ABC):
     accompanies = True  # the leader's role ends the node
     fewest = 1
     """The updates without which there is no mean."""
+    is_masked = False
+    """Whether the leader sees only sums, so that the rule on absences applies."""
     demanded = 0
     """The fewest updates that any client has accepted in a sum, when they were last asked."""
     dead_end = ""

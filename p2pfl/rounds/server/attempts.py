@@ -112,7 +112,8 @@ class RoundAttempts:
             return True  # nothing has failed, and others can be drawn
         sites = self._clients.sites
         relinked = set() if sites is None else sites.relinked()  # others may wait for these in a pooled call
-        self._retries.note(missing.keys() - relinked, set(self._clients.present(node)) - abstained, self._fewest)
+        failed = {seat for seat in missing.keys() - relinked if not self._clients.is_needed(seat)}
+        self._retries.note(failed, set(self._clients.present(node)) - abstained, self._fewest)
         if sites is not None and self._is_excused(sites):
             self._excused += 1
         if self._retries.count > self._patience(asked - abstained, is_first=is_first):

@@ -36,20 +36,25 @@ class ClientOutcomes(CohortDraws):
         seat = seat_of(peer)
         if isinstance(error, TimeoutError):  # an immediate failure says nothing about speed
             self.sampler.note(seat, ClientRecord(seconds, round=round))
-        self._report(node, seat, UpdateMissing.because(round + 1, peer.name, error))
-        if rounds := self._attendance.failed(seat, round):
+        missing = UpdateMissing.because(round + 1, peer.name, error)
+        self._report(node, seat, missing)
+        if self.founders is not None and missing.cause != "lost":  # a lost one may be back by now, and healthy
+            self.founders.note_stall(peer)
+        if not self.is_needed(seat) and (rounds := self._attendance.failed(seat, round)):
             node.emit(ClientExcluded(round + 1, peer.name, rounds, str(error)))
 
     def blame(self, node: Node, seat: int, missing: UpdateMissing, *, must_stay_out: bool) -> None:
         """`missed`, for a proven fault of any seat. `must_stay_out`: whether this one fault is enough to exclude it."""
         self._report(node, seat, missing)
         record = self._attendance.exclude if must_stay_out else self._attendance.failed
-        if rounds := record(seat, missing.round - 1):
+        if not self.is_needed(seat) and (rounds := record(seat, missing.round - 1)):
             node.emit(ClientExcluded(missing.round, missing.peer, rounds, missing.reason))
 
     def missed_own(self, node: Node, round: int, error: Exception) -> None:
         """`missed`, for the server's own client."""
         self._report(node, self.learner.seat, UpdateMissing.because(round + 1, node.name, error))
+        if self.founders is not None:
+            self.founders.note_stall(Peer(node, node.id))
 
     def _report(self, node: Node, seat: int, missing: UpdateMissing) -> None:
         """Emit a failure once, however often its round is tried."""

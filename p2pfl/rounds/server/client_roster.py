@@ -22,6 +22,7 @@ from p2pfl.rounds.server.absences import Absences
 from p2pfl.rounds.server.client import Trainer
 from p2pfl.rounds.server.deadline import AdaptiveDeadline
 from p2pfl.rounds.server.exclusion import Attendance
+from p2pfl.rounds.server.founders import Founders
 from p2pfl.rounds.server.overdue import OverdueRequests
 from p2pfl.rounds.server.roll_call import Opening, RollCall
 from p2pfl.rounds.server.round_rules import RoundRules
@@ -91,6 +92,12 @@ class ClientRoster:
         self._deadline = AdaptiveDeadline(rules.deadline_seconds) if rules.adaptive else None
         self.sites: ScriptSites | None = None
         """Only in a script's course."""
+        self.founders: Founders | None = None
+        """Only with masked sums, in a run that has the rule on absences."""
+
+    def is_needed(self, seat: int) -> bool:
+        """Whether the others refuse a sum without this client. Then it is asked, however often it has failed."""
+        return self.founders is not None and self.founders.needs_seat(seat)
 
     def follow_script(self, node: Node, nested_waits: int) -> None:
         """In a script's course, treat the clients as a group treats its members. Call it before the first round.
@@ -194,7 +201,7 @@ class ClientRoster:
         busy = self.overdue.by_seat.keys()
         if not busy or len(self.present(node) - busy) < self.rules.min_clients:
             return there
-        return lambda seat: seat not in busy and there(seat)
+        return lambda seat: (seat not in busy or self.is_needed(seat)) and there(seat)
 
     async def assemble(self, node: Node, at_least: int) -> bool:
         """Wait until `at_least` clients are available: linked, or asleep. Returns whether all are."""

@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
@@ -21,6 +22,7 @@ from p2pfl.rounds.messages import Evaluate, Finish, Train, UpdateLate
 from p2pfl.rounds.server.client_outcomes import ClientOutcomes
 from p2pfl.rounds.server.client_sampling import ClientRecord
 from p2pfl.rounds.server.cohorts import Cohort
+from p2pfl.rounds.server.founders import FounderWatch
 from p2pfl.rounds.server.script_sites import SiteReplies
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import Tensors
@@ -246,9 +248,8 @@ class ClientStages(ClientOutcomes):
         fewest = math.inf if self.strategy.needs_all or has_sleepers else self.rules.min_clients
         has_limit = not (self.rules.deadline_seconds or self.strategy.needs_all)
         reserve = self._reserve(node, round, asking.waiting, asks_itself=asks_itself)
-        return StragglerWatch(
-            node, self.pace, round, wanted=wanted, fewest=fewest, reserve=reserve, has_limit=has_limit
-        )
+        kind = StragglerWatch if self.founders is None else partial(FounderWatch, self.founders)
+        return kind(node, self.pace, round, wanted=wanted, fewest=fewest, reserve=reserve, has_limit=has_limit)
 
     def _reserve(self, node: Node, round: int, asked: Iterable[Peer], *, asks_itself: bool) -> int:
         """The number of healthy peers that a stage does not ask, such as those that have done their part before.

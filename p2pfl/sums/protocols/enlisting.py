@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence, Sized
+from collections.abc import Container, Sequence, Sized
 
 from p2pfl.crypto.aead import aes_available
 from p2pfl.crypto.signing import Signer
@@ -17,7 +17,6 @@ from p2pfl.sums.secagg import (
     ASKS_FOR_COVER,
     HAS_AES,
     IS_IDLE,
-    NEEDS_ALL_SITES,
     WITHOUT_AES,
     AdvertisedKeys,
     AggregationSession,
@@ -27,7 +26,7 @@ from p2pfl.sums.secagg import (
     digest_of,
 )
 
-__all__ = ["ListKeeper", "ListedClient", "needs_all_sites", "session_nonce"]
+__all__ = ["ListKeeper", "ListedClient", "session_nonce"]
 
 _NONCE_BYTES = 16
 
@@ -35,11 +34,6 @@ _NONCE_BYTES = 16
 def session_nonce(signer: Signer) -> str:
     """The nonce for a new session that this node leads. Every member signs it."""
     return signer.draw(_NONCE_BYTES).hex() + ("" if aes_available() else WITHOUT_AES)
-
-
-def needs_all_sites(keys: bytes) -> bool:
-    """Whether the member that has signed these keys refuses every sum that lacks a site."""
-    return bool(keys[-1] & NEEDS_ALL_SITES)
 
 
 class ListedClient(ABC):
@@ -125,7 +119,6 @@ class ListedClient(ABC):
             HAS_AES: aes_available(),
             # A sum with shared noise has no ranges, with which the counts could travel.
             ASKS_FOR_COVER: self._floors.forbids_unequal_sums and self.session.terms.encoding.range_count > 0,
-            NEEDS_ALL_SITES: self._floors.needs_all_sites,
             IS_IDLE: not self._scale,
         }
         keys += self._floors.claims
@@ -168,6 +161,10 @@ class ListKeeper:
             raise AggregationAborted("has sent another client's keys", culprits=(peer,))
         advert.check(self.session, self._verifies)
         self._adverts[peer] = advert
+
+    def keep_only(self, peers: Container[str]) -> None:
+        """Take all other clients off the list, before it is closed."""
+        self._adverts = {peer: advert for peer, advert in self._adverts.items() if peer in peers}
 
     def close_list(self) -> tuple[AdvertisedKeys, ...]:
         """The whole list, sorted by id. Raises AggregationAborted if it is not valid."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.config import Config, idle_notes
-from p2pfl.rounds.secure_settings import MASKED, absence_notes, plain_notes, server_notes
+from p2pfl.rounds.secure_settings import MASKED, plain_notes, server_notes
 from p2pfl.topology.file import loads
 
 if TYPE_CHECKING:
@@ -26,9 +26,22 @@ def privacy_notes(config: Config[Any]) -> list[str]:
     if not config.privacy.plain and config.shape.kind.answers_questions:
         return config.privacy.notes
     if not config.privacy.plain or config.shape.settings.privacy not in ("plain", MASKED):
-        absences = absence_notes(config.course, config.privacy.mode, is_open=config.topology.open)
-        return [*config.privacy.notes, *server_notes(config.course), *absences]
+        return [*config.privacy.notes, *server_notes(config.course), *_consent_notes(config)]
     return plain_notes(config.shape.settings)
+
+
+def _consent_notes(config: Config[Any]) -> list[str]:
+    """A note if the hosts of a masked course refuse it without their consent to being left out."""
+    cause = config.shape.absence_cause
+    if not cause:
+        return []
+    unless = (
+        "" if config.privacy.plain else ", unless strong noise is set by its own course file or limited by its policy"
+    )
+    return [
+        f"{cause}, and two masked sums with and without a site show its update (So et al., arXiv 2106.03328); so each "
+        f"host must consent with --may-be-left-out{unless}"
+    ]
 
 
 def attack_notes(config: Config[Any]) -> list[str]:

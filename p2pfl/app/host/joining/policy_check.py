@@ -30,6 +30,7 @@ from p2pfl.host.launched import Launched
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
 from p2pfl.rounds.secure.all_sites import AllSites, allowed_nodes
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 from p2pfl.wire.reveals import Reveals
@@ -128,7 +129,9 @@ class PolicyCheck:
             record = self.options.ledgers.sums(run, self.node.id)
         else:
             record = SumRecord(self.sums_file, run, self.node.id)
-        floors = replace(self.options.floors, needs_masks=True, record=record)
+        exchange = exchange_of(self.node)
+        absences = None if exchange is None else exchange.rule
+        floors = replace(self.options.floors, needs_masks=True, record=record, absences=absences)
         if terms.entry.receivers == "edge":  # the root is on each allow list, but has no data that could hide a site
             floors = replace(floors, admits=server.__ne__)
         if not floors.needs_all_sites:

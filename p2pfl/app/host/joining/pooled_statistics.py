@@ -173,6 +173,8 @@ class JointPreparation:
         first = holders - spec.n + spec.least if spec.open else least or holders  # a server may not train
         has_hidden_sum = self.is_masked and not self.draft.only_classes
         least = max(first, least, FEWEST_MASKED if has_hidden_sum else 1)
+        if config.shape.waits_for_sites:  # a total without a site, and the first sum of updates, would show its rows
+            least = holders
         least = least if spec.open else min(holders, least)
         with node.waiting("sites") as reword:
             while True:

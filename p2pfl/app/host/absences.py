@@ -1,0 +1,56 @@
+"""Gives a host the rule of sums/absences for a masked course, with its record in the folder of the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from p2pfl.app.host.joining.resume import OpenRun
+from p2pfl.app.host.options import NodeOptions
+from p2pfl.app.policy.rules import SiteFacts, consents
+from p2pfl.app.policy.terms import Terms
+from p2pfl.node.node import Node
+from p2pfl.rounds.steering import steering_of
+from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
+from p2pfl.sums.absences.rule import AbsenceRule
+from p2pfl.sums.masked.member import signer_of
+
+__all__ = ["exchanging_consents"]
+
+
+@contextmanager
+def exchanging_consents(
+    node: Node,
+    options: NodeOptions,
+    kept: OpenRun,
+    terms: Terms,
+    site: SiteFacts,
+    leader_seat: Callable[[], int | None],
+) -> Iterator[None]:
+    """Let the node keep the rule during the block, if its course has it. Raises JournalError.
+
+    `leader_seat`: gives the seat that leads the sums, or None while there is none.
+    """
+    if not terms.waits_for_sites or steering_of(node) is not None:  # a script's run has a rule for all its sums
+        yield
+        return
+
+    def leader() -> str | None:
+        seat = leader_seat()
+        holder = None if seat is None else node.members.at(seat)
+        return None if holder is None else holder.id
+
+    mark, folder = kept.mark, kept.folder.path
+    has_consented = consents(options, terms, site)
+    is_strict = options.require == "all-sites"
+    rule = AbsenceRule(
+        signer_of(node), mark.run, mark.course, kept.journal, consents=has_consented, is_strict=is_strict
+    )
+    rule.leave_out([founder for founder in rule.stance.founders if founder.startswith(options.gone)])
+    place = RunPlace(lambda: [peer for peer in node.peers if peer.seat is not None], leader, folder, str(folder))
+    exchange = ConsentExchange(node, rule, place)
+    exchange.open()
+    try:
+        yield
+    finally:
+        exchange.close()

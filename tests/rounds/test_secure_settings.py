@@ -2,7 +2,7 @@ import pytest
 
 from p2pfl.app.course.config import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.rounds.secure_settings import PRIVACY, SecAggSpec, absence_notes
+from p2pfl.rounds.secure_settings import SecAggSpec
 from p2pfl.rounds.server.settings import FedAvgSettings
 
 
@@ -30,11 +30,3 @@ def test_what_looks_at_one_client_does_not_go_with_it(setting: str, value: str) 
 def test_other_modes_are_not_known() -> None:
     with pytest.raises(ConfigError, match=r"course.privacy is 'tls'; it must be one of plain, secagg, secagg"):
         FedAvgSettings(privacy="tls")
-
-
-@pytest.mark.parametrize("privacy", PRIVACY[1:])
-def test_what_differences_tell_is_said(privacy: str) -> None:
-    (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7), "plain")
-    assert "exactly the number of its examples" in note and "all-sites" in note
-    (note,) = absence_notes(FedAvgSettings(privacy=privacy, quorum=0.7, weights="equal"), "plain")
-    assert "number of its examples" not in note

@@ -234,7 +234,7 @@ def _absences(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]
         yield Breach(
             "may_be_left_out",
             f"{terms.absence_cause}, so comparing two masked sums can show this site's update; change the course, or "
-            "consent with --may-be-left-out",
+            "consent with --may-be-left-out" + " or Group(may_be_left_out=True)" * site.own_code,
         )
 
 

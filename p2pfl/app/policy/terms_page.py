@@ -133,10 +133,7 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         )
     else:
         yield f"{answer.answer}. {answer.detail}"
-    if terms.masks_updates and consents(policy, terms, site):
-        yield "The run may go on without this site. The sums with and without it then show its update and its weight."
-    elif terms.waits_for_sites:
-        yield "If this site is missing, the others wait for it, unless their operators all decide to leave it out."
+    yield from _absence(terms, site, policy)
     for each in exposures(terms, strict=bool(policy.row_rule), trusts_noise=noise_suffices(policy, terms, site)):
         if (sentence := as_sentence(each.sentence)) not in answer.detail:
             yield sentence
@@ -157,6 +154,14 @@ def _readers(terms: Terms, site: SiteFacts, policy: Policy, notes: Sequence[str]
         yield f"The noise does not cover this site's held-out rows, which {terms.steered_by} uses while the site leads."
     yield from (f"Note: {note}." for note in notes)
     yield "Links are encrypted, so nobody else on the network can read anything."
+
+
+def _absence(terms: Terms, site: SiteFacts, policy: Policy) -> Iterator[str]:
+    """Says what a masked run does while this site is missing."""
+    if terms.masks_updates and consents(policy, terms, site):
+        yield "The run may go on without this site. The sums with and without it then show its update and its weight."
+    elif terms.waits_for_sites:
+        yield "If this site is missing, the others wait for it, unless their operators all decide to leave it out."
 
 
 def _unit(terms: Terms) -> str:

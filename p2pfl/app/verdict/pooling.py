@@ -2,8 +2,8 @@
 
 Each site measures the model that it has ended with. So the question is empty, and no peer chooses a model for it. The
 sum has all sites or does not happen: totals over different sets of sites would show their difference. In an open
-or elected course it has those that are there at the end, if the rule in sums/absences allows that, and each site answers
-for one such set only. In an elected course the leader adds, and its successor if it dies. The consensus goes on
+or elected course it has those that are there at the end, if the rule in sums/absences allows that, and each site
+answers for one such set only. In an elected course the leader adds, and its successor if it dies. The consensus goes on
 after the last round for that.
 """
 

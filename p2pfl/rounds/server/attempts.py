@@ -154,7 +154,8 @@ class RoundAttempts:
         clients = self._clients
         is_any_away = clients.available(sites.node) < clients.total or bool(sites.relinked())
         is_any_late = any(each.cause == "late" for each in clients.missing.values())
-        return is_any_away or is_any_late or clients.total - len(sites.abstained) < self._needed
+        are_too_few = clients.total - len(sites.abstained) < self._needed
+        return is_any_away or is_any_late or are_too_few or any(map(clients.is_needed, sites.abstained))
 
     def _patience(self, asked: Set[int], *, is_first: bool) -> float:
         """The number of retries after which a round is given up."""

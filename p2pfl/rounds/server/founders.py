@@ -57,12 +57,21 @@ class Founders:
         """Before the first sum, wait for all sites and fix their list."""
         self._round = round
         self._node.notify_change()  # for `_announce`, which names the round
-        if self.exchange.rule.stance.founders:
-            return
+        rule = self.exchange.rule
         # A run with sums but no list was led by others so far, or is older than the rule. A seat may be empty for good.
-        if not self._last_sum:
-            await self._node.meet(seat for seat in self._seats if seat != self._node.seat)
-        await self._note({*self._last_sum, *self.linked()})
+        if not (rule.stance.founders or self._last_sum):
+            with self._node.waiting("sites") as reword:
+                while not rule.stance.founders and (away := self._dial_missing()):
+                    reword(missing_seats(self._node, away, len(away)))
+                    await self._node.change()  # `Node.linked_to` ends this wait, or a script that fixes the list itself
+        if not rule.stance.founders:
+            await self._note({*self._last_sum, *self.linked()})
+
+    def _dial_missing(self) -> list[int]:
+        """Returns the seats without a link."""
+        away = [seat for seat in self._seats if seat != self._node.seat and self._node.at(seat) is None]
+        self._node.want(away)
+        return away
 
     async def choose(self, ready: Collection[str]) -> frozenset[str]:
         """The members of a sum, among the sites that have answered. Raises AggregationAborted if they refuse all."""
@@ -78,14 +87,14 @@ class Founders:
             await self.exchange.rule.note_list(members)
 
     async def wait(self) -> bool:
-        """Wait until the linked sites accept a sum. Returns False at once if they do so now."""
+        """Wait until the linked sites accept a sum, or one more is there to be asked. Returns whether it has waited."""
         node = self._node
-        if not _must_wait(self.exchange.plan(self.linked())):
+        before = self.linked()
+        if not _must_wait(self.exchange.plan(before)):
             return False
         with node.waiting("sites") as reword:
-            while _must_wait(plan := self.exchange.plan(self.linked())):
-                away = [seat for seat in self._seats if seat != node.seat and node.at(seat) is None]
-                node.want(away)
+            while _must_wait(plan := self.exchange.plan(self.linked())) and self.linked().items() <= before.items():
+                away = self._dial_missing()
                 reword(missing_seats(node, away, len(away)) if away else self._awaited(plan))
                 await node.change()  # `Node.linked_to` ends this wait, or the exchange with a new consent
         return True

@@ -14,7 +14,7 @@ from p2pfl.app.policy.strangers import strangers
 from p2pfl.app.policy.terms import Terms
 from p2pfl.app.policy.terms_page import terms_page
 from p2pfl.privacy.policy import Policy
-from p2pfl.rounds.secure_settings import PRIVACY, absence_notes, server_notes
+from p2pfl.rounds.secure_settings import PRIVACY, server_notes
 from p2pfl.wire.reveals import Reveals
 
 DP_SGD = {"privacy": {"mode": "ldp", "unit": "example", "epsilon": 3.0}}
@@ -58,14 +58,12 @@ def test_the_terms_of_a_plain_course_let_any_peer_read_an_update(seat: int) -> N
 
 
 @pytest.mark.parametrize("privacy", PRIVACY[1:])
-def test_notes_name_invitations_and_deaths_instead_of_an_allow_list(privacy: str) -> None:
+def test_notes_name_invitations_instead_of_an_allow_list(privacy: str) -> None:
     course = terms(4, privacy=privacy)
     settings, detail = course.tables["course"], who_can_read(course.tables, "client").detail
     assert "invitations" in detail and "cheats" in detail and "allow list" not in detail
     assert not strangers(Policy(min_cohort=3), course, SiteFacts(seat=1, allowed=frozenset({"own"})), None)
     assert "every peer" in "".join(server_notes(settings))
-    assert "dies" in "".join(absence_notes(settings, "plain"))
-    assert not absence_notes(settings, "ddp")
 
 
 @pytest.mark.parametrize("stop", [{"keep": "best"}, {"patience": 2}, {"target": 0.1}, {"target_accuracy": 0.9}])

@@ -1,4 +1,4 @@
-"""`Group`: equal peers that average and add in secret, and go on when one of them dies.
+"""`Group`: equal peers that average and add in secret, and lose nothing when one of them dies.
 
 This file has what a script can ask for, and checks its arguments. The work is done by a `GroupStay`, which `_entry_for`
 chooses. Among peers, a call then passes through loop/program.py to calls/caller.py, and a loop is in loop/rounds.py.
@@ -84,6 +84,7 @@ class Group:
         roles: Sequence[object] = (),
         masked: bool = True,
         policy: Policy | str | Path | None = None,
+        may_be_left_out: bool = False,
         run: str = "",
         gone: str | Sequence[str] = (),
         patience: float = 0,
@@ -125,11 +126,16 @@ class Group:
         value, and needs no three members. `policy`: this site's rules, or their file; by default policy.toml, if the
         working folder has one.
 
+        `may_be_left_out`: adds this consent to the policy. Without it, a masked run waits while this site is missing,
+        since the sums with and without the site would show the others its update and its weight.
+
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
-        `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state.
+        `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state,
+        and leave those hosts out, as with `p2pfl leave-out`.
 
         `patience`: the least time in seconds to wait for a straggler, or for a member that is dead or has left before
         the end; `math.inf` waits for all. It only lengthens the default limits. If members differ, the largest counts.
+        A masked run waits without a limit for a site that has not consented to being left out.
 
         `noise`: a `RecordNoise`, whose steps are charged before any call sends a value.
 
@@ -148,6 +154,8 @@ class Group:
         }
         is_among_peers = topology == _AMONG_PEERS
         require(isinstance(topology, str) and bool(topology), f'topology is {topology!r}; name one, such as "ring"')
+        # A text such as "no" is true, and must not pass for a consent.
+        require(isinstance(may_be_left_out, bool), f"may_be_left_out is {may_be_left_out!r:.100}; pass True or False")
         self._options = GroupOptions(
             node=node,
             peers=address_tuple("peers", peers),
@@ -164,6 +172,7 @@ class Group:
             roles=_checked_roles(roles),
             masked=masked,
             policy=policy,
+            may_be_left_out=may_be_left_out,
             run=checked_name("run", run),
             gone=address_tuple("gone", gone),
             patience=checked_patience(patience),
@@ -358,6 +367,7 @@ class Group:
         require(not is_trial, "`simulate` and `launch` start the server themselves; call `serve` only on its host")
         options = placed(self._options)
         require(options.has_course, 'peers have no server; give this Group the topology of its sites, such as "star"')
+        require(not options.may_be_left_out, "a server cannot consent for its sites; give may_be_left_out to each site")
         serving = asyncio.create_task(import_module("p2pfl.app.script_courses.own_server").serve(options))
         await outlast_cancellations(serving, hurry=serving.cancel)
 

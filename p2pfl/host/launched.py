@@ -28,6 +28,7 @@ class Launched:
     network_key: str = ""  # the file
     settings: dict[str, Any] = field(default_factory=dict)  # of the course, from options
     unmasked: bool = False
+    may_be_left_out: bool = False
 
     @classmethod
     def here(cls) -> Launched | None:

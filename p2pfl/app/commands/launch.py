@@ -32,7 +32,7 @@ __all__ = ["launch_command"]
 
 _GRACE_SECONDS = 10.0  # for a script to say goodbye
 _FILES_OF_SCRIPT = 2  # its output, and the descriptor by which asyncio sees its end
-_OWN_OPTIONS = ("--course", "--unmasked", "--fresh", "--run")  # beside those of COURSE_TABLES
+_OWN_OPTIONS = ("--course", "--unmasked", "--may-be-left-out", "--fresh", "--run")  # and those of COURSE_TABLES
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +74,8 @@ def launch_command(arguments: list[str]) -> int:
         NetworkKey.generate().save(key)
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
         first = Launched(0, len(hosts), hosts[0], course, hosts, str(folder.absolute()), str(key))
-        places = [
-            replace(first, rank=rank, settings=settings, unmasked=options.unmasked) for rank in range(options.nodes)
-        ]
+        first = replace(first, settings=settings, unmasked=options.unmasked, may_be_left_out=options.may_be_left_out)
+        places = [replace(first, rank=rank) for rank in range(options.nodes)]
         try:
             asyncio.run(_launch(places, [*script, *own_arguments], loop))
         except asyncio.CancelledError:

@@ -35,7 +35,8 @@ __all__ = ["simulate_script_command"]
 _PROGRESS_SECONDS = 5.0  # of real time between two lines
 _HELP = HelpPage(
     "nodes course unmasked seed train-seconds baselines parallel world.profile network.latency-ms network.uplink-mbps "
-    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds run json",
+    "network.downlink-mbps devices.spread availability.online-seconds availability.offline-seconds "
+    "may-be-left-out run json",
     note="The sites are equal peers, unless you choose a topology: --topology.family star adds a server, and with "
     "--topology.family ring --unmasked, each site averages with its two neighbours. --course.name sets the algorithm.",
 )

@@ -11,6 +11,7 @@ from typing import Any
 from p2pfl.errors import ConfigError, require
 from p2pfl.group.loop.program import checked_name
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.member.site_rules import given_policy
 from p2pfl.group.places.job import job_host
 from p2pfl.group.places.variables import USUAL_FOLDER, HostSettings, TopologyChoice, option_of, variable_of
 from p2pfl.host.launched import Launched, site_name
@@ -18,11 +19,11 @@ from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
-__all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed", "stand_in", "unplaced"]
+__all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed", "stand_in", "unplaced", "with_consent"]
 
 _ARGUMENTS = {"relay": "relays", "allow_file": "allow"}  # of `Group`, where the setting has another name
 _SECURING = ("network_key", "allow", "tls_cert", "tls_key", "tls_ca")
-_OF_CHOICE = ("course", "course_settings", "unmasked")
+_OF_CHOICE = ("course", "course_settings", "unmasked", "may_be_left_out")
 _OF_HOSTS = (*_OF_CHOICE, "track")  # a trial replaces the variables that are neither here nor in the next line
 _ALSO_ON_TRIAL = ("run", "policy")
 _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
@@ -30,6 +31,17 @@ _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
 
 def placed(options: GroupOptions) -> GroupOptions:
     """The options in a job, under `p2pfl launch`, or with the variables of this host. Raises UserError."""
+    return with_consent(_in_place(options))
+
+
+def with_consent(options: GroupOptions) -> GroupOptions:
+    """The options with `may_be_left_out` in their policy. Call it last, since a place may name the policy."""
+    if not options.may_be_left_out:
+        return options
+    return replace(options, policy=replace(given_policy(options.policy), may_be_left_out=True))
+
+
+def _in_place(options: GroupOptions) -> GroupOptions:
     if (job := job_host()) is not None:
         require(not options.has_course, "a job runs among peers; leave out the script's topology= and course=")
         return job.placed(options)
@@ -37,9 +49,13 @@ def placed(options: GroupOptions) -> GroupOptions:
     if launched is None:
         return _on_host(options, HostSettings.here())
     course = Path(launched.course) if launched.course else None
-    options = chosen(
-        options, TopologyChoice(course=course, course_settings=launched.settings, unmasked=launched.unmasked)
+    choice = TopologyChoice(
+        course=course,
+        course_settings=launched.settings,
+        unmasked=launched.unmasked,
+        may_be_left_out=launched.may_be_left_out,
     )
+    options = chosen(options, choice)
     if options.node is not None:
         if options.node.addresses and all(is_loopback(parse_address(each).host) for each in options.peers):
             return options
@@ -53,6 +69,7 @@ def placed(options: GroupOptions) -> GroupOptions:
 def chosen(options: GroupOptions, choice: TopologyChoice) -> GroupOptions:
     """The options with the topology of a command, which replaces the script's. Its other settings join the script's."""
     options = replace(options, masked=options.masked and not choice.unmasked)
+    options = replace(options, may_be_left_out=options.may_be_left_out or choice.may_be_left_out)
     names_topology = choice.course is not None or choice.course_settings.keys() & {"topology.family", "topology.file"}
     if options.is_course_own and not names_topology:
         return replace(options, course_settings={**options.course_settings, **choice.course_settings})

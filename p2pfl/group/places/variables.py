@@ -36,6 +36,9 @@ class TopologyChoice:
     unmasked: bool = False
     """Turn secure aggregation off, as two sites or a ring need. The leader, the server or the neighbours then see
     each site's update. Unmasked peers are slower on real lines, since all updates go through the leader."""
+    may_be_left_out: bool = False
+    """Let a masked run go on while this site is missing; with launch and simulate, any site. The sums with and without
+    a site show the others its update and its weight. Without this consent, the run waits for the site."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +61,8 @@ class HostSettings(TopologyChoice):
     dial_only: bool = False
     """Open no port."""
     gone: tuple[str, ...] = ()
-    """Hosts that will never return. Use it when too few are left for a majority."""
+    """Hosts that will never return. Use it when too few are left for a majority. It leaves them out, which shows the
+    others their data, as `p2pfl leave-out` does."""
     network_key: Path | None = None
     """File with the network's secret key, made by `p2pfl key FILE`, or with an invitation."""
     allow: tuple[str, ...] = ()

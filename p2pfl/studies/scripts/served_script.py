@@ -6,7 +6,7 @@ import os
 import shlex
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, require
@@ -103,8 +103,10 @@ class ServedScript:
                 bool(rules.partners), f"{subject}, but nothing says who these are; list the other sites in partners"
             )
             require(not rules.may_be_left_out, f"{subject}, which may_be_left_out contradicts; remove one of the two")
+        if rules.may_be_left_out is not None:
+            policy = replace(policy, may_be_left_out=rules.may_be_left_out)
         self.policy = policy
-        self.may_be_left_out = rules.may_be_left_out
+        self.may_be_left_out = bool(rules.may_be_left_out)
 
     def _digest_of_policy(self) -> str:
         file = policy_file(self.folder)
@@ -129,12 +131,11 @@ class ServedScript:
         with suppress(ConfigError):  # each job is refused then, with the reason
             self.read_policy()
         arguments = tuple(f"{name} ({rule})" for name, rule in self.rules.arguments.items())
-        consent = ["may_be_left_out = true"] if self.may_be_left_out else []
         return DataOffer(
             self.name,
             version=0,
             columns=arguments,
-            rules=(*self.policy.lines, *consent),
+            rules=self.policy.lines,
             epsilon_left=self._epsilon_left(),
             is_noise_only=bool(self.policy.noise_rule),
             digest=self.offered_digest,

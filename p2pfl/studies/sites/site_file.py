@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
@@ -33,6 +33,7 @@ _OPTION_WITH_VALUE = re.compile(r"--?[\w.-]+\s")
 _USUAL = ("coefficients", "hazards", "summary", "curves")  # the results of the methods that need no approval
 _MEMBER_LISTS = {"approved_for", "managers", "partners", "submitters"}
 _LISTS = {"exclude", "files", "fixed", "methods", *_MEMBER_LISTS}
+_CONSENT = "may_be_left_out"
 _EXPORT = [each for each in fields(OwnExport) if each.name != "dictionary"]  # that has a file of its own
 _HEAD = """\
 # The data that this site offers, and its rules. Restart `p2pfl serve` after a change.
@@ -94,8 +95,9 @@ class ScriptRules(MemberRules):
     """An `ArgumentRule` for each one that a submitter may set."""
     approved_for: tuple[str, ...] = ()
     """The submitters whose jobs need no approval."""
-    may_be_left_out: bool = False
-    """Consent in advance to jobs whose sites differ from those of others, so that they can show this site's update."""
+    may_be_left_out: bool | None = None
+    """Consent in advance to sums without this site, which can show its update: in a job, and in jobs whose sites differ
+    from those of others. Unless it is set, policy.toml decides within a job."""
     written: tuple[str, ...] = ()
     """The rules that stand in its table for the policy, which has defaults for all others. This is no key."""
 
@@ -176,9 +178,10 @@ def read_site_file(folder: Path) -> SiteFile:
             place = f", [scripts.{name}]"
             _check_name(name, "script")
             rules = table.get("policy", {})
-            policy = _popped_policy(table, f"scripts.{name}")
+            policy = _popped_policy(table, f"scripts.{name}", own_keys={_CONSENT})
             arguments = argument_rules(table.pop("arguments", {}))
             written = tuple(map(rule_name, rules))
+            require(_CONSENT not in written, f"{_CONSENT} also holds between jobs; move it up, below [scripts.{name}]")
             script = _table(ScriptRules, table)
             site.scripts[name] = replace(script, policy=policy, arguments=arguments, written=written)
     except ConfigError as error:
@@ -194,10 +197,11 @@ def _script_tables(given: Any) -> dict[str, dict[str, Any]]:
     return dict(given)
 
 
-def _popped_policy(table: dict[str, Any], title: str) -> Policy:
+def _popped_policy(table: dict[str, Any], title: str, own_keys: Collection[str] = ()) -> Policy:
+    """`own_keys`: rules of a policy that are keys of this table itself."""
     rules = table.pop("policy", {})
     require(isinstance(rules, dict), f"policy must be a table, [{title}.policy]")
-    for rule in table.keys() & Policy.__dataclass_fields__:
+    for rule in (table.keys() - own_keys) & Policy.__dataclass_fields__.keys():
         raise ConfigError(f"{rule} is a rule of the policy; move it below [{title}.policy]")
     return policy_of(rules)
 

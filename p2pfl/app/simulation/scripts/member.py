@@ -28,7 +28,7 @@ from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.placing import chosen, on_trial
+from p2pfl.group.places.placing import chosen, on_trial, with_consent
 from p2pfl.group.places.simulated import SIMULATED, SIMULATING, GroupThread, refuse_in_simulation
 from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
@@ -164,7 +164,7 @@ class ScriptStart:
             return SimulatedEntry(replace(options, masked=False, policy=Policy()), self)
         if options.is_course_own:
             _require_topology(options, group.settings.course_settings)
-        options = chosen(replace(options, is_course_own=False), group.settings)
+        options = with_consent(chosen(replace(options, is_course_own=False), group.settings))
         if not options.has_course:
             return SimulatedEntry(options, self)
         entry: ProcessEntry[Any] = import_module(COURSE_NODES).SimulatedCourseEntry(options, self)

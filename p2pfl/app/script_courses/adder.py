@@ -13,6 +13,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from p2pfl.app.script_courses.attendance import Attendance
 from p2pfl.app.script_courses.call_sum import CallSum
 from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import (
@@ -20,6 +21,7 @@ from p2pfl.app.script_courses.messages import (
     AskOutcome,
     CallOutcome,
     KnownOutcome,
+    LastingAbsence,
     NewsTaken,
     PlaceTold,
     PooledCall,
@@ -34,10 +36,10 @@ from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
-from p2pfl.rounds.secure.all_sites import NOT_ALL_BOUND
+from p2pfl.sums.absences.stance import Plan
 from p2pfl.sums.claims import are_consistent, subject_of
 from p2pfl.sums.trees.numbers import for_true_mean
-from p2pfl.text import plain
+from p2pfl.text import plain, some
 
 __all__ = ["ScriptAdder"]
 
@@ -57,6 +59,8 @@ class _OpenCall:
     """The time since which the call has had too few sites, and none to wait for."""
     asked: set[int] = field(default_factory=set)
     """The seats that have said that they know no result."""
+    unfinished: set[str] = field(default_factory=set)
+    """The sessions that were partly revealed, and that an attempt has failed to finish."""
 
 
 class _PlannedCall(NamedTuple):
@@ -67,7 +71,7 @@ class _PlannedCall(NamedTuple):
     callers: Callers
     """All sites that wait at the place, also in another call or without a weight. Each of them gets the outcome."""
     adding: Callers
-    """The callers whose values enter the sum."""
+    """The callers whose values enter the sum, once there is one."""
     needed: int
     """The fewest sites with which the sum keeps the rules of all that add."""
 
@@ -76,18 +80,25 @@ class ScriptAdder:
     """Decides when a call is added, and among which sites."""
 
     def __init__(
-        self, meeting: ScriptMeeting, places: Whereabouts, results: ScriptResults, referee: LoopReferee
+        self,
+        meeting: ScriptMeeting,
+        places: Whereabouts,
+        results: ScriptResults,
+        referee: LoopReferee,
+        attendance: Attendance,
     ) -> None:
         self._meeting = meeting
         self._places = places
         self._results = results
         self._referee = referee
+        self._attendance = attendance
         self._node = meeting.node
         self._course = meeting.course
         self._open: dict[ScriptPlace, _OpenCall] = {}
         # A site's report still has its call just after the answer, so the link and the ticket of that call are kept.
         self._answered: dict[Peer, tuple[Connection | None, int]] = {}
         self._awaited = ""  # These words tell the user for whom the earliest call waits.
+        self._held_up: tuple[Plan, str] | None = None  # The rule on absences holds up this sum, of this call.
         self._looked = 0  # This is `Node.changes` at the last look, so that no change during a sum is missed.
 
     async def serve(self) -> None:
@@ -107,7 +118,9 @@ class ScriptAdder:
         """Read the reports, let the referee judge them, and take at most one step for one call."""
         self._looked = self._node.changes
         self._awaited = ""
+        self._held_up = None
         self._places.look()
+        await self._attendance.look()
         self._referee.decide()
         waiting = self._unanswered()
         now = asyncio.get_running_loop().time()
@@ -118,6 +131,12 @@ class ScriptAdder:
             if has_stepped:
                 self._node.notify_change()  # The step has taken time, so `serve` must look at the reports again.
                 return
+        self._announce()
+
+    def _announce(self) -> None:
+        """Tell the sites' users for whom a call waits, or that none does any more."""
+        plan, step = self._held_up or (None, "")
+        self._attendance.announce(plan, step, source="call")
 
     def _unanswered(self) -> dict[ScriptPlace, dict[int, HeardPlace]]:
         """The sites that wait in a call, by place and seat."""
@@ -148,12 +167,19 @@ class ScriptAdder:
             return True
         # The wait comes before the sum, which would leave out a site that is still on its way.
         is_waiting = self._wait_for_sites(plan)
-        if is_waiting:
+        if is_waiting and self._referee.absence is None:
             self._open[blank.place].hopeless_since = math.inf
             return False
+        if is_waiting:
+            await self._answer(blank.place, replace(blank, absence=self._referee.absence), plan.callers)
+            return True
+        accepted = self._attendance.plan(plan.adding)
+        adding = {seat: each for seat, each in plan.adding.items() if each.peer.id in accepted.members}
         # A sum whose masks have begun to come off had enough sites, so fewer may finish it.
-        if len(plan.adding) >= plan.needed or _held_sum(plan.adding) is not None:
-            outcome = await self._attempt(blank, plan.adding, plan.needed)
+        if len(adding) >= plan.needed or _held_sum(adding) is not None:
+            self._attendance.announce(accepted, "", source="call")  # A newcomer learns why it stays out.
+            idle = (*blank.idle, *sorted(plan.adding.keys() - adding.keys()))
+            outcome = await self._attempt(replace(blank, idle=idle), adding, plan.needed)
             if outcome is not None:
                 await self._answer(blank.place, outcome, plan.callers)
             return True
@@ -207,21 +233,38 @@ class ScriptAdder:
         if not (has_recalled or self._has_no_deadline(plan, passed, coming)):
             key = plan.blank.call.identity(place).key
             awaited = places.awaited(place, plan.blank.expected, plan.callers, key, plan.needed)
-        if not awaited:
+        indispensable = self._note_indispensable(plan, coming, awaited)
+        if not (awaited or indispensable):
             return places.may_grow(place, self._open[place].opened)
         if not self._awaited:
-            self._awaited = f"{places.names(awaited)} to call {plain(str(plan.blank.call))}"
+            self._awaited = f"{some(indispensable) or places.names(awaited)} to call {plain(str(plan.blank.call))}"
         return True
+
+    def _note_indispensable(self, plan: _PlannedCall, coming: set[int], awaited: Collection[int]) -> list[str]:
+        """The names of the sites that a call awaits without a limit, since no sum is allowed without them."""
+        present = self._places.present
+        # Those that are linked and in time hold nothing up, so a healthy run announces no wait.
+        expected = plan.adding.keys() | (present.keys() & awaited)
+        wait = self._attendance.wait_of(expected)
+        if wait is None or self._meeting.is_cut(plan.blank.place.round):
+            return []
+        self._held_up = self._held_up or (self._attendance.plan(expected), plain(str(plan.blank.call)))
+        # A site that has passed the call, or is in it without a value, makes it fail instead.
+        not_coming = {each.peer.id for seat, each in present.items() if seat not in coming}
+        return sorted(name for site, name in wait.awaited.items() if site not in not_coming)
 
     def _needs_joiners(self, plan: _PlannedCall, coming: set[int]) -> bool:
         """Whether restarted scripts must come to a call. That costs each a training, so they are spared if possible."""
         at_work = [seat for seat, each in self._places.present.items() if seat in coming and not each.told.joins]
+        if self._attendance.must_wait([*plan.adding, *at_work]):
+            return True
         return len(plan.adding) + len(at_work) < plan.needed or self._meeting.patience > 0
 
     def _has_no_deadline(self, plan: _PlannedCall, passed: set[int], coming: set[int]) -> bool:
         """Whether a call waits for all sites that are `coming`, however slow or long missing they are."""
-        # Users start their sites at different times, so a call before the loop waits for those that the run needs.
-        if self._meeting.home.facts.rounds is None and len(plan.callers) + len(passed) < self._referee.founders:
+        if self._attendance.lacks_founders:
+            return True
+        if self._meeting.home.facts.rounds is None and not self._attendance.may_begin({*plan.callers, *passed}):
             return True
         # A site of gossip that reaches nobody would get its own value, and could stop the run by it.
         if not self._course.has_server and len(self._places.present) == 1 < len(self._course.sites):
@@ -238,10 +281,14 @@ class ScriptAdder:
             needed += " and the same global model"
         failed = replace(plan.blank, failure=f"it needs {needed}, and has {len(plan.adding)}")
         others = [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
-        if _do_scripts_differ(plan, others):  # No wait would mend that.
+        wait = self._attendance.wait_of(plan.adding) if len(plan.adding) >= plan.needed else None
+        if wait is not None:
+            failed = replace(failed, absence=LastingAbsence(wait))
+        elif _do_scripts_differ(plan, others):  # No wait would mend that.
             return replace(failed, cause="calls differ")
-        # A script that has passed this place may be on its way out with an error, and come back.
-        may_change = bool(others) and not self._meeting.is_cut(place.round)
+        # A script that has passed this place may be on its way out with an error, and come back. A consent may be on
+        # its way too.
+        may_change = bool(others or wait) and not self._meeting.is_cut(place.round)
         open_call = self._open[place]
         open_call.hopeless_since = min(open_call.hopeless_since, asyncio.get_running_loop().time())
         if may_change and not self._places.is_over(open_call.hopeless_since + GRACE_SECONDS):
@@ -252,19 +299,24 @@ class ScriptAdder:
 
     async def _attempt(self, blank: CallOutcome, adding: Callers, needed: int) -> CallOutcome | None:
         """Try the sum once. Returns its result or failure, or None if it is to be tried again."""
-        # A site with the policy all-sites adds only with sites that have it too, so a mixed sum could never succeed.
-        unbound = [seat for seat, each in adding.items() if not each.told.all_sites]
-        if 0 < len(unbound) < len(adding):
-            return replace(blank, failure=f"{NOT_ALL_BOUND} {self._places.names(unbound)}")
-        attempt = CallSum(self._meeting, blank, needs_all_sites=not unbound)
+        open_call = self._open[blank.place]
+        held = _held_sum(adding)
+        # The shares of a sum are lost with the processes of its sites. The same sites may then make it again.
+        again = {seat: each for seat, each in adding.items() if held is not None and each.peer.id in held.ids}
+        is_remade = held is not None and held.session in open_call.unfinished and len(again) == len(held.ids)
+        attempt = CallSum(self._meeting, blank, is_remade=is_remade)
         try:
+            if is_remade:
+                return await attempt.masked([each.peer for each in again.values()], len(again))
             return await self._sum(attempt, adding, needed)
         except SumOverflow as error:  # The same values would overflow again.
             return replace(blank, failure=str(error), cause="overflow")
         except (AggregationAborted, RemoteProtocolError) as error:
             failure = attempt.refusal or str(error)
         await asyncio.sleep(_PAUSE_SECONDS)
-        open_call = self._open[blank.place]
+        if held is not None and held.session not in open_call.unfinished:
+            open_call.unfinished.add(held.session)
+            return None
         # An attempt that has lost a site does not count, since the next one has other sites, or waits for that one.
         if all(each.holds for each in adding.values()):
             open_call.failures += 1
@@ -283,6 +335,7 @@ class ScriptAdder:
         members = [each.peer for each in adding.values()]
         if not self._course.is_masked:
             return await attempt.plain(members)
+        await self._attendance.note_list([each.id for each in members])
         # With patience, the sum fails if it loses any site, so that the next attempt can wait for that one.
         fewest = len(members) if self._meeting.patience else needed
         return await attempt.masked(members, fewest)

@@ -131,14 +131,18 @@ class CallMember(HoldingMember):
     def begin(self, request: BeginCall, peer: Peer) -> MemberKeys:
         call = self._call_for(request, peer)
         if self._pledges.is_used(call.basis):  # before `_renew`, which would drop the shares of that sum
-            raise RequestOutdated("this site has helped to reveal a sum of that call")
+            if not request.is_remade:
+                raise RequestOutdated("this site has helped to reveal a sum of that call")
+            # A second sum of the same sites shows nothing new, and `_promise` keeps the value out of any other.
+            assert self._open is not None, "`_call_for` has found it"
+            call.basis = self._open[1].basis = signer_of(self._node).draw(KEY_BYTES).hex()
         try:
             self._renew(call.basis)
         except SessionsExceeded as error:
             self._fail(PolicyError(str(error), ("sessions_per_hour",)))
             raise
         floors = replace(self._floors, server="" if peer.id == self._node.id else peer.id, claims=self._claims)
-        tree_sum = tree_sum_of(self._meeting.home.facts.run, request, needs_all_sites=floors.needs_all_sites)
+        tree_sum = tree_sum_of(self._meeting.home.facts.run, request)
         client = Client(tree_sum.session, signer_of(self._node), floors)
         vector = CallVector(self._node, call, tree_sum, client, floors, self._secret, warns=not self._has_dominated)
         self._pledge = SessionPledge(client, vector, call.basis, call.basis, peer.id)

@@ -37,6 +37,7 @@ from p2pfl.group.calls.step_messages import MemberKeys
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
 from p2pfl.node.waits.pace import REJOIN_SECONDS, hang_up
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.encoding import WordSource
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.protocols.enlisting import session_nonce
@@ -54,14 +55,14 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 class CallSum:
     """One attempt of the adder at a call. Its sums raise AggregationAborted, RemoteProtocolError and SumOverflow."""
 
-    def __init__(self, meeting: ScriptMeeting, blank: CallOutcome, *, needs_all_sites: bool = False) -> None:
-        """`blank`: the outcome without its sites and its content."""
+    def __init__(self, meeting: ScriptMeeting, blank: CallOutcome, *, is_remade: bool = False) -> None:
+        """`blank`: the outcome without its sites and its content. For `is_remade`, see `BeginCall`."""
         self.refusal = ""
         """The last reason that a site has given for not answering."""
         self._meeting = meeting
         self._node = meeting.node
         self._blank = blank
-        self._needs_all_sites = needs_all_sites
+        self._is_remade = is_remade
 
     async def plain(self, members: Collection[Peer]) -> CallOutcome:
         place = self._blank.place
@@ -81,8 +82,10 @@ class CallSum:
 
     async def masked(self, members: Collection[Peer], fewest: int) -> CallOutcome:
         """`fewest`: with fewer survivors, nothing is revealed."""
-        request = BeginCall(session_nonce(signer_of(self._node)), self._blank.place, self._blank.call)
+        request = BeginCall(session_nonce(signer_of(self._node)), self._blank.place, self._blank.call, self._is_remade)
         tree_sum, session = self._session(request, members)
+        exchange = exchange_of(self._node)
+        session.needs_whole_list = exchange is not None and exchange.needs_whole_list([each.id for each in members])
         enlisted = []
 
         async def take(peer: Peer, keys: MemberKeys) -> None:
@@ -103,7 +106,7 @@ class CallSum:
         return self._decoded(held.call, tree_sum, session, await session.unmasked())
 
     def _session(self, request: BeginCall, members: Collection[Peer]) -> tuple[TreeSum, FinishableSum]:
-        tree_sum = tree_sum_of(self._meeting.home.facts.run, request, needs_all_sites=self._needs_all_sites)
+        tree_sum = tree_sum_of(self._meeting.home.facts.run, request)
         aggregator = Aggregator(tree_sum.session, tree_sum.encoding.words, signer_of(self._node).verifies)
         return tree_sum, FinishableSum(self._node, aggregator, members, self.ask)
 

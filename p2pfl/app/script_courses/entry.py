@@ -57,7 +57,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         self._place = place or CoursePlace(options)
         self._course = self._place.course
         self._policy = self._place.policy
-        self._refuse(gone=options.gone and self._policy.require != "all-sites")
+        self._refuse(gone=options.gone and not self._course.shape.waits_for_sites)
         require(
             not options.patience or self._course.can_be_patient,
             "patience is given, but this course waits for nobody, by its algorithm, deadline or quorum; leave it out",
@@ -147,6 +147,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         process = self._place.process(options)
         self._stack.callback(process.close)
         self._seat = ScriptSeat(self._course, options, process)
+        if self._options.folder is not None:
+            self._seat.shown_folder = str(self._options.folder)
         self._neighbours = Neighbours(self._seat.meeting)
         self.node.members.index_of = self._neighbours.index_of
         self._seat.meeting.hear_patience(self._options.patience)

@@ -25,7 +25,7 @@ from p2pfl.app.script_courses.final_weights import FinalWeights
 from p2pfl.app.script_courses.first_weights import OwnFirstWeights
 from p2pfl.app.script_courses.mean_watch import MeanWatch
 from p2pfl.app.script_courses.means import MeanRecord
-from p2pfl.app.script_courses.messages import LoopExit, ScriptPlace, ScriptStage
+from p2pfl.app.script_courses.messages import LastingAbsence, LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.script_courses.optimizer_hooks import OptimizerHooks
 from p2pfl.app.script_courses.own_misses import OwnMisses
 from p2pfl.app.script_courses.program import CourseProgram
@@ -34,7 +34,7 @@ from p2pfl.app.script_courses.repeats import UnendedRound, ask_if_needed
 from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, SiteModel, Trainings
 from p2pfl.app.script_courses.updates import SentUpdate, TrainedRound, UpdateSender
 from p2pfl.app.script_courses.vector import CourseVector
-from p2pfl.errors import require
+from p2pfl.errors import TooFewMembers, require
 from p2pfl.group.calls.history import SHORTAGE_WORDS
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
@@ -113,6 +113,7 @@ class CourseLoop:
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
         self._has_finished = False  # This script has called `group.finish`.
+        self._is_abandoned = False  # The loop has raised, since a site without consent will not come back.
 
     @property
     def place(self) -> LoopPlace:
@@ -176,7 +177,8 @@ class CourseLoop:
     async def _agree_on_rounds(self, own: int) -> None:
         """The course needs its number of rounds, which the hub takes from the scripts' reports. Raises ConfigError."""
         self._report.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
-        rounds = await self._seat.planned()
+        # `OwnReport._take` ends this wait too, with a verdict of `LoopReferee._end_hopeless_loops`.
+        rounds = await self._seat.result_of(self._seat.planned(), unless=self._raise_if_abandoned)
         cure = "keep that, or give all sites another name in run="
         require(rounds == own, f"this script's loop has {own} rounds, but its run has begun with {rounds}; {cure}")
 
@@ -331,10 +333,17 @@ class CourseLoop:
 
         The last is noted in `program.shortage` at once, since the report drops a verdict when the script moves on.
         """
+        self._raise_if_abandoned()
         verdict = self._report.verdict
-        if verdict is not None and verdict in SHORTAGE_WORDS:
+        if isinstance(verdict, str) and verdict in SHORTAGE_WORDS:
             self._program.shortage = verdict
         return bool(self._trainings.due or self._seat.meeting.is_over or self._program.shortage)
+
+    def _raise_if_abandoned(self) -> None:
+        verdict = self._report.verdict
+        if isinstance(verdict, LastingAbsence):
+            self._is_abandoned = True
+            raise TooFewMembers(f"the loop cannot go on without {verdict.words(self._seat.shown_folder)}")
 
     async def _newest_model(self) -> SiteModel:
         """The model that the news has brought. Call it after `_await_news`."""
@@ -488,9 +497,10 @@ class CourseLoop:
         rounds = self.common.rounds
         leaving = LoopExit(self._report.place, rounds, company_of_exit(self._program, self._seats_in_mean))
         shortage = self._program.shortage
-        if shortage is None:
+        if shortage is not None:
+            self.node.emit(RoundsAbandoned(rounds, self._settings.count, *SHORTAGE_WORDS[shortage]))
+        elif not self._is_abandoned:
             return leaving
-        self.node.emit(RoundsAbandoned(rounds, self._settings.count, *SHORTAGE_WORDS[shortage]))
         # All scripts leave in a shortage. Their exits are settled, or the adder would take them for the end of the run.
         return replace(leaving, is_settled=True, is_forced=True)
 

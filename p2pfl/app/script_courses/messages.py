@@ -12,8 +12,10 @@ from p2pfl.errors import ImpossibleValue
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.waits.lateness import MemberPace
+from p2pfl.sums.absences.notices import SiteWait
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import widened
+from p2pfl.text import joined
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
@@ -25,6 +27,7 @@ __all__ = [
     "AskOutcome",
     "CallOutcome",
     "KnownOutcome",
+    "LastingAbsence",
     "LoopExit",
     "LoopVerdict",
     "NewsTaken",
@@ -122,6 +125,25 @@ class PooledCall:
 
 
 @dataclass(frozen=True, slots=True)
+class LastingAbsence:
+    """Sites without which the others make no masked sum, and for which it is useless to wait."""
+
+    wait: SiteWait
+    has_folder: bool = True
+    """False if one of them is missing, and cannot come back as itself."""
+
+    def words(self, folder: str) -> str:
+        """The sites, the reason and the ways on. `folder`: the reader's own; see `SiteWait.words`."""
+        wait = self.wait.safe()
+        if self.has_folder:
+            return wait.words(folder)
+        return (
+            f"{joined(sorted(wait.awaited.values()))}, and a site without a folder cannot come back as itself; give "
+            "each site folder=, or let it consent to being left out with may_be_left_out=True"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class CallOutcome:
     """The result of the call that most sites have made at a place. Without `seats`, it has only a `failure`."""
 
@@ -134,13 +156,15 @@ class CallOutcome:
     unnamed_before: int | None = None
     """That of most sites, if they differ in it; see PlaceTold. Only those are in an unnamed call."""
     idle: tuple[int, ...] = ()
-    """The seats that have made the call with the weight 0."""
+    """The seats that have made the call with the weight 0, or as newcomers that have not consented."""
     left: tuple[int, ...] = ()
     """The seats whose scripts have left the loop. In gossip, their nodes still pass models on."""
     expected: tuple[int, ...] = ()
     """The seats that should have made it: all, or those of a round that has only some."""
     cause: Literal["too few", "lost", "overflow", "calls differ"] = "too few"
     """The kind of the `failure`."""
+    absence: LastingAbsence | None = None
+    """Stands for the `failure`, if the sum would show a site that is not in it."""
     is_provisional: bool = False
     """Whether the call follows an unfinished loop. Its result is not stored, since the run may get another model."""
     is_of_changed_model: bool = False
@@ -237,8 +261,7 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     """The id of the node that the sender obeys."""
     rounds: int | None = None
     """Those of the course, once the script has reached its loop."""
-    all_sites: int = 0
-    """The number of sites that each sum must have, if its policy is all-sites."""
+    has_folder: bool = True
     fewest: int = 1
     """The sites of the smallest sum that it enters."""
     pace: MemberPace = field(default_factory=MemberPace)
@@ -272,10 +295,10 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     has_final_model: bool = False
 
 
-Verdict = Literal["repeat", "go on", "alone"] | Shortage
+Verdict = Literal["repeat", "go on", "alone"] | Shortage | LastingAbsence
 """A script that joins must `repeat` the last round, or can `go on`. One that has left its loop has done so `alone`.
 
-A shortage ends the loop of a script that waits for a mean.
+A shortage ends the loop of a script that waits for a mean, and a lasting absence does so with an error.
 """
 
 

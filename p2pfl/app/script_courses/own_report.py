@@ -23,13 +23,13 @@ class OwnReport:
 
     def __init__(self, seat: ScriptSeat) -> None:
         run = seat.home.facts.run
-        floors = seat.floors
-        all_sites = floors.hosts.count if floors.hosts else 0
         fewest = 1
         if seat.course.is_masked:
-            fewest = max(all_sites, floors.fewest(has_reader=0 in seat.course.sites))
+            fewest = seat.floors.fewest(has_reader=0 in seat.course.sites)
         self.timer = WorkTimer(Journal(seat.home.disk, run))
-        self.told = PlaceTold(run, ScriptPlace(), all_sites=all_sites, fewest=fewest, pace=self.timer.summary)
+        self.told = PlaceTold(
+            run, ScriptPlace(), has_folder=bool(seat.shown_folder), fewest=fewest, pace=self.timer.summary
+        )
         self.verdict: Verdict | None = None
         """The adder's for the present place."""
         self._seat = seat

@@ -99,6 +99,7 @@ class CoursePlace:
         options = NodeOptions(
             identity=self.folder / MEMBER_KEY,
             name=self.options.name,
+            gone=tuple(self.options.gone),
             patience_seconds=0,  # A host exits after some time without any link, but a script waits.
             **rules,
             **self._links(),
@@ -123,7 +124,7 @@ class CoursePlace:
         if launched is not None:
             require(given.node is None, "p2pfl launch cannot move a node of your own; let the Group make its node")
             return launched_links(launched, self.course.sites[launched.rank], self.course)
-        common = {"monitor": given.monitor, "seat": given.seat, "gone": tuple(given.gone)}
+        common = {"monitor": given.monitor, "seat": given.seat}
         if given.node is not None:
             require(bool(given.peers) or not self._trains, "peers is empty; give the server's address, or all hosts")
             return {**common, "peers": given.peers, "dial_only": True}  # It opens no port of its own.

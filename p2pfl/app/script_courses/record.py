@@ -50,6 +50,8 @@ class ScriptFacts:
     """In gossip: the id in each seat, or an empty text, as the hub has told them. Only these get the run's end."""
     owed: tuple[int, ...] = ()
     """At a server that has left: the seats of the sites that it has not seen end with the final model."""
+    folderless: tuple[str, ...] = ()
+    """At a server: the ids of the sites that have no folder, and so cannot return after a restart."""
     lacks_final_model: bool = False
     """Whether the run has ended without this site, and has left it only its own last model."""
 

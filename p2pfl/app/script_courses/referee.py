@@ -6,9 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from functools import cached_property
 
+from p2pfl.app.script_courses.attendance import Attendance
 from p2pfl.app.script_courses.means import MeanBook
 from p2pfl.app.script_courses.meeting import ScriptMeeting
-from p2pfl.app.script_courses.messages import LoopExit, LoopVerdict, ScriptPlace, ScriptStage, Verdict
+from p2pfl.app.script_courses.messages import LastingAbsence, LoopExit, LoopVerdict, ScriptPlace, ScriptStage, Verdict
 from p2pfl.app.script_courses.whereabouts import HeardPlace, Whereabouts
 from p2pfl.group.calls.departures import GRACE_SECONDS, Grace
 from p2pfl.group.calls.step_messages import Shortage
@@ -25,7 +26,9 @@ _RETURN_SECONDS = 600.0
 class LoopReferee:
     """Decides from the scripts' reports alone, so that a restarted adder decides the same."""
 
-    def __init__(self, meeting: ScriptMeeting, places: Whereabouts, means: MeanBook) -> None:
+    def __init__(self, meeting: ScriptMeeting, places: Whereabouts, means: MeanBook, attendance: Attendance) -> None:
+        self.absence: LastingAbsence | None = None
+        """Set while the scripts are told that they wait in vain."""
         self.tell_own: Callable[[LoopVerdict], None] = lambda verdict: None
         """Takes the verdicts for this node's own script."""
         self.advice: Callable[[], str] = str
@@ -33,15 +36,11 @@ class LoopReferee:
         self._meeting = meeting
         self._places = places
         self._means = means
+        self._attendance = attendance
         self._node = meeting.node
         self._course = meeting.course
         self._judged: dict[int, HeardPlace] = {}  # This has each seat's last report that has got a verdict.
         self._shortage = Grace()
-
-    @property
-    def founders(self) -> int:
-        """The number of sites without which a run does not begin."""
-        return self._course.shape.settings.min_clients or len(self._course.sites)
 
     @cached_property
     def _servers(self) -> dict[int, int]:
@@ -63,9 +62,15 @@ class LoopReferee:
 
     def _begin_if_ready(self) -> None:
         """Fix the number of rounds once enough scripts have reached their loops. A script with another one fails."""
-        counts = Counter(each.told.rounds for each in self._places.present.values() if each.told.rounds is not None)
-        if self._meeting.home.facts.rounds is None and counts.total() >= self.founders:
-            [(usual, _)] = counts.most_common(1)
+        if self._meeting.home.facts.rounds is not None:
+            return
+        present = self._places.present
+        ready = {seat: each.told.rounds for seat, each in present.items() if each.told.rounds is not None}
+        may_begin = self._attendance.may_begin(ready)
+        is_held_up = bool(ready) and not may_begin
+        self._attendance.announce(self._attendance.plan(present) if is_held_up else None, "round 1", source="start")
+        if may_begin:
+            [(usual, _)] = Counter(ready.values()).most_common(1)
             self._meeting.begin(usual)
 
     def _tell(self, seat: int, verdict: Verdict) -> None:
@@ -86,7 +91,8 @@ class LoopReferee:
             return "all sites to reach group.rounds"
         present = self._places.present
         ready = sum(each.told.rounds is not None for each in present.values())
-        words = f"{self.founders} sites to reach group.rounds; {len(present)} are linked, and {ready} have reached it"
+        needed = self._attendance.first_sites
+        words = f"{needed} sites to reach group.rounds; {len(present)} are linked, and {ready} have reached it"
         missing = [seat for seat in self._course.sites if seat not in present]
         if missing and present and self._course.has_server:
             return f"{words} (start {self._places.names(missing)}; course.min_clients lets a run begin with fewer)"
@@ -112,7 +118,10 @@ class LoopReferee:
         # A process that has not run that round comes to none of its calls by itself.
         reports = self._places.present.items()
         restarted = [seat for seat, each in reports if not _has_run(each.told.first_round, place.round)]
-        return not self._places.awaited(place.beyond, self._course.sites, ready=restarted)
+        is_awaited = bool(self._places.awaited(place.beyond, self._course.sites, ready=restarted))
+        # A site without which there is no next round may still come to a call, however late, and would need these.
+        leaving = [seat for seat, each in reports if each.told.exit]
+        return not is_awaited and not self._attendance.must_wait({*restarted, *leaving})
 
     # -- an early end ------------------------------------------------------------------------------------------------
 
@@ -148,28 +157,37 @@ class LoopReferee:
     def _end_hopeless_loops(self) -> None:
         """End the scripts' loops if too few sites have been able to give an update for a minute, as among peers."""
         cause = self._cause_of_shortage()
+        self.absence = None
         # This starts or clears the period. Its end is checked by `places`, which then also wakes the adder for it.
         self._shortage.is_over(cause is not None, self._meeting.patience)
-        if cause is not None and self._places.is_over(self._shortage.end):
-            for seat, heard in self._places.present.items():
-                if heard.told.awaits_model:  # Only that wait reads the verdict. Any other script gets it there later.
-                    self._tell(seat, cause)
+        if cause is None or not self._places.is_over(self._shortage.end):
+            return
+        if isinstance(cause, LastingAbsence):
+            self.absence = cause
+        for seat, heard in self._places.present.items():
+            # Only that wait reads a shortage. Any other script gets it there later.
+            if heard.told.awaits_model or self.absence is not None:
+                self._tell(seat, cause)
 
-    def _cause_of_shortage(self) -> Shortage | None:
+    def _cause_of_shortage(self) -> Shortage | LastingAbsence | None:
         """The reason why the server can make no further mean, or None. A dead site counts as able: it may return."""
         # Gossip goes on with any number of sites, and a run that has all its means needs no more.
-        if not self._course.has_server or self._meeting.is_over or self._meeting.is_cut(self._means.rounds):
+        if not self._course.has_server:
             return None
+        if self._meeting.is_over or self._meeting.is_cut(self._means.rounds):
+            return self._attendance.lasting_absence(())  # A call after the loop may still need a site.
         reports = {seat: each.told for seat, each in self._places.present.items()}
         if not reports:  # Only the adder has any. At each site, counting all seats after each change would be in vain.
             return None
         left = {seat for seat, told in reports.items() if told.exit is not None and told.exit.is_settled}
         idle = {seat for seat, told in reports.items() if told.abstains and told.awaits_model}
+        absence = self._attendance.lasting_absence(left | idle)
+        if absence is not None:
+            return absence
         able = Counter(self._servers[seat] for seat in self._servers.keys() - left - idle)
         fewest = FEWEST_MASKED if self._course.is_masked else 1
-        demanded = max([self._course.shape.settings.min_clients, *(told.all_sites for told in reports.values())])
         # Each edge server makes a sum of its own, so one of them must have enough sites for that.
-        if max(able.values(), default=0) >= fewest and able.total() >= demanded:
+        if max(able.values(), default=0) >= fewest and able.total() >= self._course.shape.settings.min_clients:
             return None
         return "weights" if idle else "left"
 

@@ -28,9 +28,10 @@ from p2pfl.app.host.service.newcomer_port import open_port
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import terms_of
 from p2pfl.app.host.trainer_node import TrainerNode
-from p2pfl.app.policy.rules import SiteFacts
+from p2pfl.app.policy.rules import SiteFacts, consents
 from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.script_courses.adder import ScriptAdder
+from p2pfl.app.script_courses.attendance import Attendance, place_in_run
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.finished_runs import FinishedRuns
 from p2pfl.app.script_courses.means import MeanBook
@@ -54,6 +55,9 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.steering import Steering
+from p2pfl.sums.absences.exchange import ConsentExchange
+from p2pfl.sums.absences.rule import AbsenceRule
+from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
 from p2pfl.wire.reveals import Reveals
@@ -132,7 +136,8 @@ class ScriptSeat:
         self.finished = FinishedRuns(self.node, course, self.home.path.parent.parent, options, self.meeting)
         self.meeting.seat_in_finished = self.finished.seat_for
         self.missed = EndWatch(self.meeting, self.places, self.results)
-        self.referee = LoopReferee(self.meeting, self.places, self.means)
+        self.attendance = Attendance(self.meeting, self.places)
+        self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance)
         self.referee.advice = self.advice
         self.steering = Steering(self.means.note)
         self.steering.lifted_limits = course.lifted_limits
@@ -144,6 +149,8 @@ class ScriptSeat:
         self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=_own_kinds(course))
         self.policy.has_own_roles = True  # A program can add them to its node at any time, as among peers.
         self.policy.sums_file = self.home.path.parent.parent / _SUMS
+        self.shown_folder = ""
+        """The folder of this seat's script, as `p2pfl leave-out` takes it; empty if there is none."""
         self.is_stopping = False
         self._options = options
         self._own_records = ExitStack()
@@ -298,9 +305,11 @@ class ScriptSeat:
             await self.meeting.take_seat(name)
         await self._raise_any_failure()
         self.home.update(holder=self.node.id)
+        if self.course.shape.waits_for_sites:
+            self._open_exchange()
         self.node.add(self.means, self.desk)  # These roles answer only sites, which they can recognise only now.
         # Each node has an adder, since in gossip any site may have to take over. It is idle until then.
-        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee)
+        adder = ScriptAdder(self.meeting, self.places, self.results, self.referee, self.attendance)
         for work in (self.meeting.spread, adder.serve, self._steer, self._keep_saving):
             self.start(work)
         if self.course.has_server and self.meeting.seat:
@@ -310,6 +319,25 @@ class ScriptSeat:
         if self.was_finished and not self.course.has_server:
             # No course dials for this node now, and a late site may have long pauses between its own attempts.
             dial_remembered(self.node, remembered(self.home.path, self.node.id, COURSE_RUN))
+
+    def _open_exchange(self) -> None:
+        """Give this node the one rule for all sums of its run. The course and `floors` find it by `exchange_of`."""
+        options = self._options
+        run = self.home.facts.run
+        trains = self.meeting.seat in self.course.sites
+        site = SiteFacts(own_course=True, own_code=True)
+        rule = AbsenceRule(
+            signer_of(self.node),
+            run,
+            self.home.path.name,  # It follows from the run's name, which a server may not have been told yet.
+            Journal(self.home.disk, run),
+            consents=trains and consents(options, terms_of(self.course.config()), site),
+            is_strict=trains and options.floors.needs_all_sites,
+        )
+        if trains:
+            rule.leave_out([each for each in rule.stance.founders if each.startswith(options.gone)])
+        self.attendance.exchange = ConsentExchange(self.node, rule, place_in_run(self.meeting, self.shown_folder))
+        self.attendance.exchange.open()  # It ends with the node, which serves only this run.
 
     async def await_company(self) -> None:
         """Wait while a site of gossip is alone. If the others have finished, `run_course` cancels the caller."""

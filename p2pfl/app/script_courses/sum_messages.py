@@ -48,6 +48,8 @@ class BeginCall(Request[MemberKeys], reveals=Reveals.CALL, task="join the sum"):
     session: str
     place: ScriptPlace
     call: PooledCall
+    is_remade: bool = False
+    """Whether a sum of this call could not be finished. The sites reveal the new one only if it has the same members."""
 
 
 class PlainValue(Message, reveals=Reveals.PLAIN_SUMS):
@@ -110,11 +112,11 @@ def for_call(request: Request[ReplyT]) -> Request[ReplyT]:
     return kind(**{each.name: getattr(request, each.name) for each in fields(kind)})
 
 
-def tree_sum_of(run: str, request: BeginCall, *, needs_all_sites: bool) -> TreeSum:
-    """Each site signs the place, the call and its policy. So no sum mixes two calls, or has a site that is unbound."""
+def tree_sum_of(run: str, request: BeginCall) -> TreeSum:
+    """Each site signs the place and the call, so that no sum mixes two calls."""
     identity = request.call.identity(request.place)
     encoding = TreeEncoding(request.call.layout, identity.is_mean, has_base=False).planned()
     terms = SessionTerms(encoding, RESILIENCE, MOST_MEMBERS, most_examples=0, schema=identity.key)
-    signed = digest_of(request.place, request.call, needs_all_sites)
+    signed = digest_of(request.place, request.call)
     session = AggregationSession(run, request.place.round, request.session, signed, terms)
     return TreeSum(identity, session, encoding, None)

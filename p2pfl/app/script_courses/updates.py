@@ -22,7 +22,6 @@ from p2pfl.group.loop.program import copy_tree
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.offload import offload
 from p2pfl.rounds.durable import NotDurable
-from p2pfl.rounds.messages import MODEL
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
@@ -155,8 +154,6 @@ class UpdateSender:
             return record
         if not seat.results.seats_in_mean(round):  # A round that a restart repeats may be in the history already.
             seat.results.note_mean(round, record.seats)
-        if self._has_only_masks:
-            self._program.disclosures.note_sites(seat.node, MODEL, record.ids)
         return record
 
     def _with_pooled_weights(self, record: MeanRecord, sent: SentUpdate) -> MeanRecord:

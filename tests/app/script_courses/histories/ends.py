@@ -165,7 +165,7 @@ def _can_go_on(record, time):
     plan = record.plan
     if not any(fault.begin <= time < fault.end for fault in plan.faults):
         return True
-    if plan.patience:
+    if plan.patience or plan.withholding:
         return False
     fault, *others = plan.faults
     if others or fault.kind != "kill" or fault.nodes[0] not in plan.sites or plan.column.has_fixed_size:

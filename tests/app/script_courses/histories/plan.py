@@ -27,6 +27,7 @@ class Column(NamedTuple):
     has_fixed_size: bool = False
     runs: tuple[int, ...] = ()
     """The numbers of runs to draw from. With any, the column has all that `_draw_series` adds, and the real server."""
+    mixes_consent: bool = False
 
     @property
     def is_masked(self):
@@ -53,6 +54,7 @@ COLUMNS = {
     "ring": Column({"topology.family": "ring", "unmasked": True}, 4, 1.2),
     "torus": Column({"topology.family": "torus"}, 9, 2.4, has_fixed_size=True),
     "sampled": Column({"topology.family": "star", "unmasked": True, "course.fraction": 0.7}, 4, 1.3, ("server",)),
+    "mixed": Column({"topology.family": "star"}, 4, 2.1, ("server",), mixes_consent=True),
 }
 COLUMNS |= {f"{name}-runs": column._replace(runs=(2, 2, 3)) for name, column in COLUMNS.items()}
 COLUMNS |= {
@@ -96,6 +98,14 @@ class Plan:
     """By site: the seconds that it works between two runs."""
     patience: float = 0
     min_clients: int = 0
+    withholding: frozenset[int] = frozenset()
+    """The sites that do not consent to being left out."""
+    newcomer: int | None = None
+    """A site that starts after the run has begun without it."""
+
+    @property
+    def consenting(self):
+        return set(self.sites) - self.withholding
 
     @property
     def column(self):
@@ -142,7 +152,8 @@ class Plan:
 def draw_plan(topology, seed):
     rng = Random(f"{topology} {seed}")
     column = COLUMNS[topology]
-    role = rng.choice(["", "", "watcher", "leaver"])
+    # Without the consent of all, a site that leaves for good may rightly end the run.
+    role = rng.choice(["", "", "watcher", "newcomer" if column.mixes_consent else "leaver"])
     count = column.sites
     if role and not column.has_fixed_size:
         count += 1
@@ -160,6 +171,8 @@ def draw_plan(topology, seed):
         plan.is_interrupted = rng.random() < 0.5
     elif rng.random() < 0.6:
         _draw_stop(plan, rng)
+    if column.mixes_consent:
+        _draw_consent(plan, rng, has_newcomer=role == "newcomer")
     if column.runs:
         _draw_series(plan, rng)
         fault_count = rng.choices(range(3), [3, 3, 1])[0]  # beside the one that a series mostly has
@@ -170,10 +183,21 @@ def draw_plan(topology, seed):
     return plan
 
 
+def _draw_consent(plan, rng, *, has_newcomer):
+    """A site with the weight 0 always consents, since its script would fail otherwise."""
+    share = rng.choice([1, 1, 0.7, 0.5, 0.3])
+    plan.withholding = frozenset(site for site in sorted(plan.weighted) if rng.random() < share)
+    if has_newcomer:
+        plan.newcomer = rng.choice(plan.sites)
+        plan.min_clients = len(plan.sites) - 1
+        plan.trainings = [round(_SLOW_PACE * seconds, 2) for seconds in plan.trainings]
+        _add(plan, Fault("late", (plan.newcomer,), 0, rng.uniform(8, 30)))
+
+
 def _draw_series(plan, rng):
     """Adds runs, the sites' work around them, patience, and one of the faults that only such columns have."""
     plan.runs = rng.choice(plan.column.runs)
-    if rng.random() < 0.3:
+    if rng.random() < 0.3 and plan.newcomer is None:
         plan.trainings = [round(_SLOW_PACE * seconds, 2) for seconds in plan.trainings]
     if rng.random() < 0.7:
         plan.savings = {site: rng.choice(_SAVING_SECONDS) for site in rng.sample(plan.sites, 2)}

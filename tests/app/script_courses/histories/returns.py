@@ -28,7 +28,7 @@ def _judge_attendance(record, number):
     if not means or number >= min(ends, default=ROUNDS):  # some sites may have left their loops by then
         return
     begin = record.of("round", round=number)[0].time
-    willing = plan.weighted - {plan.leaver}
+    willing = plan.weighted - {plan.leaver} - ({plan.newcomer} & plan.withholding)
     healthy = {site for site in willing if _is_healthy(record, site, begin, means[-1].time)}
     for site in willing:
         holders = {note.site for note in record.of("mean", "final") if site in sites_in(note.model[number])}

@@ -24,6 +24,12 @@ def test_a_history_keeps_the_contract(topology, seed):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+def test_no_history_of_a_star_shows_a_site_without_consent(seed):
+    try_seed("mixed", seed)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [93, 127], ids=["a split drops updates", "a site skips to the end"])
 def test_a_masked_site_is_told_what_its_model_lacks(seed):
     try_seed("torus", seed)
@@ -136,6 +142,14 @@ def test_a_falsified_note_is_noticed(topology, rule, kind, number, changes):
     [note] = record.of(kind, site=0, round=number)
     record.notes[record.notes.index(note)] = replace(note, **changes)
     assert rule in broken_rules(record)
+
+
+@pytest.mark.parametrize(("withholding", "rules"), [({0, 1, 2}, []), ({3}, ["the sums show a site without consent"])])
+def test_a_sum_without_a_site_is_noticed_even_if_it_gave_no_result(withholding, rules):
+    record = true_record("mixed")
+    record.plan.withholding = withholding
+    record.notes += [Note(1, 0, 1, "reveals", contributors=members) for members in (ALL, {0, 1, 2})]
+    assert broken_rules(record) == rules
 
 
 def test_a_run_may_end_early_only_if_a_script_says_so():

@@ -21,6 +21,8 @@ from p2pfl.app.script_courses import simulated
 from p2pfl.app.simulation.scripts.member import ScriptStart
 from p2pfl.app.simulation.scripts.record import node_name
 from p2pfl.app.simulation.scripts.wiring import signer_of
+from p2pfl.sums.protocols.secagg_client import Client
+from tests.app.script_courses.histories.absences import judge_absences
 from tests.app.script_courses.histories.calls import judge_calls
 from tests.app.script_courses.histories.ends import judge_end_of_run, judge_ends
 from tests.app.script_courses.histories.means import judge_means
@@ -46,7 +48,7 @@ def judge(record):
     """The first breach of each rule."""
     breaches = []
     for run in range(record.plan.runs):
-        for judge_run in (judge_means, judge_parameter, judge_calls, judge_end_of_run, judge_returns):
+        for judge_run in (judge_means, judge_parameter, judge_calls, judge_end_of_run, judge_returns, judge_absences):
             breaches += judge_run(record.of_run(run))
     first = {}
     for breach in (*breaches, *judge_ends(record)):
@@ -76,6 +78,7 @@ class Trial:
             other_lines = logging.Handler()
             other_lines.addFilter(self._note_warning)
             held.enter_context(patch.object(logging.getLogger("p2pfl"), "handlers", [other_lines]))
+            held.enter_context(self._noting_sums())
             if self._plan.column.runs:
                 held.enter_context(patch.object(simulated, "coordinate", self._server))
                 held.enter_context(self._filling_disks())
@@ -118,6 +121,22 @@ class Trial:
             self._record.notes.append(
                 Note(start.clock(), node, self._starts[node], kind, run=self._runs[node], **facts)
             )
+
+    def _noting_sums(self):
+        """Notes the members of each sum for which a site is about to give out its shares."""
+        real_decide = Client.decide
+        indexes = {peer_id: node for node, peer_id in self._ids.items()}
+
+        def decide(client, survivors, confirmations):
+            decided = real_decide(client, survivors, confirmations)
+            members = {indexes[each] for each in client.roster.chosen(survivors)}
+            site = indexes[client.me]
+            now = asyncio.get_running_loop().time()
+            note = Note(now, site, self._starts[site], "reveals", contributors=members, run=self._runs[site])
+            self._record.notes.append(note)
+            return decided
+
+        return patch.object(Client, "decide", decide)
 
     def _note_warning(self, line):
         if line.exc_info and line.levelno >= logging.ERROR:  # a node logs the error of a handler, and goes on

@@ -49,7 +49,7 @@ class BeginCall(Request[MemberKeys], reveals=Reveals.CALL, task="join the sum"):
     place: ScriptPlace
     call: PooledCall
     is_remade: bool = False
-    """Whether a sum of this call could not be finished. The sites reveal the new one only if it has the same members."""
+    """Whether a sum of this call could not be finished. The sites reveal the new one only for the same members."""
 
 
 class PlainValue(Message, reveals=Reveals.PLAIN_SUMS):

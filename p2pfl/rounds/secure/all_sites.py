@@ -8,12 +8,9 @@ from dataclasses import dataclass
 from p2pfl.link.base import HasAllowList
 from p2pfl.node.node import Node
 from p2pfl.sums.known_hosts import KnownHosts
-from p2pfl.sums.minimums import ALL_SITES
 from p2pfl.sums.thresholds import Resilience
 
-__all__ = ["NOT_ALL_BOUND", "AllSites", "allowed_nodes"]
-
-NOT_ALL_BOUND = f"{ALL_SITES} protects a site only if all sites have it; add it to the policy of"
+__all__ = ["AllSites", "allowed_nodes"]
 
 
 def allowed_nodes(node: Node, gone: tuple[str, ...]) -> frozenset[str]:

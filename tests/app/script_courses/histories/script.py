@@ -37,8 +37,8 @@ class Script:
         if number:
             await asyncio.sleep(self._plan.loadings.get(self._site, 0))
         self._note("enters")
-        policy = p2pfl.Policy(may_be_left_out=self._site in self._plan.consenting)
-        async with p2pfl.Group(run=name, patience=self._plan.patience, policy=policy) as group:
+        consents = self._site in self._plan.consenting
+        async with p2pfl.Group(run=name, patience=self._plan.patience, may_be_left_out=consents) as group:
             if self._plan.pools_before:
                 await self._pool(group, BEFORE)
             with suppress(KeyboardInterrupt):

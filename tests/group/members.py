@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.node.events import Note
+from p2pfl.sums.absences.left_out import OWN, store_left_out
 from tests.node.kit import Log
 
 Program = Callable[[Group, int], Awaitable[Any]]
@@ -44,7 +45,8 @@ def once(monkeypatch, owner, name, fault):
 class Hosts:
     """Host number n listens at `host{n}`. With a folder, it keeps its identity and its state over restarts.
 
-    Identities, secrets and random names follow from `seed`, so a run repeats.
+    Identities, secrets and random names follow from `seed`, so a run repeats. Pass `may_be_left_out=True`, here or to
+    `start`, where a test is about going on without a site.
     """
 
     def __init__(
@@ -109,6 +111,11 @@ class Hosts:
         task = self.tasks.pop(number)
         task.cancel()
         await asyncio.wait([task])
+
+    def leave_out(self, number: int, *, at: Iterable[int]) -> None:
+        """Consent for a host in the folders of these, as `p2pfl leave-out` does."""
+        for each in at:
+            store_left_out(self.folder / str(each), OWN if each == number else self.nodes[number].id)
 
     def told(self, kind: type) -> list[Any]:
         return [event for _, event in self.events if isinstance(event, kind)]

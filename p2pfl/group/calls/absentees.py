@@ -1,6 +1,7 @@
 """Keeps the leader from choosing who is in a sum: a member asks the hosts that are left out.
 
-If the others pass the same values as before, one sum without a host shows that host's value.
+If the others pass the same values as before, one sum without a host shows that host's value. The rule on absences
+protects those that have not consented to that. One that has consented should still be in each sum that it can be in.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.node.spread.grid import Runs, check_runs
 from p2pfl.node.waits.lateness import MemberPace, allowed_seconds
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
-__all__ = ["Absentees", "AskIntent", "CallIgnored", "HostNotAwaited", "Intent", "IntentAnswer"]
+__all__ = ["Absentees", "AskIntent", "CallIgnored", "Intent", "IntentAnswer"]
 
 Intent = Literal["calls", "works", "is hindered", "stays out", "sits out", "cannot add", "has given", "is silent"]
 """A host `calls`, or `works` towards the call. It `is hindered` if it calls, but has failed in a sum or has no leader.
@@ -51,19 +53,11 @@ class AskIntent(Request[IntentAnswer], tag="group/intent", reveals=Reveals.CALL)
     version: int
     """That of the state on which the sum builds."""
     members: int
+    seats: Runs = field(default_factory=list)
+    """Those of the members."""
 
-
-@dataclass(frozen=True, slots=True)
-class HostNotAwaited(Trouble):
-    """This member adds without a linked host that has not said that it stays out."""
-
-    host: str
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: this site goes on without {self.host}, which is linked, but late or failing. If the sites pass "
-            "the same values as to a sum that included that host, the difference of the two sums shows its value"
-        )
+    def __post_init__(self) -> None:
+        check_runs(self.seats)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +86,7 @@ class Absentees:
         size of the sum that its host was asked about: its policy may accept a larger one."""
         self._sitting_out: set[str] = set()  # by their answers in this session; the next sum expects them again
         self._expected: set[str] | None = None  # the members of this one's last sum; at first, all are expected
-        self._warned: set[str] = set()  # since that sum
+        self._given_up: set[str] = set()  # since that sum
         self._work_began = self._clock()
         self._first_attempt = math.inf
         self._questions: dict[Peer, asyncio.Task[IntentAnswer]] = {}  # unanswered ones, which no later step waits for
@@ -108,7 +102,7 @@ class Absentees:
         self._first_attempt = math.inf
         if members is not None:
             self._expected = members | self._sitting_out
-            self._warned.clear()
+            self._given_up.clear()
 
     async def awaited(
         self, request: AskIntent, absent: Collection[str], linked: Collection[Peer]
@@ -122,9 +116,7 @@ class Absentees:
         ends = {peer: self._deadline(peer, answer, request.call) for peer, answer in willing.items()}
         if awaited := {peer: willing[peer].intent for peer, end in ends.items() if self._clock() < end}:
             return awaited
-        for peer in filter(self._is_expected, willing):
-            self._warned.add(peer.id)
-            self._node.emit(HostNotAwaited(peer.name))
+        self._given_up.update(peer.id for peer in willing)
         excused.update(dict.fromkeys(unexcused, request.members))
         return {}
 
@@ -142,7 +134,7 @@ class Absentees:
 
     def _is_expected(self, host: Peer) -> bool:
         """Only the first sum without a host is waited out. Further ones show nothing new."""
-        return host.id not in self._warned and (self._expected is None or host.id in self._expected)
+        return host.id not in self._given_up and (self._expected is None or host.id in self._expected)
 
     def _deadline(self, host: Peer, answer: IntentAnswer, call: CallId) -> float:
         if answer.intent == "calls":

@@ -20,13 +20,13 @@ from p2pfl.errors import (
     SessionsExceeded,
 )
 from p2pfl.group.calls.absentees import Absentees, AskIntent, CallIgnored, Intent, IntentAnswer
-from p2pfl.group.calls.all_sites import AllSitesRule, DemandAllSites, DemandAnswer
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.history import CallHistory, Outcome
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.outlier_news import Episodes, HostSitsOut, RoundSatOut, SittingOut
 from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.calls.planner import SumPlanner
 from p2pfl.group.calls.results import StepResult
 from p2pfl.group.calls.step_messages import (
     BeginSum,
@@ -42,7 +42,7 @@ from p2pfl.group.calls.step_messages import (
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
-from p2pfl.node.spread.grid import Runs, numbers_in
+from p2pfl.node.spread.grid import Runs, numbers_in, runs_of
 from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS, KnownHosts
 from p2pfl.sums.masked.member import SessionPledge, signer_of
@@ -83,7 +83,13 @@ class CallAdder(HoldingMember):
     """Adds the value of the open call. A subclass opens and ends the calls."""
 
     def __init__(
-        self, commits: Commits, rule: AllSitesRule, timer: WorkTimer, pledges: Pledges, minimums: SiteMinimums, run: str
+        self,
+        commits: Commits,
+        planner: SumPlanner,
+        timer: WorkTimer,
+        pledges: Pledges,
+        minimums: SiteMinimums,
+        run: str,
     ) -> None:
         """`run`: see CallHistory."""
         super().__init__(pledges)
@@ -93,15 +99,17 @@ class CallAdder(HoldingMember):
         """That of the open call, or else of the next one. Call `notify_change` after a change."""
         self.objection: SumObjection | None = None
         """The reason why this member has held back the last attempt at its open call, if it has."""
-        self._node = rule.census.node
+        self._node = planner.census.node
         self.episodes = Episodes(self._node)
         self._commits = commits
         commits.holder = self
         self._consensus = commits.consensus
-        self.census = rule.census
-        self.all_sites = rule
+        self.census = planner.census
+        self.planner = planner
+        self.all_sites = planner
         self._absentees = Absentees(self._node, timer)
-        self._minimums = replace(minimums, admits=self._admits, all_read=True)
+        self._rule = None if planner.exchange is None else planner.exchange.rule
+        self._minimums = replace(minimums, admits=self._admits, all_read=True, absences=self._rule)
         self._call: GroupCall | None = None
         self._has_dominated = False
         self._secret = b""  # see CallVector.lasting_secret
@@ -140,8 +148,17 @@ class CallAdder(HoldingMember):
     @property
     def fewest(self) -> int:
         """The members of the smallest sum that this one accepts."""
-        own = self._minimums.fewest(has_reader=True)
-        return max(own, self.census.count) if self.all_sites.binds else own
+        return self._minimums.fewest(has_reader=True)
+
+    def _check_weight(self) -> None:
+        """End the open call if its weight of 0 would make this site missing from a sum without its consent."""
+        call = self._open_call
+        if call is None or not call.is_watching or call.is_withdrawn:  # the leader finds out if an outlier is needed
+            return
+        try:
+            self._minimums.admit_weight(0)
+        except PolicyError as error:
+            self._end(call, error)
 
     def _note_end(self, call: GroupCall) -> None:
         self.objection = None
@@ -216,7 +233,7 @@ class CallAdder(HoldingMember):
         tree_sum = self._commits.begin_sum(request.session, call.id, call.layout)
         self.slicer = self._commits.slicer if request.is_sliced else None
         self._node.expect(*words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))  # from a later leader
-        minimums = replace(self._minimums, hosts=hosts, needs_all_sites=self.all_sites.binds)
+        minimums = replace(self._minimums, hosts=hosts)
         client = Client(tree_sum.session, signer_of(self._node), minimums)
         self._secret = self._secret or signer_of(self._node).draw(KEY_BYTES)
         warns = not self._has_dominated
@@ -270,12 +287,19 @@ class CallAdder(HoldingMember):
                 self._node.emit(SumNotRepeated("the mean of the buffers", "begin a new run with all sites"))
             self._end(call, self.history.once_more(call, state))
             return SumObjection("the sites with which it has made this call before")
-        absent = self.census.ids.difference(members)
-        if not absent or self.all_sites.binds:  # that rule accepts no excuse
+        rule = self._rule
+        assert rule is not None, "a masked run has a rule"
+        if (objection := rule.objection(members)) is not None:  # an honest leader has yet to hear this site's stance
+            return SumObjection("a sum that shows no site without its consent", sorted(objection.missing))
+        # The leader may have to keep out any other host, since some members refuse a sum with a newcomer.
+        absent = self.census.ids.intersection(rule.consents.signatures, rule.stance.founders or self.census.ids)
+        absent = absent.difference(members)
+        if not absent or len(self.census.ids.intersection(members)) >= MOST_MEMBERS:  # a full sum has no room
             return None
-        if len(self.census.ids) - len(absent) >= MOST_MEMBERS:  # a full sum has no room for another
-            return None
-        asking = AskIntent(call.id, state.version, len(members))
+        seats = self._consensus.seats
+        asking = AskIntent(
+            call.id, state.version, len(members), runs_of(seats[each] for each in members if each in seats)
+        )
         awaited = await self._absentees.awaited(asking, absent, self._consensus.members())
         if not awaited:
             return None
@@ -284,7 +308,9 @@ class CallAdder(HoldingMember):
 
     def _object_to_strangers(self, call: GroupCall, members: Collection[str], hosts: KnownHosts) -> SumObjection | None:
         """The objection to a sum with too few known hosts."""
-        if words := self.all_sites.objection(members, hosts):
+        is_first = self._rule is not None and not self._rule.stance.founders
+        if self._minimums.needs_all_sites and is_first and not hosts.are_exactly(members):
+            words = f"a sum of exactly the listed hosts, since a site has {ALL_SITES} ({LIST_THE_HOSTS})"
             return SumObjection(words, lacks_hosts=True)
         if not hosts.accepts(members):
             absent = hosts.ids.difference(members)
@@ -299,23 +325,6 @@ class CallAdder(HoldingMember):
             self._end(call, PolicyError(f'the policy has require = "secure-sum", but {error}', ("require",)))
             return SumObjection("a sum that its policy allows")
         return None
-
-    async def keep_hosts_bound(self) -> None:
-        """See `AllSitesRule.run`."""
-        await self.all_sites.run(self._consensus, DemandAllSites(has_added=self._pledges.revealed_step >= 0))
-
-    @DemandAllSites.handler
-    async def hear_demand(self, request: DemandAllSites, peer: Peer) -> DemandAnswer:
-        await self._consensus.asker(peer)
-        await self.census.identify([peer.id])
-        is_late = not (self.all_sites.binds or request.has_added) and self._pledges.revealed_step >= 0
-        if is_late or peer.id not in self.census.ids or not self._commits.is_masked:
-            return DemandAnswer(is_bound=False, is_late=is_late)
-        if not self.all_sites.binds:
-            self._leave()  # an open session has begun without the rule
-        await self.all_sites.accept(peer)
-        self._report_again()
-        return DemandAnswer(is_bound=True)
 
     @CheckMembers.handler
     async def check_members(self, request: CheckMembers, peer: Peer) -> MembersChecked:
@@ -355,6 +364,8 @@ class CallAdder(HoldingMember):
             return "cannot add"
         if request.version != self._commits.state.version:  # a leader can withhold a commit
             return "is hindered" if phase in ("ready", "working", "withdrawn") else "stays out"
+        if self._rule is not None and self._rule.objection({self._node.id, *self._ids_at(request.seats)}) is not None:
+            return "stays out"
         if phase == "withdrawn":
             return "sits out" if self._open_call is not None and self._open_call.id == request.call else "is hindered"
         if phase == "working" or (phase == "catching up" and self._commits.is_in_step(self._node.id)):

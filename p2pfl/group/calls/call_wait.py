@@ -3,6 +3,8 @@
 In each pass, steps.py calls `awaited`. That is one *look*: it finds each member's activity, and from that its deadline.
 If no deadline lies ahead, the members that still work are given up, and the step goes on without them. Otherwise the
 leader sleeps in `change_by`, until there is news or the nearest deadline has come.
+
+Giving up a member allows no sum without it. That is for planner.py to decide, and steps.py waits on until it does.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.downloads import StateDownloads
 from p2pfl.group.calls.identity import CallId
+from p2pfl.group.calls.planner import SumPlanner
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import CallStatus, ReportStatus
 from p2pfl.group.calls.wait_rule import Activity, MemberActivity, deadlines
@@ -31,6 +34,7 @@ __all__ = ["CallWait"]
 
 Reports = Mapping[Peer, ReportStatus]
 _SLOW_SECONDS = 2.0  # beyond twice the others' time, before a member is called slow
+_SILENT_MARGIN = 1.5  # over a member's last time of work, since a script may train on its event loop
 
 
 class _Heard(NamedTuple):
@@ -43,9 +47,14 @@ class _Heard(NamedTuple):
 class CallWait:
     """Leaves out a member that holds up the others, until it shows a sign of progress."""
 
-    def __init__(self, node: Node, commits: Commits, maker: StepMaker, departures: Departures, pace: Pace) -> None:
+    def __init__(
+        self, node: Node, commits: Commits, maker: StepMaker, departures: Departures, pace: Pace, planner: SumPlanner
+    ) -> None:
         self.downloads = StateDownloads(commits, maker)
+        self.coming: set[str] = set()
+        """The ids of the members that call, or are on their way to a call and do not seem to hang, at the last look."""
         self._node = node
+        self._planner = planner
         self._commits = commits
         self._maker = maker
         self._departures = departures
@@ -98,11 +107,19 @@ class CallWait:
         if self._are_after_mean(calls):
             self._excuse_leavers(beyond)
         needed = self._needed(calls)
-        ends = deadlines(self._last, _next_call(calls), needed, self._pace.patience)
+        call = _next_call(calls)
+        ends = deadlines(self._last, call, needed, self._pace.patience)
+        usual_ends = deadlines(self._last, call, needed, patience=0) if self._pace.patience else ends
+        # The operator's word overrides a patience, which may have no limit.
+        ends = {peer: usual_ends[peer] if self._planner.is_left_out(peer.id) else end for peer, end in ends.items()}
         now = self._clock()
         awaited = {peer: self._last[peer].activity for peer, end in ends.items() if end > now}
         self._next_look = min((ends[peer] for peer in awaited), default=math.inf)
         workers = [peer for peer, each in linked.items() if each.activity in ("works", "downloads")]
+        hung = {peer for peer in workers if usual_ends[peer] <= now or self._seems_frozen(peer)}
+        idle = {peer for peer, each in linked.items() if each.activity in ("is missing", "stays out")}
+        self.coming = {peer.id for peer in linked.keys() - hung - idle}
+        self._next_look = min([self._next_look, *(usual_ends[peer] for peer in workers if peer not in hung)])
         # The answer is known now. The rest of the look acts on the members that hold up the others.
         self._suspects = ()
         if not awaited:
@@ -117,6 +134,8 @@ class CallWait:
         while True:
             for peer in self._suspects:
                 self._pace.hang_up_if_frozen(peer)
+            if any(peer.id in self.coming and self._seems_frozen(peer) for peer in self._suspects):
+                return
             # Silence causes no change at the node, so suspects are polled. A simulated node whose links all rest needs
             # no polls, since the next message or fault wakes it.
             wake_at = last
@@ -280,11 +299,19 @@ class CallWait:
         if len(callers) >= 2 * len(workers):  # with more of them silent, the fault may be here
             self._suspects = workers
 
+    def _seems_frozen(self, member: Peer) -> bool:
+        """Whether a suspect answers no pings, and has worked for longer than before. It loses its link only later."""
+        if member not in self._suspects or not self._pace.is_silent(member):
+            return False
+        last = self._last[member]
+        return 0 < _SILENT_MARGIN * last.worked_seconds < self._clock() - last.since
+
     def _give_up(self, workers: Sequence[Peer]) -> None:
         """Leave these workers out of later waits too, so that a member that hangs costs the others only one."""
         for peer in workers:
             self._left_out[peer] = self._version
-            self._pace.judge(peer, self._version, "not awaited", self._clock() - self._last[peer].since)
+            if not self._planner.is_needed(peer.id):
+                self._pace.judge(peer, self._version, "not awaited", self._clock() - self._last[peer].since)
 
 
 def _next_call(calls: Reports) -> str:

@@ -6,7 +6,7 @@ fallen behind. They get stored results until their program reaches that call.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -53,8 +53,8 @@ class CallChoice:
     """The members that any step needs; 1 without masks."""
     needs_all: bool = False
     """Whether the members that are ready have turned out to be too few."""
-    only: frozenset[str] | None = None
-    """See `AllSitesRule.hosts`."""
+    accepted: Callable[[Collection[str]], Collection[str]] = frozenset
+    """Gives those of some ids that the rule on absences allows in one sum; see `Plan.members`."""
 
     @cached_property
     def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:
@@ -156,11 +156,15 @@ class CallChoice:
             return sorted(able, key=lambda peer: not reports[peer].status.has_given)[:1]
         if self.fewest == 1:
             return able
-        able = [peer for peer in able if self.only is None or peer.id in self.only]
-        # The member that asks for the largest sum is dropped until the rest are enough for each of them.
-        willing = sorted(able, key=lambda peer: reports[peer].fewest)[:MOST_MEMBERS]
-        while willing and max(reports[willing[-1]].fewest, self.fewest) > len(willing):
-            willing.pop()
+        willing = sorted(able, key=lambda peer: reports[peer].fewest)
+        while willing:
+            accepted = self.accepted([peer.id for peer in willing])
+            if len(accepted) < len(willing):
+                willing = [peer for peer in willing if peer.id in accepted]
+            elif len(willing) > MOST_MEMBERS or max(reports[willing[-1]].fewest, self.fewest) > len(willing):
+                willing.pop()  # it asks for the largest sum
+            else:
+                break
         return [peer for peer in able if peer in willing]
 
     @property

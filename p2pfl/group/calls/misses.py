@@ -13,10 +13,13 @@ from p2pfl.group.calls.tally import MeanTally
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.sums.absences.exchange import exchange_of
 
 __all__ = ["MeanMissed", "MissReason", "MissWatch", "ScriptStanding", "last_means"]
 
-MissReason = Literal["late", "cut off", "not running", "catching up", "cancelled", "policy", "spent", "failed"]
+MissReason = Literal[
+    "late", "cut off", "not running", "catching up", "cancelled", "policy", "absence", "spent", "failed"
+]
 ScriptStanding = Literal["starting", "joining", "taking part", "staying out"]
 """A script that is `staying out` knows it: it has left the loop, or its last call has raised an error."""
 
@@ -30,6 +33,8 @@ _WORDS: dict[MissReason, str] = {
     "catching up": f"it was still catching up with the group; to make the others wait for that, {_PATIENCE}",
     "cancelled": "its script has cancelled the call; give the call a longer timeout",
     "policy": "its policy asks for a sum of more sites; start more sites, or lower min_cohort in the policy",
+    "absence": "it adds to no sum that would show a site without that site's consent. The others have left a site "
+    "out, or admitted one; to rejoin, run the same `p2pfl leave-out` here",
     "spent": "its update was in a masked sum that failed, and a second sum could reveal it. Its next update counts",
     "failed": "it failed or stopped answering during the aggregation. The leader's log names the cause",
 }
@@ -76,7 +81,8 @@ class MissWatch:
     def look(self, standing: ScriptStanding, call: GroupCall | None) -> None:
         """Warn if a new state was made without this member. `call`: its open one."""
         state = self._commits.state
-        reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
+        knows_why = standing == "staying out" or self._is_spectator or self._is_newcomer
+        reason = None if knows_why else self._reason(standing, call)
         if reason in ("cut off", "late"):
             self._setback = reason
         if self._tally is not None:
@@ -88,6 +94,12 @@ class MissWatch:
                 self._node.emit(MeanMissed(_latest(state, state.tally.stage, missed), reason))
         self._tally = state.tally
         self._links = {peer: peer.active for peer in self._commits.consensus.members()}
+
+    @property
+    def _is_newcomer(self) -> bool:
+        """Whether this member has been in no masked sum, and can enter none. NewcomerWaits tells it that."""
+        exchange = exchange_of(self._node)
+        return exchange is not None and not (exchange.rule.stance.founders or exchange.rule.has_consented)
 
     def _count_misses(self, before: MeanTally, tally: MeanTally) -> int:
         if before.stage != tally.stage:
@@ -104,6 +116,9 @@ class MissWatch:
             return "not running"
         if self._commits.is_masked and newest is not None and self._fewest > len(newest.seats) + 1:
             return "policy"
+        exchange = exchange_of(self._node)
+        if exchange and newest and exchange.rule.objection({self._node.id, *self._commits.ids_in(newest)}):
+            return "absence"
         if self._was_cut_off:
             return "cut off"
         if standing == "joining":

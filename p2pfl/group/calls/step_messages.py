@@ -11,6 +11,7 @@ from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
 from p2pfl.node.spread.grid import Runs, check_runs
 from p2pfl.node.waits.lateness import MemberPace
+from p2pfl.sums.absences.notices import SiteWait
 from p2pfl.sums.outliers import Excess
 from p2pfl.wire.arrays import UNNAMED
 from p2pfl.wire.message import Message, Request
@@ -18,6 +19,7 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import TensorSpec
 
 __all__ = [
+    "ABSENCES",
     "AskLoop",
     "BeginSum",
     "CallStatus",
@@ -55,8 +57,11 @@ An `unsure` one is added only if the ready ones are too few, since its member ha
 A member that has `withdrawn` its value as an outlier only waits for the result.
 """
 
-Shortage = Literal["left", "weights", "policies", "all-sites"]
+Shortage = Literal["left", "weights", "policies", "all-sites", "consent", "folder"]
 """The reason why too few members can make a call."""
+
+ABSENCES: tuple[Shortage, ...] = ("consent", "folder")
+"""The shortages of a site without which no sum is allowed: it does not make the call, or cannot return as itself."""
 
 CallVerdict = Literal["types", "others", "own", "unproven"]
 """The leader's finding about a call; see comparison.py.
@@ -151,6 +156,11 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """That of `revealed`; see `GroupState.sums`."""
     stamp: int | None = None
     """See `GroupState.stamp_name`. After a restored backup, two states can have the same version."""
+    promised: Runs = field(default_factory=list)
+    """The seats of a lost sum with the call's value, which may be added only among these; see repeats.py."""
+
+    def __post_init__(self) -> None:
+        check_runs(self.promised)
 
 
 class LoopAnswer(Message, tag="group/looping", reveals=Reveals.NODE):
@@ -249,6 +259,8 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
     ticket: str
     reason: Literal["passed", "too few", "ambiguous", "needed"]
     shortage: Shortage = "left"
+    wait: SiteWait | None = None
+    """The sites whose absence the others do not accept, if that is the shortage."""
 
 
 class JudgeCall(Request[StateVersion], tag="group/judge", reveals=Reveals.CALL):

@@ -11,6 +11,7 @@ from p2pfl.errors import JournalError
 from p2pfl.group.member.gone_hosts import SHORT_ID
 from p2pfl.group.member.site import GroupSite
 from p2pfl.node.naming import short_address
+from p2pfl.sums.absences.rule import AbsenceRule
 
 __all__ = ["ReturnedHosts"]
 
@@ -18,19 +19,23 @@ __all__ = ["ReturnedHosts"]
 class ReturnedHosts:
     """Applies what gone_hosts.py has recorded to the list of hosts and to their census."""
 
-    def __init__(self, site: GroupSite, hosts: HostList, census: HostCensus) -> None:
+    def __init__(self, site: GroupSite, hosts: HostList, census: HostCensus, rule: AbsenceRule | None) -> None:
         self._site = site
         self._hosts = hosts
         self._census = census
+        self._rule = rule
 
     def relist(self) -> None:
-        """Leave the hosts that are gone out of the list and the census."""
+        """Leave the hosts that are gone out of the list, the census and the masked sums."""
         run = self._site.run
         own = set(map(short_address, self._site.node.dialler.own)) - run.gone_hosts.given  # it may replace a lost host
         self._hosts.addresses = run.listed_without(run.gone_hosts.absent - own)
         gone = run.gone_hosts.uncounted
         owners = {owner for owner, address in self._site.addresses.items() if address in gone}
-        self._census.relist(run.listed_without(gone), {*owners, *filter(SHORT_ID.fullmatch, gone)})
+        ids = (*owners, *filter(SHORT_ID.fullmatch, gone))
+        self._census.relist(run.listed_without(gone), ids)
+        if self._rule is not None:
+            self._rule.leave_out([founder for founder in self._rule.stance.founders if founder.startswith(ids)])
 
     async def watch(self, linked_ids: Callable[[], tuple[str, ...]]) -> None:
         """Count a lost address again once a member answers there. `linked_ids` gives the ids of the linked members."""

@@ -64,7 +64,9 @@ class AbsenceRule:
         self.consents = StoredConsents() if journal is None else stored_consents(journal)
         self.version = 0
         """Rises with each new consent and each change of the stance."""
-        if consents:
+        # A stored consent is signed anew, since a group's run has another id after the loss of its majority.
+        had_consented = self.consents.signatures.pop(self.site, None) is not None
+        if consents or had_consented:
             self.consent()
 
     @property

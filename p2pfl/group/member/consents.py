@@ -1,0 +1,49 @@
+"""Gives a member of a masked run its rule on absences, and the exchange that keeps the rule up to date."""
+
+from __future__ import annotations
+
+from p2pfl.consensus.driver import ConsensusDriver
+from p2pfl.group.calls.departures import Departures
+from p2pfl.group.member.site import GroupSite
+from p2pfl.node.naming import known_name
+from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
+from p2pfl.sums.absences.rule import AbsenceRule
+from p2pfl.sums.masked.member import signer_of
+from p2pfl.text import plain
+
+__all__ = ["consent_exchange"]
+
+
+def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, departures: Departures) -> ConsentExchange:
+    """The exchange for the run with this id, not yet opened. Raises JournalError."""
+    node = site.node
+    home = site.run.home
+    journal = site.run.journal_of_pledges(run)  # the founders outlast the loss of a majority, like the sums before it
+    with site.run.advising():
+        rule = AbsenceRule(
+            signer_of(node),
+            run,
+            site.run.name,
+            journal,
+            consents=site.policy.may_be_left_out,
+            is_strict=site.minimums.needs_all_sites,
+        )
+
+    def leader() -> str | None:
+        lead = consensus.leadership
+        if lead is None:
+            return None
+        if lead.seat == node.seat:
+            return node.id
+        peer = node.at(lead.seat)
+        return None if peer is None else peer.id
+
+    def name_of(peer_id: str) -> str:
+        name = plain(known_name(peer_id, node.members) or departures.addresses.get(peer_id, peer_id[:10]))
+        # A site that has lost its folder returns under its old name, and the others must leave out its former id.
+        is_replaced = peer_id in consensus.seats and departures.is_replaced(peer_id)
+        return f"former-{name}-{peer_id[:10]}" if is_replaced else name
+
+    is_transient = home is None and site.users_node is None
+    place = RunPlace(consensus.members, leader, home, "" if home is None else str(home), name_of, is_transient)
+    return ConsentExchange(node, rule, place)

@@ -66,6 +66,8 @@ class PassConsents(Request[ConsentsTaken], tag="sum/consents", reveals=Reveals.N
     renewals: tuple[_Renewal, ...] = ()
     stance: _ToldStance | None = None
     """Only for the leader."""
+    is_transient: bool = False
+    """See RunPlace. All are told, since any of them may lead once the sender is lost."""
     wait: SiteWait | None = None
     """This and the rest come only from the leader."""
     is_newcomer: bool = False
@@ -88,6 +90,8 @@ class RunPlace:
     """The folder as `p2pfl leave-out` takes it."""
     name_of: Callable[[str], str] | None = None
     """The name of a site by its id, if the node knows a better one than that of its peer."""
+    is_transient: bool = False
+    """Whether this site would have another id after a restart, so that a wait for it would never end."""
 
 
 @dataclass(slots=True)
@@ -97,6 +101,7 @@ class _Contact:
     link: object
     held: set[str] = field(default_factory=set)  # the consents that the peer has
     stance: Stance | None = None
+    is_transient: bool = False
     offered: tuple[object, PassConsents] | None = None  # the state at the last look, and its news without consents
     sending: asyncio.Task[None] | None = None
 
@@ -145,6 +150,16 @@ class ConsentExchange:
         if self._plan is None or self._plan[0] != key:
             self._plan = key, planned(present, self._objection_of)
         return self._plan[1]
+
+    @property
+    def stances(self) -> dict[str, Stance]:
+        """This site's own, and those that others have told it, by id."""
+        told = {site: each.stance for site, each in self._contacts.items() if each.stance is not None}
+        return told | {self.rule.site: self.rule.stance}
+
+    def is_transient(self, site: str) -> bool:
+        """Whether a site without consent has said so; see RunPlace."""
+        return site in self._contacts and self._contacts[site].is_transient
 
     def needs_whole_list(self, members: Collection[str]) -> bool:
         """Whether one of these members would refuse to go on after a loss; see `AbsenceRule.needs_whole_list`."""
@@ -334,7 +349,8 @@ class ConsentExchange:
         passes_on = leads or peer.id == leader or contact.offered is None
         sites = (signatures.keys() if passes_on else signatures.keys() & {self.rule.site}) - contact.held
         news = PassConsents(self.rule.run, {site: signatures[site] for site in sorted(sites)})
-        news = replace(news, renewals=tuple(self._renewals.values()))
+        is_transient = self._place.is_transient and not self.rule.has_consented
+        news = replace(news, renewals=tuple(self._renewals.values()), is_transient=is_transient)
         stance = self.rule.stance
         if peer.id == leader and stance != Stance():
             sets = (tuple(sorted(each)) for each in (stance.founders, stance.steady, stance.left_out))
@@ -349,8 +365,7 @@ class ConsentExchange:
         own = self.rule.stance
         if site not in own.founders or (site in own.steady and not self.rule.has_consented):
             return ()
-        stances = {self.rule.site: own} | {other: each.stance for other, each in self._contacts.items()}
-        return tuple(sorted(self.name_of(other) for other, each in stances.items() if each and site in each.left_out))
+        return tuple(sorted(self.name_of(other) for other, each in self.stances.items() if site in each.left_out))
 
     async def _send(self, peer: Peer, contact: _Contact, news: PassConsents) -> None:
         """Repeat the news until the peer has it, or its link is gone."""
@@ -371,6 +386,7 @@ class ConsentExchange:
         if news.run != self.rule.run:
             return ConsentsTaken(is_taken=False)
         contact = self._contact(peer)
+        contact.is_transient = news.is_transient
         self.rule.hear(news.consents)
         contact.held.update(news.consents.keys() & self.rule.consents.signatures.keys())
         for renewal in news.renewals:

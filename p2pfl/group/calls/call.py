@@ -23,6 +23,7 @@ from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Doubles, unpacked_ranges
 from p2pfl.sums.masked.member import signer_of
+from p2pfl.sums.masked.pledges import Promise
 from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
@@ -77,6 +78,10 @@ class GroupCall:
     """Names the call among all others, from the time when it is made; see `GroupCaller.calling`."""
     basis: str = ""
     """Names the value for sums/masked/pledges.py; by default the ticket."""
+    promise_name: str = ""
+    """Empty unless it is a pooled call."""
+    promise: Promise | None = None
+    """The only members among whom it may be added, once a sum of it is lost; see repeats.py."""
     is_watching: bool = False
     """Whether it has no value to add."""
     is_used: bool = False
@@ -89,6 +94,8 @@ class GroupCall:
     """For `join`: whether the program has left this loop in order before its restart."""
     has_abandoned: bool = False
     """For `join`: whether it had to end the loop instead, because too few members were left."""
+    is_after_end: bool = False
+    """For `join`: whether the loop has its last mean, so that the answer can only be that round, or none."""
     origin: str = ""
     """Stands for the line of the script that makes the call; see `SourceLine.origin`."""
     shortage: Shortage | None = None
@@ -99,6 +106,8 @@ class GroupCall:
     """For `finish`: the end of the loop that it asks for."""
     made_at: int = 0
     """The version of the newest result when the call began."""
+    opened_at: int = 0
+    """The version of the state at that time."""
     given_at: int | None = None
     """The version of the state when the value last went into a step."""
     sessions: list[str] = field(default_factory=list)
@@ -151,7 +160,7 @@ class GroupCall:
 
     @property
     def addend(self) -> TreeAddend:
-        """The numbers of the tree, with its weight. Raises AggregationAborted after `spend`."""
+        """The numbers of the tree, with its weight. Raises AggregationAborted after `free`."""
         if self._addend is None:
             raise AggregationAborted("this site's value is in a sum already")
         return self._addend
@@ -169,11 +178,22 @@ class GroupCall:
         """Free the value, and only wait for the others' mean."""
         self.is_withdrawn = True
         self.is_watching = True
-        self.spend()
+        self.free()
 
     def spend(self) -> None:
-        """Free the value. Its sum is being revealed, so it can enter no other."""
+        """Free the value, whose sum is being revealed. A pooled call keeps it, in case that sum is lost."""
+        if not self.id.is_pooling:
+            self.free()
+
+    def free(self) -> None:
+        """Let go of the value."""
         self._addend = None
+
+    def renew(self, ticket: str) -> None:
+        """Offer the value again after its sum was lost. Its promise now keeps it out of other sums; see repeats.py."""
+        self.ticket = ticket
+        self.basis = ticket
+        self.sessions = []
 
 
 @dataclass(slots=True, eq=False)

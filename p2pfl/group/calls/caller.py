@@ -29,10 +29,10 @@ from p2pfl.errors import (
     RemoteError,
     RemoteProtocolError,
     SumLost,
+    TooFewMembers,
 )
 from p2pfl.group.calls.adder import CallAdder
-from p2pfl.group.calls.all_sites import AllSitesRule
-from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import Outcome, ambiguous
@@ -41,6 +41,8 @@ from p2pfl.group.calls.lineage import Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
 from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
+from p2pfl.group.calls.planner import SumPlanner
+from p2pfl.group.calls.repeats import CallPromises, is_promised_to, promise_name, reason_to_give_up
 from p2pfl.group.calls.results import MAX_REASON, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls
 from p2pfl.group.calls.step_messages import (
@@ -57,13 +59,17 @@ from p2pfl.group.calls.step_messages import (
     Shortage,
     SitOut,
     StateVersion,
+    SumObjection,
 )
 from p2pfl.group.calls.steps import StepLeader
 from p2pfl.link.base import random_name
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import wait_while
+from p2pfl.sums.absences.notices import SiteWait
+from p2pfl.sums.masked.member import SessionPledge
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
+from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import widened
 from p2pfl.text import plain
@@ -72,6 +78,7 @@ __all__ = ["GroupCaller"]
 
 _BREAK_SECONDS = 2.0  # members that leave a loop at the same line do so within this time
 _NO_VERSION = -1  # no result follows it, since their versions begin with 1
+_RENAME = "; if a restart makes this call again, it needs the same sites, or another name in name="
 _RETRY_SECONDS = 0.5  # after a report that has failed; without a pause, `report` would repeat it in a busy loop
 _SHORT_WORK_SECONDS = 0.02  # less than a usual round trip, and enough for a script's thread to make its next call
 
@@ -82,22 +89,23 @@ class GroupCaller(CallAdder):
     def __init__(
         self,
         commits: Commits,
-        rule: AllSitesRule,
+        planner: SumPlanner,
         departures: Departures,
         timer: WorkTimer,
         pledges: Pledges,
         minimums: SiteMinimums,
         run: str,
     ) -> None:
-        super().__init__(commits, rule, timer, pledges, minimums, run)
+        super().__init__(commits, planner, timer, pledges, minimums, run)
         self.departures = departures
-        self.steps = StepLeader(self._node, commits, departures, self, rule)
+        self.steps = StepLeader(self._node, commits, departures, self, planner)
         self.has_made_last_call = False
         """Whether the program has ended, although this member still votes and leads. Call `notify_change` then."""
         self.is_absent = False
         """Whether the others are to go on without this member, until its next call."""
         self.round_calls = RoundCalls()
         self._misses = MissWatch(self._node, commits, timer, self.fewest)
+        self._promises = CallPromises(pledges.promises)
         self._has_entered = False
         self._has_called = False
         self._noted = -1  # the version of the last state that `_note_state` has seen
@@ -146,15 +154,20 @@ class GroupCaller(CallAdder):
         self._misses.note_call(call)
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
+        call.opened_at = self._commits.state.version
+        if call.id.is_pooling:
+            call.promise_name = promise_name(call, self._commits.state)
         self.is_absent = False
         call.is_used = self._pledges.is_used(call.basis)
         self.settle()
+        self._check_weight()  # a call that the state has answered enters no sum
         self._node.notify_change()  # wakes `report`
 
     def _close(self, call: GroupCall) -> None:
         """Let go of a call when its program goes on: with the result, with an error, or because it was cancelled."""
         self._call = None
         call.is_closed = True
+        self._promises.release(call)
         # `finish` adds no value. It comes amid the work for the next call, whose time therefore runs on.
         if call.id.operation != "finish":
             self.timer.begin_work()
@@ -181,9 +194,12 @@ class GroupCaller(CallAdder):
             # Before a restart, this member may have masked a value from the same basis. Once the group is past that
             # step, the sum may have been revealed. For a call that has entered a session itself, `_loss` decides.
             call.is_used |= self._pledges.is_spent(call.basis, state.sums)
+        self._promises.bind(call, state)
         outcome = self._outcome_of(call)
         if outcome is not None:
             self._end(call, outcome)
+        elif call.id.is_pooling and self._is_lost(call):
+            call.renew(random_name(self._node.transport, 8))
 
     def _leave_settled_session(self) -> None:
         """Free the masked sum once its result or its loss is committed. Until then, a next leader may need it."""
@@ -228,21 +244,44 @@ class GroupCaller(CallAdder):
     def _loss(self, call: GroupCall) -> Outcome | None:
         """The end of a call whose value can enter no further sum, since a leader may have unmasked one with it."""
         state = self._commits.state
-        loss = state.loss_of(call.sessions)
-        if loss is not None:  # the group has committed that the sum is lost, and why
-            if loss.is_invalid:
-                return InvalidTree(plain(loss.reason))
+        loss = state.loss_of(call.sessions)  # the group has committed that the sum is lost, and why
+        if loss is not None and loss.is_invalid:
+            return InvalidTree(plain(loss.reason))
+        if (reason := reason_to_give_up(call, state)) is not None:
+            return _lost(state.step, plain(reason), _RENAME)
+        if not self._is_lost(call):
+            return None
+        if loss is not None and not call.id.is_pooling:
             return _lost(state.step, plain(loss.reason))
+        # If the others have made the call since, their result serves.
+        result = state.results.get(call.id.key)
+        if result is not None and call.given_at is not None and result.version > call.given_at:
+            return self.history.stored(call, state)
+        if call.id.is_pooling:  # `settle` offers it again
+            return None
+        return _lost(state.step, "sites that are missing may have unmasked it")
+
+    def _is_lost(self, call: GroupCall) -> bool:
+        """Whether the group is past a step whose sum may have been revealed with this call's value."""
+        state = self._commits.state
+        if state.loss_of(call.sessions) is not None:
+            return True
         # The value is spent as soon as this member helps to reveal its sum. But while that step is the group's next
         # one, this leader or the next can still commit its result.
         is_being_revealed = self._pledges.revealed_step == state.sums
-        if call.given_at is None or is_being_revealed or not self._pledges.is_spent(call.basis, state.sums):
+        return call.given_at is not None and not is_being_revealed and self._pledges.is_spent(call.basis, state.sums)
+
+    def _bind(self, pledge: SessionPledge[Client], members: Collection[str]) -> None:
+        assert isinstance(pledge.vector, CallVector), "a group adds only the values of calls"
+        assert pledge.step is not None, "a group counts its sums"
+        seats = [seat for member, seat in self._consensus.seats.items() if member in members]
+        self._promises.make(pledge.vector.call, pledge.step, members, seats)
+
+    async def _object_to_absences(self, call: GroupCall, members: Collection[str]) -> SumObjection | None:
+        """A site that was not in a lost sum stays out of its repetition, although it calls."""
+        if is_promised_to(call, members):
             return None
-        # The value can no longer be added. If the others have made the call since, their result serves.
-        result = state.results.get(call.id.key)
-        if result is not None and result.version > call.given_at:
-            return self.history.stored(call, state)
-        return _lost(state.step, "sites that are missing may have unmasked it")
+        return await super()._object_to_absences(call, members)
 
     def _kept(self, call: GroupCall) -> StepResult | None:
         """The result from before a restart, if a new sum would take the step for which the round's update is masked."""
@@ -283,8 +322,8 @@ class GroupCaller(CallAdder):
         if call is not None and call.id.operation == "join" and call.id.position.stage in stages:
             call.has_ended = True
 
-    def give_up_call(self, shortage: Shortage = "left") -> None:
-        """End the open call, because too few members are there for it."""
+    def give_up_call(self, shortage: Shortage = "left", wait: SiteWait | None = None) -> None:
+        """End the open call, because too few members are there for it. `wait`: see EndCall."""
         call = self._open_call
         if call is None:
             return
@@ -293,12 +332,17 @@ class GroupCaller(CallAdder):
         if call.has_ended and common is not None:
             # The program had left this loop in order before its restart. It needs only the model, and gets no error.
             self._end(call, common)
-        else:
-            self._end(call, self.history.too_few(call, self._commits.state))
+            return
+        outcome = self.history.too_few(call, self._commits.state)
+        if wait is not None and isinstance(outcome, TooFewMembers):
+            outcome = self.planner.explained(outcome, wait)
+        self._end(call, outcome)
 
     def _end(self, call: GroupCall, outcome: Outcome) -> None:
         """Give a call its outcome. This is the write that ends the program's wait in `Program._outcome`."""
         call.outcome = outcome
+        if isinstance(outcome, StepResult) and call.id.is_pooling and call.is_in(outcome, self._node.seat):
+            call.free()  # before the result is copied for the script
         # `report` may run before the program wakes. It then reports work, which must not have the age of the last one.
         if call.id.operation != "finish":
             self.timer.begin_work()
@@ -433,6 +477,8 @@ class GroupCaller(CallAdder):
             return report
         if call.id.key not in self._commits.state.results:  # otherwise the leader reads the layout from that result
             report = replace(report, layout=call.layout.encoded)
+        if call.promise is not None:
+            report = replace(report, promised=call.promise.seats)
         return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish, origin=call.origin)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
@@ -479,7 +525,7 @@ class GroupCaller(CallAdder):
                 case "passed":
                     self._end(call, self.history.stored(call, self._commits.state))
                 case "too few":
-                    self.give_up_call(request.shortage)
+                    self.give_up_call(request.shortage, request.wait)
                 case "ambiguous":
                     self._end(call, ambiguous(call.id))
                 case "needed" if call.is_withdrawn:
@@ -593,12 +639,12 @@ def _needed(call: GroupCall) -> InvalidTree:
     if call.excess is not None:
         cause = own_excess_words(call.excess)
     return InvalidTree(
-        f"this site must sit round {call.id.position.round + 1} out, but the others are too few for a mean: "
-        f"{cause}, and start it again"
+        f"this site must sit round {call.id.position.round + 1} out, but the others are too few for a mean, or it "
+        f"has not consented to being left out: {cause}, and start it again"
     )
 
 
-def _lost(steps: int, reason: str) -> SumLost:
+def _lost(steps: int, reason: str, cure: str = "") -> SumLost:
     return SumLost(
-        f"step {steps + 1} is lost ({reason}); go on with new values, since the same ones could be subtracted"
+        f"step {steps + 1} is lost ({reason}); go on with new values, since the same ones could be subtracted{cure}"
     )

@@ -8,7 +8,8 @@ One attempt, in `StepMaker._commit`, has two parts:
 2. The state with the result is put to the vote. The members' calls end when they learn that it is committed.
 
 A sum that fails before anything is revealed is tried again, with new keys. One that cannot be finished later is
-committed as lost, and its values enter no other sum: the difference of two sums could be one member's value.
+committed as lost, and its values enter no sum of other members: the difference of two sums could be one member's value.
+Only a pooled call is then made again; see repeats.py.
 
 Nothing here repeats an attempt. It only returns, and the next pass of steps.py finds the calls still open.
 """
@@ -54,12 +55,13 @@ from p2pfl.node.events import Event, Trouble
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.replies import Replies
-from p2pfl.node.spread.grid import runs_of
+from p2pfl.node.spread.grid import numbers_in, runs_of
 from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.relinking import RelinkedReplies
 from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.offload import offload
-from p2pfl.sums.masked.leader import OutliersWithdrawn, WrongShares
+from p2pfl.sums.absences.exchange import exchange_of
+from p2pfl.sums.masked.leader import MembersLost, OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.masked.messages import Mask
 from p2pfl.sums.outliers import Excess, Peaks
@@ -78,12 +80,12 @@ from p2pfl.sums.vectors import Vector, hash_of, words_schema
 from p2pfl.text import plain, some, with_pronoun
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.tensor import schema_bytes
-from p2pfl.wire.transfer import LARGE_PACKET
 
 __all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_PAUSE_SECONDS = 8.0  # between two attempts; no less, or `Retries.is_lasting` would never lead to a warning
+_REPORT_AGAIN = EndCall("", "passed")  # it names no call, and so ends none
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 
 
@@ -120,6 +122,8 @@ class GroupStep:
     is_ambiguous: bool = False
     origin: str = ""
     """For these two, see StepResult."""
+    is_repeated: bool = False
+    """Whether its members have promised to add only among themselves; see repeats.py."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +164,7 @@ class StepMaker:
         self._pace = pace
         self._is_masked = is_masked
         self._slicing = slicing.Slicing(commits.slicer)
-        self._has_long_transfers = False  # whether this attempt waits for a member whose link breaks
+        self._unfinished = -1  # the `GroupState.sums` of the last revealed sum that was left to a later attempt
         self._links: dict[Peer, object] = {}  # the members of this attempt, each with the link of its report
         self._report_links: dict[str, object] = {}  # the link on which each last report has come, by id
         self._failures: dict[str, str] = {}  # of members in this attempt, by id
@@ -196,12 +200,44 @@ class StepMaker:
         linked = {self.own, *(peer for peer in self._links if peer.connected)}
         return sum(self.seat_of(peer) in voters for peer in linked) >= majority(len(voters))
 
+    @property
+    def is_reveal_held_up(self) -> bool:
+        """Whether a revealed sum could not be finished, and the run waits for a site that may still have its shares."""
+        return self._unfinished == self._commits.state.sums and self._lacks_needed_site
+
+    @property
+    def _lacks_needed_site(self) -> bool:
+        """Whether the rule on absences allows no sum until a site is linked again."""
+        exchange = exchange_of(self._node)
+        linked = {peer.id for peer in (self.own, *self._commits.consensus.members())}
+        return exchange is not None and not exchange.plan(linked).members
+
+    def _is_accepted(self, members: Collection[str]) -> bool:
+        """Whether the rule on absences allows a sum of only these members. The first sum needs all."""
+        exchange = exchange_of(self._node)
+        if exchange is None:
+            return True
+        return bool(exchange.rule.stance.founders) and exchange.plan(members).members == set(members)
+
     async def make(self, step: GroupStep) -> None:
         """Commit a step. If it fails, return after a pause that grows. Raises Deposed and JournalError."""
-        if self._is_masked and not step.call.is_start:  # a start is one member's tree, which no mask could hide
-            await self._commit(step, self._masked(step))
-        else:
+        if not self._is_masked or step.call.is_start:  # a start is one member's tree, which no mask could hide
             await self._commit(step, self._plain(step))
+        elif (promised := self._as_promised(step)) is not None:
+            await self._commit(promised, self._masked(promised))
+        else:
+            reason = "a site that was in its sum is left out now"
+            await self.lose(LostSum("", step.call, reason, given_up_at=self._commits.state.version))
+
+    def _as_promised(self, step: GroupStep) -> GroupStep | None:
+        """The step among exactly the members of its call's lost sum, if there is one; None if it lacks any of them."""
+        promises = {frozenset(numbers_in(self.reports[peer.id].promised)) for peer in step.calls} - {frozenset()}
+        if not promises:
+            return step
+        calls = {peer: ticket for peer, ticket in step.calls.items() if all(self.seat_of(peer) in p for p in promises)}
+        if promises != {frozenset(map(self.seat_of, calls))}:
+            return None
+        return replace(step, calls=calls, is_repeated=True)
 
     async def finish(self, step: GroupStep, session: str, holders: Sequence[Peer]) -> None:
         """Commit the step of a session that an earlier leader had begun to reveal; see `make`.
@@ -260,12 +296,11 @@ class StepMaker:
             with self._node.waiting(self.held_for):
                 await asyncio.sleep(self.retries.pause)
         except (AggregationAborted, RemoteProtocolError) as error:
-            await self._retry(step, state.step + 1, error)
+            await self._retry(step, state, error)
         else:
             self.retries.reset()
         finally:
             self.is_busy = False
-            self._has_long_transfers = False
             self._links = {}
             self._node.notify_change()  # `StateDownloads.begin` and `GroupMember.take_leave` wait for this
 
@@ -279,8 +314,16 @@ class StepMaker:
             raise
 
     async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
-        """Commit the session of a step as lost, which ends its calls with an error."""
-        await self.lose(LostSum(nonce, step.call, str(error)[:MAX_REASON], isinstance(error, SumOverflow)))
+        """Commit the session of a step as lost, unless a later attempt may still finish it."""
+        is_invalid = isinstance(error, SumOverflow)
+        # A member whose link has broken still has its shares. The wait for one that the run needs costs no more time.
+        has_new_link = any(peer.connected and peer.active is not link for peer, link in self._links.items())
+        if is_invalid or not (has_new_link or self._lacks_needed_site):
+            await self.lose(LostSum(nonce, step.call, str(error)[:MAX_REASON], is_invalid))
+            return
+        self._unfinished = self._commits.state.sums
+        # Only new reports name the revealed session. Without them, the next pass would begin another one.
+        await self.dismiss(dict.fromkeys(step.calls, _REPORT_AGAIN))
 
     async def lose(self, loss: LostSum) -> None:
         """Commit a sum without a result. Raises Deposed and JournalError."""
@@ -326,11 +369,16 @@ class StepMaker:
         if any(report.fewest > len(senders) for peer_id, report in self.reports.items() if peer_id in senders):
             raise AggregationAborted(f"only {len(senders)} values are left, and a site's policy asks for more")
 
-    async def _retry(self, step: GroupStep, number: int, error: P2pflError) -> None:
-        """Record and report a failed attempt, and pause before the next. `number`: that of the step, for the user."""
+    async def _retry(self, step: GroupStep, before: GroupState, error: P2pflError) -> None:
+        """Record and report a failed attempt, and pause before the next. `before`: the state when it began."""
+        number = before.step + 1
         available = self.retries.left_out.union(peer.id for peer in step.calls)
         # The next attempt does without those that have failed, unless the group has patience for them.
         failed = self._failures.keys() - self._worth_waiting_for()
+        # A pooled call whose sum is lost needs all of its members again.
+        is_bound = step.call.is_pooling and self._commits.state.losses > before.losses
+        if is_bound or not self._is_accepted({peer.id for peer in step.calls} - failed):
+            failed = set()
         self.retries.note(failed, available, FEWEST_MASKED)
         reason = str(error)
         if self._failures:
@@ -353,8 +401,6 @@ class StepMaker:
         session.check_size = lambda _: self._check_survivors(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
-        # A new attempt would repeat all transfers, so a long one is worth a short wait for a broken link.
-        self._has_long_transfers = is_sliced
         if is_sliced:
             session.slicing = self._slicing
         session.finds_outliers = step.call.skips_outliers
@@ -387,6 +433,12 @@ class StepMaker:
         if len(thresholds) < FEWEST_MASKED or any(self._commits.is_in_step(peer.id) for peer in objections):
             self._heed(objections.values())
         self.held_for = ""
+        listed = {peer.id for peer in thresholds}
+        lost = [peer for peer in step.calls if peer not in thresholds]
+        if lost and (step.is_repeated or not self._is_accepted(listed)):  # the rest would refuse this list, and warn
+            raise MembersLost([peer.id for peer in lost], some([session.name_of(peer.id) for peer in lost]))
+        exchange = exchange_of(self._node)
+        session.needs_whole_list = step.is_repeated or (exchange is not None and exchange.needs_whole_list(listed))
         threshold = max(thresholds.values(), default=0)
         # The members have agreed to a sum of all that were invited, and their thresholds are for that list. If some
         # have dropped out, the rest must be asked again.
@@ -523,7 +575,6 @@ class StepMaker:
             addends[peer] = addend
 
         self._node.expect(bytes_spec(layout.nbytes))
-        self._has_long_transfers = layout.nbytes >= LARGE_PACKET
         await self._ask({peer: FetchTree(ticket) for peer, ticket in step.calls.items()}, take)
         return addends
 
@@ -607,7 +658,8 @@ class StepMaker:
 
         idle = max(0, len(self._commits.consensus.members()) + 1 - len(requests))  # linked, and not asked
         watch = StragglerWatch(self._node, self._pace, self._commits.state.version, fewest=self.fewest, idle=idle)
-        kind = RelinkedReplies if self._has_long_transfers else Replies
+        # A broken link may cost a step its member or its sum, whereas a new link brings a new report anyway.
+        kind = RelinkedReplies if self.is_busy else Replies
         replies = kind(self._node, others)
         replies.call = ""  # the same request may be for one number or a whole model, so its pace would say nothing
         # This wait ends when each member has answered or failed, or when the watch lets `limit` expire because the rest
@@ -636,7 +688,7 @@ async def _ask_for_report(member: Peer) -> None:
     wait for the other. This request names no call, since the leader must decide anew when the member is back.
     """
     with suppress(P2pflError):  # a new link or a new leader gets a new report anyway
-        await member.ask(EndCall("", "passed"))
+        await member.ask(_REPORT_AGAIN)
 
 
 async def _ignore(peer: Peer, version: StateVersion) -> None:

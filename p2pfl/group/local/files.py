@@ -55,8 +55,8 @@ class LocalFiles:
         self._whole = 0  # the last save that all ranks have
         self._last = 0  # the last one that any rank has begun
 
-    def read(self) -> SavedState | None:
-        """The latest intact save; None if there is none. All ranks call it.
+    def read(self, is_usable: Callable[[SavedState], bool] = lambda state: True) -> SavedState | None:
+        """The latest intact save that is usable; None if there is none. All ranks call it.
 
         Raises JournalError if all saves are damaged, and ConfigError if they are of another number of ranks.
         """
@@ -66,7 +66,7 @@ class LocalFiles:
         for save in saves:
             state, problem = self._parsed(save)
             problems = [each for each in self._ranks.exchange(problem) if each]
-            if not problems:
+            if not problems and state is not None and is_usable(state):
                 self._whole = save
                 return state
             self.problems += problems
@@ -75,7 +75,8 @@ class LocalFiles:
                 f"{self.problems[0]}, and no earlier local state is intact; restore it from a backup, or delete "
                 f"{self.pattern} to begin the local state anew"
             )
-        self._refuse_other_ranks()
+        if not saves:
+            self._refuse_other_ranks()
         return None
 
     def _parsed(self, save: int) -> tuple[SavedState | None, str]:

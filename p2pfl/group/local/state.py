@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.errors import ConfigError
 from p2pfl.formats.group_states import upgraded_local_facts
-from p2pfl.group.local.files import LocalFiles, SiteRanks
+from p2pfl.group.local.files import LocalFiles, SavedState, SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.node.events import Trouble
 
@@ -79,12 +79,16 @@ class LoopPlace(NamedTuple):
     origin: str
     skips_rounds: bool = False
     """Whether a site gets only some of the rounds by design. That needs no warning."""
+    is_replay: bool = False
+    """Whether the first round begins from its own start, although it has its mean; see unended.py."""
 
 
 class LocalState:
     """That of one loop on one rank. All methods block, and all ranks call them together, except for `leave`."""
 
     def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Trouble], object]) -> None:
+        self.is_round_in_vain = False
+        """Whether the present round must leave no trace in the objects. `undo_round` then ends it."""
         self._objects = objects
         self._ranks = ranks
         self._tell = tell
@@ -101,10 +105,13 @@ class LocalState:
         self._process = os.getpid()
         self._turn = threading.Lock()  # the thread of a cancelled save goes on, and `leave` must wait for it
 
-    def restore(self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool) -> bool:
+    def restore(
+        self, place: LoopPlace, tensors: Iterable[Any], rounds: int, *, goes_on: bool, is_in_vain: bool = False
+    ) -> bool:
         """Load the last save, for a global model after so many `rounds`. Returns whether there was one.
 
-        `tensors`: those of the model. `goes_on`: whether a round follows. Raises ConfigError and JournalError.
+        `tensors`: those of the model. `goes_on`: whether a round follows. `is_in_vain`: whether the script runs that
+        only to reach a call after its mean. Raises ConfigError and JournalError.
         """
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
@@ -115,7 +122,12 @@ class LocalState:
         self._first_settings = given = self._objects.settings()
         tensors = list(tensors)
         self._objects.note_devices(tensors)
-        saved = files.read()
+
+        def is_usable(save: SavedState) -> bool:
+            """A replay runs all of its round, so it begins before a save from the middle of that."""
+            return not (place.is_replay and save.about["is_cut_short"] and save.about["rounds"] > rounds)
+
+        saved = files.read(is_usable)
         for problem in files.problems:
             self._tell(LocalStateDamaged(problem))
         if saved is None:
@@ -124,11 +136,16 @@ class LocalState:
                 self._tell_of_missing(files, rounds)
             return False
         saved = saved._replace(about=upgraded_local_facts(saved.about))
-        self._objects.load(*saved, tensors, cure=f"delete {files.pattern} to begin the local state anew")
+        self._load(files, saved, tensors)
         self._first_settings = saved.about["settings"]
         if goes_on:
             self._tell_of_replaced(given)
         self._seen = saved.about["seen"]
+        # A replay is needless if the site has died just after the save at the end of that round.
+        self.is_round_in_vain = is_in_vain or (place.is_replay and saved.about["rounds"] > rounds)
+        if self.is_round_in_vain:
+            rounds += 1
+            self._rounds = rounds
         lacking = rounds - saved.about["rounds"]
         if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
             self._tell_of_distance(rounds)
@@ -138,9 +155,22 @@ class LocalState:
 
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
+        if self.is_round_in_vain:
+            return
         if number > self._rounds and not self._skips_rounds:
             self._tell_of_distance(number)
         self._rounds = number
+
+    def undo_round(self, tensors: Iterable[Any]) -> None:
+        """Load the save again that `restore` has loaded. Raises ConfigError and JournalError."""
+        assert self._files is not None, "it has had a save"
+        self.is_round_in_vain = False
+        if (saved := self._files.read()) is not None:
+            self._load(self._files, saved, tensors)
+
+    def _load(self, files: LocalFiles, saved: SavedState, tensors: Iterable[Any]) -> None:
+        cure = f"delete {files.pattern} to begin the local state anew"
+        self._objects.load(saved.arrays, upgraded_local_facts(saved.about), tensors, cure)
 
     def end_round(self, *, is_last: bool) -> None:
         """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
@@ -168,7 +198,7 @@ class LocalState:
         if self._files is None or os.getpid() != self._process:  # a forked child may drop its copy of the loop
             return
         with self._turn:
-            if self._is_saved and not has_averaged:
+            if self.is_round_in_vain or (self._is_saved and not has_averaged):
                 return
             self._rounds += has_averaged
             self._seen += has_averaged

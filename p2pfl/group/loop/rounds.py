@@ -164,7 +164,9 @@ class GroupRounds(Generic[ModelT]):
         """Load the saved local state, also if the loop has no round left."""
         rounds = self._global_rounds() if round is None else round.number
         place = await self._place()
-        is_restored = await self._script.restore(place, rounds, goes_on=round is not None)
+        # The model is ahead of a round that the site runs only to reach a pooled call after its mean.
+        is_ahead = self._global_rounds() > rounds
+        is_restored = await self._script.restore(place, rounds, goes_on=round is not None, is_in_vain=is_ahead)
         if is_restored:
             # A local object may hold the model or its master weights, and may have put older ones back.
             self._script.load(*self._global_model())
@@ -246,7 +248,8 @@ class GroupRounds(Generic[ModelT]):
         if number is None:
             return None
         # It is loaded even if `average` has done so: the group may have gone on, or the script may have changed it.
-        self._load(self._backend.common)
+        replayed = self._backend.replayed if isinstance(self._backend, LoopCalls) else None
+        self._load(replayed or self._backend.common)
         return RoundTraining(number)
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from p2pfl.group.local.files import SiteRanks
@@ -57,12 +58,13 @@ class ScriptState:
         """Take the frozen parameters as they are now. It blocks."""
         self._changes.begin()
 
-    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool) -> bool:
+    async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
         """See `LocalState.restore`."""
         local = self._local
         assert local is not None, "it needs restoring"
         self.needs_restoring = False
-        return await self._in_thread(lambda: local.restore(place, self.model.tensors(), rounds, goes_on=goes_on))
+        restoring = partial(local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_in_vain=is_in_vain)
+        return await self._in_thread(restoring)
 
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
@@ -86,10 +88,14 @@ class ScriptState:
         if ended is None or ended.point == "training":  # the loop raises for a round without a mean
             return
         self._round = None
-        if (local := self._local) is not None:
+        local = self._local
+        if local is not None and not local.is_round_in_vain:
             await self._in_thread(lambda: local.end_round(is_last=ended.number + 1 >= self._count))
         if dropped := await offload(self._changes.numel, self._review, ended):
             self._notices.append(dropped)
+        # This follows the review, since a local object may hold the model, and put older weights back.
+        if local is not None and local.is_round_in_vain:
+            await self._in_thread(partial(local.undo_round, self.model.tensors()))
         self._tell()
 
     def leave(self) -> None:

@@ -178,9 +178,13 @@ class SumMember(Generic[ClientT]):
             node.emit(HostsUnverified(hosts.among(members), len(members)))
         self.has_fallen_back = hosts.needs_trust(members)
 
+    def _bind(self, pledge: SessionPledge[ClientT], members: Collection[str]) -> None:
+        """Note the members of a sum before a vector or a share leaves for it. It may raise AggregationAborted."""
+
     async def _give(self, pledge: SessionPledge[ClientT]) -> None:
         """Save that a vector is about to leave. Raises AggregationAborted."""
         client = self._still(pledge)
+        self._bind(pledge, client.roster.peers)
         if client.hosts is not None:
             masked = MaskedFor(pledge.step, is_dispensable=client.roster.plan.threshold < len(client.roster))
             is_named_at_random = pledge.basis == pledge.digest
@@ -314,6 +318,7 @@ class MaskingMember(SumMember[Client]):
         pledge = self._asked(peer, request.session)
         with self._watched(peer.node, pledge.round):
             self._pledges.revealed = pledge.client.decide(request.survivors, request.confirmations).hex()
+            self._bind(pledge, pledge.client.roster.chosen(request.survivors))
             await self._pledges.reveal(pledge.basis, request.session, pledge.step)
             revealed = self._still(pledge).reveal()
         return Seeds(request.session, dict(revealed.own), dict(revealed.mask), revealed.signature)

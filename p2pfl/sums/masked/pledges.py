@@ -37,7 +37,7 @@ from p2pfl.journal.journal import Journal
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.sum_record import SumRecord
 
-__all__ = ["UNSAVED", "MaskedFor", "Pledges"]
+__all__ = ["UNSAVED", "MaskedFor", "Pledges", "Promise"]
 
 UNSAVED = "the node sends nothing, because it cannot save a record of it"
 _MAX_REMEMBERED = 1000
@@ -54,6 +54,18 @@ class MaskedFor(NamedTuple):
     """None in a course."""
     is_dispensable: bool
     """Whether the others could unmask one of them without this member."""
+
+
+class Promise(NamedTuple):
+    """The members of a sum that a value has entered; see group/calls/repeats.py."""
+
+    step: int
+    version: int
+    """That of the group's state at this step."""
+    members: str
+    """A digest of their ids."""
+    seats: list[tuple[int, int]]
+    """As `Runs`."""
 
 
 class Pledges:
@@ -77,6 +89,8 @@ class Pledges:
         """The nonce of that session."""
         self.revealed_step = -1
         """The last step for which this member has revealed."""
+        self.promises: dict[str, Promise] = {}
+        """By the names of their calls. `give` and `reveal` save them."""
         self._masked: dict[str, MaskedFor] = {}  # by basis, until it is used
         self._is_masked_unsynced = False
         self._used: dict[str, None] = {}
@@ -101,6 +115,7 @@ class Pledges:
             self.revealed_session = str(kept.get("session", ""))
             self.revealed_step = int(kept.get("step", -1))
             self._masked = msgspec.json.decode(str(kept.get("masked", "{}")), type=dict[str, MaskedFor])
+            self.promises = msgspec.json.decode(str(kept.get("promises", "{}")), type=dict[str, Promise])
             for basis in str(kept.get("models", "")).split():
                 self._used.pop(basis, None)  # a killed process may have moved it without a sync
                 self._add(basis)
@@ -204,6 +219,8 @@ class Pledges:
             "masked": msgspec.json.encode(self._masked).decode(),
             "models": " ".join(self._newest_bases()),
         }
+        if self.promises:
+            kept["promises"] = msgspec.json.encode(self.promises).decode()
         await self._journal.keep(JournalEntry.SECAGG, kept, durable=durable)
 
     def _newest_bases(self) -> list[str]:

@@ -9,4 +9,7 @@ members were told.
 
 With `changes` after LAST, a seed draws what operators do to a long run instead. changes.py makes those changes, and
 fleet.py has the sites, their script and the checks.
+
+The sites of both kinds consent to being left out. With `absences` after LAST, none, some or all do, and absences.py
+has the members of each sum judged.
 """

@@ -99,7 +99,7 @@ class Fleet:
         site.log = Log(site.node)
         site.first_base, site.has_mixed = None, False
         options = {"peers": site.peers, "gone": site.gone, "folder": site.folder, "masked": self.is_masked}
-        async with site.node, p2pfl.Group(site.node, **options) as site.group:
+        async with site.node, p2pfl.Group(site.node, may_be_left_out=True, **options) as site.group:
             size = self._checked_size(site, 0)
             model = {"marks": np.zeros(MARKS)}
             starts = {}

@@ -109,6 +109,7 @@ class Trial:
 
     def start(self, member, **options):
         self.orders.leaving.discard(member)
+        options["may_be_left_out"] = True
         if member == self.plan.strict:  # a cohort does not count the member that reads the sum
             options["policy"] = p2pfl.Policy(min_cohort=self.plan.strict_size - 1)
         task = self.hosts.start(member, lambda group, _: Script(self, group, member).run(), **options)

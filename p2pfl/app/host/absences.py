@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.rules import SiteFacts, consents
 from p2pfl.app.policy.terms import Terms
+from p2pfl.app.runs.run_folder import RunMark
+from p2pfl.link.address import short_address
 from p2pfl.node.node import Node
 from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
@@ -46,7 +48,7 @@ def exchanging_consents(
     rule = AbsenceRule(
         signer_of(node), mark.run, mark.course, kept.journal, consents=has_consented, is_strict=is_strict
     )
-    rule.leave_out([founder for founder in rule.stance.founders if founder.startswith(options.gone)])
+    rule.leave_out(_named_by(options.gone, rule.stance.founders, mark))
     place = RunPlace(lambda: [peer for peer in node.peers if peer.seat is not None], leader, folder, str(folder))
     exchange = ConsentExchange(node, rule, place)
     exchange.open()
@@ -54,3 +56,10 @@ def exchanging_consents(
         yield
     finally:
         exchange.close()
+
+
+def _named_by(gone: tuple[str, ...], founders: Iterable[str], mark: RunMark) -> list[str]:
+    """The founders that `--gone` names, by the start of an id or by an address that the run has stored."""
+    stored = zip(mark.addresses, mark.owners, strict=False)
+    at_addresses = {owner for address, owner in stored if address in gone or short_address(address) in gone}
+    return [founder for founder in founders if founder.startswith(gone) or founder in at_addresses]

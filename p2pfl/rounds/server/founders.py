@@ -53,19 +53,25 @@ class Founders:
         holder = self._node.members.last_at(seat)
         return holder is not None and self.needs(holder.id)
 
-    async def begin_round(self, round: int) -> None:
-        """Before the first sum, wait for all sites and fix their list."""
+    async def begin_round(self, round: int, min_clients: int) -> None:
+        """Before the first sum, wait for all sites and fix their list. `min_clients` do, if all of them consent."""
         self._round = round
         self._node.notify_change()  # for `_announce`, which names the round
         rule = self.exchange.rule
         # A run with sums but no list was led by others so far, or is older than the rule. A seat may be empty for good.
         if not (rule.stance.founders or self._last_sum):
             with self._node.waiting("sites") as reword:
-                while not rule.stance.founders and (away := self._dial_missing()):
+                while not self._may_begin(min_clients) and (away := self._dial_missing()):
                     reword(missing_seats(self._node, away, len(away)))
-                    await self._node.change()  # `Node.linked_to` ends this wait, or a script that fixes the list itself
+                    await self._node.change()  # `Node.linked_to` ends this wait, or the exchange with a new consent
         if not rule.stance.founders:
             await self._note({*self._last_sum, *self.linked()})
+
+    def _may_begin(self, min_clients: int) -> bool:
+        if self.exchange.rule.stance.founders:  # a script has fixed the list, and has called `notify_change`
+            return True
+        linked = self.linked()
+        return 0 < min_clients <= len(linked) and not self.exchange.needs_whole_list(linked)
 
     def _dial_missing(self) -> list[int]:
         """Returns the seats without a link."""

@@ -58,12 +58,15 @@ def _host(options: ProcessOptions) -> str:
     return "127.0.0.1" if local else "0.0.0.0"
 
 
-def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str) -> list[str]:
+def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str, needs_consent: bool = False) -> list[str]:
     """The commands with which others join through this node.
 
-    `script`: whether they bring their own model. `source`: the course's `data.source`.
+    `script`: whether they bring their own model. `source`: the course's `data.source`. `needs_consent`: whether a site
+    refuses the course unless it may be left out.
     """
     data = "" if is_named(source) else " --data THEIR_DATA"
+    if needs_consent:
+        data += " --may-be-left-out"
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
     if script:  # a script's server has told its sites how to start before the course began
         return []

@@ -23,7 +23,7 @@ from p2pfl.compute.job import Compute
 from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.journal.journal import Journal
 from p2pfl.link.memory.network import MemoryLink
-from p2pfl.node.events import Event, PeerMisbehaved, RoundEnded
+from p2pfl.node.events import Event, RoundEnded
 from p2pfl.node.settings import NodeSettings
 from p2pfl.rounds.algorithm import HoldsModel
 from p2pfl.sim.devices import DeviceSpec
@@ -34,6 +34,7 @@ from p2pfl.wire.codec import unpack
 from p2pfl.wire.packet import Packet
 from tests.group.members import Hosts
 from tests.matrix.table import tables_of
+from tests.rounds.secure.ruled import Rules
 
 __all__ = ["LATENCY_SECONDS", "CoursePeers", "Federation", "GroupMembers"]
 
@@ -54,7 +55,9 @@ class Federation(ABC):
 
     network: MemoryNetwork
 
-    def __init__(self, size: int, rounds: int) -> None:
+    def __init__(self, size: int, rounds: int, *, consents: bool) -> None:
+        self.consents = consents
+        """Whether the members have consented to being left out."""
         self.size = size
         self.rounds = rounds
         self.ends: dict[int, RoundEnd] = {}
@@ -80,9 +83,9 @@ class Federation(ABC):
     @abstractmethod
     def leader(self) -> int: ...
 
-    @property
     @abstractmethod
-    def accusations(self) -> list[PeerMisbehaved]: ...
+    def told(self, kind: type) -> list[Any]:
+        """The events of a kind at all members."""
 
     @abstractmethod
     async def models(self) -> list[bytes]:
@@ -134,9 +137,9 @@ class Federation(ABC):
 class GroupMembers(Federation):
     """Each member adds another number to the model, so models are equal only if they are the same mean."""
 
-    def __init__(self, size: int, rounds: int, folder: Path) -> None:
-        super().__init__(size, rounds)
-        self._hosts = Hosts(size, folder, LATENCY_SECONDS)
+    def __init__(self, size: int, rounds: int, folder: Path, *, consents: bool) -> None:
+        super().__init__(size, rounds, consents=consents)
+        self._hosts = Hosts(size, folder, LATENCY_SECONDS, may_be_left_out=consents)
         self.network = self._hosts.network
         self._killed: list[asyncio.Task[Any]] = []
 
@@ -150,7 +153,7 @@ class GroupMembers(Federation):
         return model.tobytes()
 
     async def begin(self, *, without: int | None = None) -> None:
-        if without is not None:
+        if without is not None and self.consents:  # otherwise it is listed, and the first sum waits for it
             del self._hosts.addresses[without]
         for number in set(range(self.size)) - {without}:
             await self.start(number)
@@ -174,9 +177,8 @@ class GroupMembers(Federation):
     def leader(self) -> int:
         return self._hosts.leader
 
-    @property
-    def accusations(self) -> list[PeerMisbehaved]:
-        return self._hosts.told(PeerMisbehaved)
+    def told(self, kind: type) -> list[Any]:
+        return self._hosts.told(kind)
 
     async def models(self) -> list[bytes]:
         tasks = self._hosts.tasks.values()
@@ -207,8 +209,9 @@ def _setup(size: int, **course: Any) -> Setup:
 class CoursePeers(Federation):
     """A closed course. `course`: further settings; by default all peers train, and none evaluates."""
 
-    def __init__(self, size: int, rounds: int, **course: Any) -> None:
-        super().__init__(size, rounds)
+    def __init__(self, size: int, rounds: int, *, consents: bool = True, **course: Any) -> None:
+        super().__init__(size, rounds, consents=consents)
+        self._rules = Rules(set(range(size)) if consents else set())
         self.events: list[tuple[float, int, Event]] = []
         self._course = course
         disks = {seat: SimulatedDisk(Random(seat)) for seat in range(size)}
@@ -221,7 +224,10 @@ class CoursePeers(Federation):
 
     def _roles(self, seat: int, device: Compute) -> tuple[object, ...]:
         setup = _setup(self.size, rounds=self.rounds, **self._course)
-        return setup.roles(seat, device, journal=Journal(self._world.disks[seat], "run"))
+        journal = Journal(self._world.disks[seat], "run")
+        if setup.config.shape.waits_for_sites:
+            return self._rules.roles(setup.roles, seat, device, journal)
+        return setup.roles(seat, device, journal=journal)
 
     def _observe(self, seconds: float, seat: int, event: Event) -> None:
         self.events.append((seconds, seat, event))
@@ -257,9 +263,8 @@ class CoursePeers(Federation):
         (seat,) = (seat for seat in self.alive if self._role(seat, ConsensusDriver).leads)
         return seat
 
-    @property
-    def accusations(self) -> list[PeerMisbehaved]:
-        return [event for _, _, event in self.events if isinstance(event, PeerMisbehaved)]
+    def told(self, kind: type) -> list[Any]:
+        return [event for _, _, event in self.events if isinstance(event, kind)]
 
     async def models(self) -> list[bytes]:
         await self.until(lambda: all(self._world.seats[seat].through for seat in self.alive))

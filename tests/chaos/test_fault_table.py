@@ -1,19 +1,26 @@
 """One table of faults, against a group and against a course among peers. Both must keep what the pages promise.
 
-The waits are those of docs/explanation/waiting.md, and of F6 in docs/explanation/faults.md.
+The waits are those of docs/explanation/waiting.md, and of F6 in docs/explanation/faults.md. They hold if the members
+have consented to being left out. Otherwise the run waits until the fault is over.
 """
 
 from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import product
 from typing import Any, Literal
 
+import numpy as np
 import pytest
 
 from p2pfl import Node
+from p2pfl.node.events import PeerMisbehaved
+from p2pfl.rounds.secure.masked_server import ModelShifted
+from p2pfl.sums.absences.notices import SiteAwaited
+from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.sliced import slicing
 from tests.chaos.federations import LATENCY_SECONDS, CoursePeers, Federation, GroupMembers
 
@@ -23,6 +30,7 @@ CALM_ROUNDS = 5  # from which followers, too, know the pace
 GRACE_SECONDS = 5.0
 ELECTION_SECONDS = 10.0
 RETRY_SECONDS = 0.5  # the pause before a second attempt at a sum, and the precision of the waits
+OUTAGE_SECONDS = 90.0
 CONSISTENT = "secagg+consistency"
 
 Victim = Literal["follower", "leader"]
@@ -76,11 +84,22 @@ class Fault(ABC):
         return "-".join(words)
 
 
+async def stand_still(federation: Federation) -> None:
+    """Let a fault last beyond every grace period. Only a sum that was being revealed may end meanwhile."""
+    before = max(federation.ends, default=0)
+    await asyncio.sleep(OUTAGE_SECONDS)
+    assert max(federation.ends, default=0) <= before + bool(before)
+    assert not before or len(federation.told(SiteAwaited)[-1].sites) == 1
+
+
 class Death(Fault):
     rounds = CALM_ROUNDS + 3
 
     async def hit(self, federation: Federation, victim: int) -> None:
         federation.kill(victim, silently=self.is_silent)
+        if not federation.consents:
+            await stand_still(federation)
+            await federation.start(victim)
 
 
 class QuickReturn(Fault):
@@ -105,7 +124,7 @@ class RestartOfAll(Fault):
 
 
 class Partition(Fault):
-    """It lasts until the others have made a round without the victim."""
+    """It lasts until the others have made a round without the victim, or have waited for it."""
 
     rounds = CALM_ROUNDS + 14  # the pauses between dials have grown meanwhile
 
@@ -113,13 +132,21 @@ class Partition(Fault):
         pairs = [(federation.id_of(victim), federation.id_of(other)) for other in federation.alive - {victim}]
         for pair in pairs:
             federation.network.partition(*pair)
-        await federation.reach(CALM_ROUNDS + 2)
+        await (federation.reach(CALM_ROUNDS + 2) if federation.consents else stand_still(federation))
         for pair in pairs:
             federation.network.heal(*pair)
 
 
 class Latecomer(Fault):
     latecomer = SIZE - 1
+
+    async def play(self, federation: Federation) -> None:
+        if federation.consents:
+            await super().play(federation)
+            return
+        await federation.begin(without=self.latecomer)
+        await stand_still(federation)
+        await federation.start(self.latecomer)
 
     async def hit(self, federation: Federation, victim: int) -> None:
         await federation.start(self.latecomer)
@@ -183,33 +210,44 @@ def is_in_ci(subject: Subject, fault: Fault) -> bool:
     return subject.name == CONSISTENT or fault.is_silent == subject.is_sliced
 
 
-def case(subject: Subject, fault: Fault) -> Any:
-    marks = () if is_in_ci(subject, fault) else pytest.mark.full
-    return pytest.param(subject, fault, marks=marks, id=f"{subject}-{fault}")
+def cases(is_usual: Callable[[Subject, Fault], bool]) -> list[Any]:
+    return [
+        pytest.param(
+            subject, fault, marks=() if is_usual(subject, fault) else pytest.mark.full, id=f"{subject}-{fault}"
+        )
+        for subject, fault in product(SUBJECTS, FAULTS)
+        if subject.has(fault.stage)
+    ]
 
 
 @pytest.fixture
 def federation_of(monkeypatch, tmp_path):
-    def make(subject: Subject, rounds: int, size: int = SIZE, **course: Any) -> Federation:
+    def make(subject: Subject, rounds: int, size: int = SIZE, consents: bool = True, **course: Any) -> Federation:
         monkeypatch.setattr(Node, "pauses", subject.pauses)
         if subject.is_sliced:
             monkeypatch.setattr(slicing, "SLICED_FROM", 1)
         if subject.name == "group":
-            return GroupMembers(size, rounds, tmp_path)
-        return CoursePeers(size, rounds, privacy=subject.name, **course)
+            return GroupMembers(size, rounds, tmp_path / str(consents), consents=consents)
+        return CoursePeers(size, rounds, consents=consents, privacy=subject.name, **course)
 
     return make
 
 
-async def check(federation: Federation, fault: Fault) -> None:
-    """All that are alive end with one model. The fault has cost the promised wait, and one more attempt at a round."""
+async def final_model(federation: Federation, story: Awaitable[None]) -> bytes:
+    """The one model with which all end that are alive."""
     try:
-        await fault.play(federation)
+        await story
         models = await federation.models()
     finally:
         await federation.close()
     assert len(set(models)) == 1
-    assert not federation.accusations
+    assert not federation.told(PeerMisbehaved)
+    return models[0]
+
+
+async def check(federation: Federation, fault: Fault) -> None:
+    """All end with one model. The fault has cost the promised wait, and one more attempt at a round."""
+    await final_model(federation, fault.play(federation))
     round_seconds = federation.seconds_between(CALM_ROUNDS - 1, CALM_ROUNDS)
     undisturbed = (federation.rounds - CALM_ROUNDS) * round_seconds
     lost = federation.seconds_between(CALM_ROUNDS, federation.rounds) - undisturbed
@@ -217,13 +255,32 @@ async def check(federation: Federation, fault: Fault) -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    ("subject", "fault"), [case(subject, fault) for subject in SUBJECTS for fault in FAULTS if subject.has(fault.stage)]
-)
+@pytest.mark.parametrize(("subject", "fault"), cases(is_in_ci))
 async def test_all_end_with_one_model_after_the_promised_wait(federation_of, subject, fault):
     federation = federation_of(subject, fault.rounds)
     await check(federation, fault)
     assert federation.ends[fault.rounds].contributors == len(federation.alive)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("subject", "fault"), cases(lambda subject, _: subject in (GROUP, COURSE)))
+async def test_without_consent_all_wait_and_end_as_if_uninterrupted(federation_of, subject, fault):
+    rounds = CALM_ROUNDS + 3
+    federation = federation_of(subject, rounds, consents=False)
+    model = await final_model(federation, fault.play(federation))
+    assert {end.contributors for end in federation.ends.values()} == {SIZE}
+    assert not federation.told(AggregationLeft)
+    if federation.told(ModelShifted):  # too few shares were left, and the members must not add the same updates again
+        assert fault.stage in ("SlicesAdded", "group/reveal")
+        return
+    if subject not in _UNINTERRUPTED:
+        calm = federation_of(subject, rounds)
+        _UNINTERRUPTED[subject] = await final_model(calm, calm.begin())
+    dtype = np.float64 if subject.name == "group" else np.float32
+    assert np.frombuffer(model, dtype) == pytest.approx(np.frombuffer(_UNINTERRUPTED[subject], dtype), abs=1e-4)
+
+
+_UNINTERRUPTED: dict[Subject, bytes] = {}
 
 
 # -- further moments of a course ---------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.rules import SiteFacts, consents
 from p2pfl.app.policy.terms import Terms
 from p2pfl.app.runs.run_folder import RunMark
-from p2pfl.link.address import short_address
+from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace

@@ -17,7 +17,6 @@ from p2pfl.app.course.building.setup import Setup
 from p2pfl.app.course.config import Config, default_tables, is_course_of, stored_course, to_mapping
 from p2pfl.app.course.identity import completed, stored_differences
 from p2pfl.app.course.permission import bare_part, host_part
-from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.app.host.course_text import first_model, withheld_start
 from p2pfl.app.host.founding import Founder
 from p2pfl.app.host.joining.driver import OwnCode
@@ -149,8 +148,7 @@ class Enrolment:
             self.node.add(SourceServer({} if setup.has_external_model else sources_of(setup.config)))
             if setup.config.shape.all_give_seats:
                 self.node.add(self.founder.allocator(setup.config, enrolled.courier.course, enrolled.kept))
-            script = setup.config.model.name == OWN_MODEL
-            for command in join_lines(self.node, self.options, script=script, source=setup.config.data.source):
+            for command in join_lines(self.node, self.options, setup.config.shape):
                 say(f"others join with: {command}")
 
     async def _enrol(self) -> Enrolled:

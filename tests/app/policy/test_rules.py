@@ -20,6 +20,7 @@ from tests.app.host.kit import course
 pytestmark = pytest.mark.slow
 SUM = {"course": {"privacy": "secagg+consistency"}}
 HOOD = {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}}
+CONSENT = {"may_be_left_out": True}
 ONE_ROW = {"train": {"batch_size": 1, "steps": 1}}
 UNEQUAL = {"nodes": {"2-3": {"train": {"lr": 1e-5}}}}
 VERTICAL = {"course": {"name": "vertical-boost"}, "partition": {"scheme": "columns"}}
@@ -45,7 +46,7 @@ def broken(policy: dict[str, Any], *parts: dict[str, Any], **site: Any) -> list[
     return [breach.rule.partition(" ")[0] + "?" * (not breach.binding) for breach in found]
 
 
-@pytest.mark.parametrize("tables", [{}, SUM, HOOD, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
+@pytest.mark.parametrize("tables", [{}, SUM, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
 def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
     assert not broken({}, tables, seat=1, rows=100)
 
@@ -56,19 +57,55 @@ def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
 def test_a_limit_for_sums_needs_sums(rule: dict[str, Any]) -> None:
     for tables in ({}, noisy("ldp"), VERTICAL, {"course": {"name": "dpsgd"}}):
         assert broken(rule | {"single_rows": True}, tables) == [*rule]
-    for tables in (SUM, HOOD, noisy("ddp"), {"course": {"privacy": "additive"}}):
+    for tables in (SUM, noisy("ddp"), {"course": {"privacy": "additive"}}):
         assert not broken(rule, tables)
+    assert not broken(rule | CONSENT, HOOD)
     assert not broken(rule, trains=False)
     assert broken(rule, trains=False, scaling_rows=100) == [*rule]
 
 
 def test_sums_that_can_never_keep_a_limit_are_refused_at_once() -> None:
-    assert broken({"min_cohort": 4}, SUM) == broken({"min_cohort": 4}, HOOD) == ["min_cohort"]
+    assert broken({"min_cohort": 4}, SUM) == broken({"min_cohort": 4} | CONSENT, HOOD) == ["min_cohort"]
     ten = {"topology": {"n": 11}}
     assert not broken({"min_cohort": 10, "min_threshold": 0.69}, SUM, ten)
     assert broken({"min_threshold": 0.7}, SUM, ten) == ["min_threshold"]
-    assert broken({"min_cohort": 6}, SUM, ten, {"course": {"fraction": 0.5}}) == ["min_cohort"]
-    assert broken({"min_cohort": 6}, SUM, ten, {"course": {"robust": {"rule": "median", "groups": 2}}})
+    assert broken({"min_cohort": 6} | CONSENT, SUM, ten, {"course": {"fraction": 0.5}}) == ["min_cohort"]
+    assert broken({"min_cohort": 6} | CONSENT, SUM, ten, {"course": {"robust": {"rule": "median", "groups": 2}}})
+
+
+@pytest.mark.parametrize(
+    ("tables", "cause"),
+    [
+        ({"course": {"fraction": 0.5}}, "course.fraction"),
+        ({"course": {"quorum": 0.9}}, "course.quorum"),
+        ({"course": {"deadline_seconds": 60.0}}, "course.deadline_seconds"),
+        ({"course": {"over_selection": 0.1}}, "course.over_selection"),
+        ({"course": {"unseen": 0.2}}, "course.unseen"),
+        ({"course": {"robust": {"rule": "median", "groups": 3}}}, "course.robust.groups"),
+        ({"topology": {"open": True, "least": 4}}, "topology.open"),
+        ({"course": {"name": "hierarchical"}}, "hierarchical"),
+        (HOOD, "dpsgd"),
+    ],
+)
+def test_a_masked_course_that_cannot_wait_needs_consent(tables: dict[str, Any], cause: str) -> None:
+    course = Terms({**tables, "course": {"name": "fedavg", **SUM["course"], **tables.get("course", {})}})
+
+    def said(policy: dict[str, Any], **site: Any) -> list[str]:
+        found = breaches(Policy(**policy), course, SiteFacts(**site))
+        return [each.sentence for each in found if each.rule == "may_be_left_out" and each.binding]
+
+    (sentence,) = said({})
+    assert cause in sentence and "--may-be-left-out" in sentence and not course.waits_for_sites
+    assert not said(CONSENT) and not said({}, trains=False)
+
+
+def test_noise_is_consent_only_if_the_site_has_a_say_in_it() -> None:
+    sampled = {"course": {"fraction": 0.5}, "topology": {"n": 11}}
+    assert broken({}, noisy("ddp"), sampled) == ["may_be_left_out"]
+    assert not broken({}, noisy("ddp"), sampled, own_course=True)
+    assert not broken({"epsilon_max": 9.0}, noisy("ddp"), sampled)
+    assert broken({}, noisy("ddp", epsilon=1000.0), sampled, own_course=True) == ["may_be_left_out"]
+    assert broken({}, SUM, sampled, own_course=True, own_code=True, own_noise=True) == ["may_be_left_out"]
 
 
 def test_a_limit_for_epsilon_refuses_the_unit_that_it_cannot_count() -> None:
@@ -156,9 +193,9 @@ def test_the_epsilons_of_vertical_courses_lift_no_rule(noise: dict[str, float]) 
 )
 @pytest.mark.parametrize("sums", [SUM, HOOD])
 def test_members_of_a_sum_must_train_alike(sums: dict[str, Any], tables: dict[str, Any]) -> None:
-    assert broken({}, sums, tables) == ["unequal_sums"]
-    assert not broken({"unequal_sums": True}, sums, tables)
-    assert not broken({}, sums, {"nodes": {"2": {"train": {"lr": 0.1, "checkpoint_seconds": 5.0}}}})
+    assert broken(CONSENT, sums, tables) == ["unequal_sums"]
+    assert not broken({"unequal_sums": True} | CONSENT, sums, tables)
+    assert not broken(CONSENT, sums, {"nodes": {"2": {"train": {"lr": 0.1, "checkpoint_seconds": 5.0}}}})
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Callable
 from contextlib import suppress
 
+from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.host.service.network_access import address_for_others, by_ip_address
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.data.specs import is_named
@@ -58,17 +59,13 @@ def _host(options: ProcessOptions) -> str:
     return "127.0.0.1" if local else "0.0.0.0"
 
 
-def join_lines(node: Node, options: ProcessOptions, *, script: bool, source: str, needs_consent: bool = False) -> list[str]:
-    """The commands with which others join through this node.
-
-    `script`: whether they bring their own model. `source`: the course's `data.source`. `needs_consent`: whether a site
-    refuses the course unless it may be left out.
-    """
-    data = "" if is_named(source) else " --data THEIR_DATA"
-    if needs_consent:
+def join_lines(node: Node, options: ProcessOptions, shape: CourseShape) -> list[str]:
+    """The commands with which others join a course through this node."""
+    data = "" if is_named(shape.data.source) else " --data THEIR_DATA"
+    if shape.absence_cause:  # a site would refuse the course otherwise
         data += " --may-be-left-out"
     addresses = options.advertise or tuple(map(by_ip_address, node.given_addresses))
-    if script:  # a script's server has told its sites how to start before the course began
+    if shape.model_name == OWN_MODEL:  # a script's server has told its sites how to start before the course began
         return []
     if node.relay.doors and options.is_invited:
         return [f"p2pfl join INVITATION{data}  # `p2pfl invite` prints one"]

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.service.newcomer_port import join_lines, open_port
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.journal.disk import Folder
@@ -21,7 +22,15 @@ async def opened(folder: Path, source: str = "digits", **given: Any) -> tuple[li
     options, said = ProcessOptions(**given), list[str]()
     async with Node() as node:
         await open_port(node, options, Journal(Folder(folder), "run"), said.append)
-        return join_lines(node, options, script=False, source=source), said
+        return join_lines(node, options, CourseShape({"data": {"source": source}})), said
+
+
+@pytest.mark.parametrize("privacy", ["plain", "secagg"])
+async def test_the_command_has_the_consent_that_an_open_masked_course_needs(privacy: str) -> None:
+    shape = CourseShape({"course": {"name": "fedavg", "privacy": privacy}, "topology": {"open": True}})
+    async with Node(listen="127.0.0.1:0") as node:
+        (command,) = join_lines(node, ProcessOptions(), shape)
+    assert command.endswith("--may-be-left-out") == (privacy != "plain")
 
 
 async def test_a_restarted_node_has_its_port_again(tmp_path: Path) -> None:

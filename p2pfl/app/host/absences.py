@@ -45,9 +45,7 @@ def exchanging_consents(
     mark, folder = kept.mark, kept.folder.path
     has_consented = consents(options, terms, site)
     is_strict = options.require == "all-sites"
-    rule = AbsenceRule(
-        signer_of(node), mark.run, mark.course, kept.journal, consents=has_consented, is_strict=is_strict
-    )
+    rule = AbsenceRule(signer_of(node), mark.run, mark.run, kept.journal, consents=has_consented, is_strict=is_strict)
     rule.leave_out(_named_by(options.gone, rule.stance.founders, mark))
     place = RunPlace(lambda: [peer for peer in node.peers if peer.seat is not None], leader, folder, str(folder))
     exchange = ConsentExchange(node, rule, place)

@@ -17,7 +17,6 @@ from p2pfl.consensus.ending import Conclude
 from p2pfl.consensus.held_sums import FetchClosedSum, HoldAndReveal
 from p2pfl.errors import RemoteError
 from p2pfl.group.calls.absentees import AskIntent
-from p2pfl.group.calls.all_sites import DemandAllSites
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.incomplete import MissingCallers, SeatsMissing
@@ -79,7 +78,6 @@ FROM_ANY_NODE = {
 FROM_MEMBERS = {
     AskIntent: (Share, lambda at: AskIntent(at[ReportStatus].status.call, at[BeginSum].version, MEMBERS - 1)),
     ClaimIndex: (Share, lambda at: ClaimIndex(IndexClaim("", ()))),
-    DemandAllSites: (Share, lambda at: DemandAllSites()),
     AskLoop: (Share, lambda at: AskLoop(1)),
     ComparePasts: (Share, lambda at: ComparePasts(CommittedPast())),
     ReportStatus: (Share, lambda at: at[ReportStatus]),

@@ -41,13 +41,13 @@ def by_hand(count, rounds, lost):
 
 
 class Trial:
-    """In each round but the first, a fault strikes one site, a little later than in the round before."""
+    """From the second round on, a fault strikes one site, a little later than in the round before."""
 
-    def __init__(self, count, folder, moments=MOMENTS, *, pools=True):
+    def __init__(self, count, folder, moments=MOMENTS, *, pools=True, later_rounds=1):
         self.hosts = Hosts(count, folder, LATENCY)
         self.count = count
         self.moments = moments
-        self.rounds = 1 + len(moments)
+        self.rounds = 1 + len(moments) + later_rounds
         self.pools = pools
         self.callers = defaultdict(set)
         self.are_calling = defaultdict(asyncio.Event)
@@ -160,4 +160,4 @@ async def test_a_crash_in_a_mean_changes_no_result_unless_it_takes_a_needed_shar
 @pytest.mark.parametrize(("victim", "ms"), [("leader", REVEAL - 100), ("member", REVEAL)])
 @pytest.mark.parametrize("fault", [Trial.crash, Trial.interrupt])
 async def test_a_site_returns_to_the_pooled_call_of_the_last_round(fault, victim, ms, tmp_path):
-    assert await Trial(3, tmp_path, [ms]).run(fault, victim, "loss") == []
+    assert await Trial(3, tmp_path, [ms], later_rounds=0).run(fault, victim, "loss") == []

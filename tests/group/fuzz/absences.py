@@ -19,6 +19,12 @@ from tests.sums.absences.judge import shown_sites
 
 FAULTS = ("kill", "kill_leader", "lose_sum", "restart_all", "reset", "partition", "hang", "arrive", "give_consent")
 STANDSTILL_SECONDS = 600
+ROUND_SECONDS = 15
+
+
+async def end_of_training():
+    """All trainings end at about the same times, so that a fault can aim at a sum."""
+    await asyncio.sleep(ROUND_SECONDS - asyncio.get_running_loop().time() % ROUND_SECONDS)
 
 
 class AbsenceTrial:
@@ -61,7 +67,8 @@ class AbsenceTrial:
         self.start(*self.founders)
         await self.goes_on()
         for fault in self.faults:
-            await asyncio.sleep(self.rng.uniform(0, 1 + 30 * self.latency))
+            await end_of_training()
+            await asyncio.sleep(self.rng.uniform(0, 50 * self.latency))  # three sums take about as long
             self.story.append(fault)
             await getattr(self, fault)()
             if self.rng.random() < 0.6:  # otherwise the next fault strikes while a site is on its way back
@@ -97,7 +104,8 @@ class AbsenceTrial:
     async def program(self, group, site):
         model = {"w": np.zeros(2)}
         async for round in group.rounds(model, 10**6):
-            await asyncio.sleep(self.rng.uniform(0.1, 1))
+            await end_of_training()
+            await asyncio.sleep(self.rng.uniform(0, 4 * self.latency))
             if site in self.hung:
                 await self.hung[site].wait()
             model["w"] += 1 + site
@@ -122,8 +130,8 @@ class AbsenceTrial:
     async def goes_on(self):
         """Wait until all have been in two new means, apart from newcomers without consent."""
         goals = {site: self.means[site] + 2 for site in {*self.founders, *self.consenting}}
-        for _ in range(STANDSTILL_SECONDS):
-            await asyncio.sleep(1)
+        for _ in range(STANDSTILL_SECONDS // 5):
+            await asyncio.sleep(5)
             for site, task in self.hosts.tasks.items():
                 assert not task.done(), f"site {site} has ended with {task.result()}"
             self.check()
@@ -186,7 +194,7 @@ class AbsenceTrial:
         sites = self.some()
         ended = asyncio.Event()
         self.hung = dict.fromkeys(sites, ended)
-        await self.pause(*sites, longest=90)
+        await self.pause(*sites, longest=200)
         self.hung = {}
         ended.set()
 

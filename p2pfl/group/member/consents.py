@@ -45,5 +45,5 @@ def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, depa
         return f"former-{name}-{peer_id[:10]}" if is_replaced else name
 
     is_transient = home is None and site.users_node is None
-    place = RunPlace(consensus.members, leader, home, "" if home is None else str(home), name_of, is_transient)
+    place = RunPlace(consensus.members, leader, home, str(site.folder or ""), name_of, is_transient)
     return ConsentExchange(node, rule, place)

@@ -5,6 +5,18 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop
+from tests.group.members import Hosts
+
+
+@pytest.fixture
+def consent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(Hosts.defaults, "may_be_left_out", True)
+
+
+@pytest.fixture
+def brief_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any patience ends the wait for the listed hosts, and this one is shorter than every other wait."""
+    monkeypatch.setitem(Hosts.defaults, "patience", 0.001)
 
 
 @pytest.fixture

@@ -6,7 +6,9 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
+
+import pytest
 
 from p2pfl import Group, Identity, MemoryNetwork, Node, PeerUnreached, Trouble
 from p2pfl.crypto.signing import IdentitySigner
@@ -16,6 +18,10 @@ from p2pfl.sums.absences.left_out import OWN, store_left_out
 from tests.node.kit import Log
 
 Program = Callable[[Group, int], Awaitable[Any]]
+consenting = pytest.mark.usefixtures("consent")
+"""For a test of going on without a site: all its hosts may be left out."""
+short_of_hosts = pytest.mark.usefixtures("brief_patience")
+"""For a test whose run begins without a listed host."""
 
 
 async def all_of(*works: Coroutine[Any, Any, Any], seconds: float = 60) -> list[Any]:
@@ -48,6 +54,9 @@ class Hosts:
     Identities, secrets and random names follow from `seed`, so a run repeats. Pass `may_be_left_out=True`, here or to
     `start`, where a test is about going on without a site.
     """
+
+    defaults: ClassVar[dict[str, Any]] = {}
+    """Options for all hosts of a test; see `consenting`."""
 
     def __init__(
         self,
@@ -86,7 +95,7 @@ class Hosts:
 
     async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
         folder = self.folder and self.folder / str(number)
-        options = {"peers": self.addresses, "folder": folder, **self.options, **options}
+        options = {"peers": self.addresses, "folder": folder, **self.defaults, **self.options, **options}
         async with self.node(number) as node, Group(node, **options) as group:
             self.groups[number] = group
             return await program(group, number)

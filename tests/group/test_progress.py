@@ -10,7 +10,6 @@ import pytest
 
 from p2pfl import Node
 from p2pfl.consensus.events import LeaderElected, LeaderStalled
-from p2pfl.group.calls.absentees import HostNotAwaited
 from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed

@@ -57,7 +57,7 @@ An `unsure` one is added only if the ready ones are too few, since its member ha
 A member that has `withdrawn` its value as an outlier only waits for the result.
 """
 
-Shortage = Literal["left", "weights", "policies", "all-sites", "consent", "folder"]
+Shortage = Literal["left", "weights", "policies", "consent", "folder"]
 """The reason why too few members can make a call."""
 
 ABSENCES: tuple[Shortage, ...] = ("consent", "folder")

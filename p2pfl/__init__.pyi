@@ -82,6 +82,10 @@ from .sim.loop import Stalled as Stalled
 from .sim.loop import run_virtual as run_virtual
 from .studies.study import Study as Study
 from .studies.study import study as study
+from .sums.absences.notices import NewcomerWaits as NewcomerWaits
+from .sums.absences.notices import SiteAwaited as SiteAwaited
+from .sums.absences.notices import SiteWaitEnded as SiteWaitEnded
+from .sums.absences.notices import SiteWasLeftOut as SiteWasLeftOut
 from .sums.masked.leader import WrongShares as WrongShares
 from .topology.graph import Topology as Topology
 from .version import __version__ as __version__

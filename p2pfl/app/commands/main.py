@@ -30,6 +30,7 @@ _GROUPS = {
         "view [RUN ...]": "show or compare stored runs in the browser",
         "report RUN ...": "compare runs in a table, or with charts",
         "status [ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
+        "leave-out FOLDER [SITE ...]": "let a masked run go on without a site, which exposes it",
         "export RUN": "write a run's model for other programs",
     },
     "p2pfl trains for you, from a course file": {
@@ -82,6 +83,7 @@ _GROUPS = {
 _ELSEWHERE = {
     "host": "app.commands.host:hub_command",
     "join": "app.commands.host:join_command",
+    "leave-out": "app.commands.leave_out:leave_out_command",
     "remove": "app.commands.invite:remove_command",
     **{name: f"studies.commands:{name}_command" for name in ("sites", "submit", "jobs", "publish")},
     "runs": "studies.runs_command:runs_command",

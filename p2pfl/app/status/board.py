@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import threading
 import time
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.status.stored import saved_status
 from p2pfl.app.status.troubles import TroubleList
 from p2pfl.errors import JournalError
+from p2pfl.group.status.site_wait import add_absences
 from p2pfl.host.status.machine import machine_status
 from p2pfl.host.status.saving import keep_saving
 from p2pfl.host.status.seat_history import SeatHistory
@@ -166,8 +168,11 @@ class StatusBoard:
     def status(self) -> NodeStatus:
         """The status now."""
         status = self._last or self._status("finished" if self.tracker.reason else None, self.tracker.reason)
+        status = copy.copy(status)  # the last one stays as it is
         if waits := self._long_waits():
-            return msgspec.structs.replace(status, detail=f"{status.detail} {waits_sentence(waits)}".lstrip())
+            status.detail = f"{status.detail} {waits_sentence(waits)}".lstrip()
+        if self.tracker.node.is_running:  # a script's call may wait after the course's end
+            add_absences(status, self.tracker.node)
         return status
 
     def _long_waits(self) -> list[str]:

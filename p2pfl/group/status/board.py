@@ -18,6 +18,7 @@ from p2pfl.group.status.counts import means_counted
 from p2pfl.group.status.round_record import RoundRecord
 from p2pfl.group.status.script import ScriptProgress
 from p2pfl.group.status.sentences import add_ending, add_sentences, group_about, group_privacy
+from p2pfl.group.status.site_wait import add_absences
 from p2pfl.host.status.machine import machine_status
 from p2pfl.host.status.status import AbsentHost, GroupSummary, MemberStatus, NodeStatus, PeerSummary, TroubleRow
 from p2pfl.host.status.troubles import SHOWN_SECONDS, gone_row, loss_words, since_words, warning_row
@@ -141,6 +142,7 @@ class GroupBoard(Bystander, Observer):
         self._add_counts(status, group)
         longest = min(self.node.waits(), key=lambda wait: wait[1], default=("", 0.0))
         add_sentences(status, group, census, plain(longest[0]), is_after_loop=self._is_after_loop)
+        add_absences(status, self.node)
         return status
 
     def _values(self, group: GroupSummary, members: list[MemberStatus], census: PeerCensus | None) -> NodeStatus:
@@ -164,7 +166,6 @@ class GroupBoard(Bystander, Observer):
                 is_masked=self._is_masked,
                 has_folder=self.folder is not None,
                 trusts_leader=self._trusts_leader,
-                needs_all=self._needs_all,
             ),
             machine=machine_status(self.node, self.folder),
         )
@@ -239,11 +240,6 @@ class GroupBoard(Bystander, Observer):
     def _trusts_leader(self) -> bool:
         seated = self._attendance.seated
         return seated is not None and seated.adder.has_fallen_back
-
-    @property
-    def _needs_all(self) -> bool:
-        seated = self._attendance.seated
-        return seated is not None and seated.adder.all_sites.binds
 
     def _is_stalled(self, census: PeerCensus, members: list[MemberStatus]) -> bool:
         if census.may_fail < 0 or census.leader is None or any(each.awaited and each.left_out for each in members):

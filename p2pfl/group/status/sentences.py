@@ -11,7 +11,6 @@ from p2pfl.host.status.answers import NO_NOISE, SUMS_SHOW
 from p2pfl.host.status.status import GroupSummary, MemberStatus, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
 from p2pfl.sums.known_hosts import LIST_THE_HOSTS
-from p2pfl.sums.minimums import ALL_SITES
 
 __all__ = ["add_ending", "add_sentences", "group_about", "group_privacy"]
 
@@ -28,9 +27,7 @@ def group_about(name: str, *, is_masked: bool) -> str:
     return f"A group of equal peers, {how}. Seen from {short(name)}."
 
 
-def group_privacy(
-    *, is_masked: bool, has_folder: bool, trusts_leader: bool = False, needs_all: bool = False
-) -> PrivacyStatus:
+def group_privacy(*, is_masked: bool, has_folder: bool, trusts_leader: bool = False) -> PrivacyStatus:
     """The answers for a script without RecordNoise."""
     record = "sent.jsonl in this site's folder lists each message."
     if not has_folder:
@@ -39,8 +36,6 @@ def group_privacy(
         readers = PrivacyAnswer("The leader", "Any site can become the leader.")
         return PrivacyStatus(left=PrivacyAnswer("Values without masks", record), readers=readers, spent=NO_NOISE)
     readers = PrivacyAnswer("Any site, as far as sums show it", f"Others learn each sum. {SUMS_SHOW}")
-    if needs_all:
-        readers = PrivacyAnswer(readers.answer, f"{readers.detail} A site has {ALL_SITES}, so each sum waits for all.")
     if trusts_leader:
         cause = as_sentence(f"too few hosts are known here; {LIST_THE_HOSTS}")
         readers = PrivacyAnswer("A leader that cheats", f"{cause} {readers.detail}")

@@ -20,10 +20,10 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
 from p2pfl.sums.absences.left_out import OWN, read_left_out
-from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait, SiteWasLeftOut
+from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait, SiteWaitEnded, SiteWasLeftOut
 from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.absences.stance import Objection, Plan, Stance, planned
-from p2pfl.text import plain
+from p2pfl.text import joined, plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -85,7 +85,7 @@ class RunPlace:
     leader: Callable[[], str | None]
     """The id of the node that leads the sums, which may be this one; None while there is none."""
     folder: Path | None = None
-    """The folder of the run, in which the operator stores consents."""
+    """The folder of the run, in which the operator stores consents. None at a server that adds nothing."""
     shown_folder: str = ""
     """The folder as `p2pfl leave-out` takes it."""
     name_of: Callable[[str], str] | None = None
@@ -118,15 +118,18 @@ class ConsentExchange:
         self._renewals: dict[str, _Renewal] = {}  # by the old id
         self._heard = 0  # rises with all that may change a plan, besides the rule's own version
         self._plan: tuple[object, Plan] | None = None
-        self._saved = (0, len(rule.consents.names), rule.consents.is_passed_on)
+        self._saved: object = None  # so each start saves, by which `p2pfl leave-out` finds the present run
         self._read_at = -math.inf
         self._announced: dict[str, SiteWait] = {}  # by source, the oldest first
         self._pending: tuple[SiteWait, float] | None = None  # the leader's own wait, and when it has begun
         self._wait: SiteWait | None = None
         self._author: str | None = None  # the leader that has told the wait
+        self._told: SiteAwaited | None = None  # the last wait that people were told of, until they hear of its end
+        self._calm_at = -math.inf  # from then on, the silence of a new leader means that nothing waits
         self._newcomers: frozenset[str] = frozenset()
         self._warned: set[type] = set()
         self._task: asyncio.Task[None] | None = None
+        rule.consents.site = "" if place.folder is None else rule.site
         self._renew_own_key()
         self._read_folder()
 
@@ -212,10 +215,7 @@ class ConsentExchange:
     @property
     def awaited(self) -> SiteAwaited | None:
         """The present wait of the run; None if no missing site holds it up."""
-        wait = self._wait
-        if wait is None:
-            return None
-        return SiteAwaited(wait.step, tuple(sorted(wait.awaited.values())), wait.words(self._place.shown_folder))
+        return None if self._wait is None else self._wait.told(self._place.shown_folder)
 
     def name_of(self, site: str) -> str:
         """The name of a site, also of one that has not been linked since this node has started."""
@@ -226,6 +226,10 @@ class ConsentExchange:
         return self._node.peer(site).name
 
     def _show(self, wait: SiteWait | None) -> None:
+        if wait is not None:
+            self._calm_at = -math.inf
+        elif self._author != self._place.leader():
+            self._calm_at = self._clock() + 2 * _QUIET_SECONDS
         self._author = self._place.leader()
         if wait == self._wait:
             return
@@ -235,9 +239,22 @@ class ConsentExchange:
                 self.rule.consents.names |= {site: name for site, name in wait.awaited.items() if site in founders}
             else:
                 self.rule.consents.names = dict(wait.awaited)
-        if (awaited := self.awaited) is not None:
+        awaited = self.awaited
+        # Neither a new leader nor each operator's consent is worth a line. The status says who has yet to act.
+        told = self._told and (self._told.step, self._told.sites, self._told.reason)
+        if awaited is not None and (awaited.step, awaited.sites, awaited.reason) != told:
+            self._told = awaited
             self._node.emit(awaited)
         self._node.notify_change()
+
+    @property
+    def _end_is_untold(self) -> bool:
+        return self._told is not None and self._wait is None and self._author is not None
+
+    def _tell_end(self) -> None:
+        if self._told is not None and self._end_is_untold and self._clock() >= self._calm_at:
+            self._node.emit(SiteWaitEnded(f"the run no longer waits for {joined(self._told.sites)}"))
+            self._told = None
 
     def _warn_once(self, *, is_newcomer: bool, left_out_by: Collection[str]) -> None:
         events: list[NewcomerWaits | SiteWasLeftOut] = []
@@ -260,6 +277,7 @@ class ConsentExchange:
                 if self._clock() >= self._read_at + _POLL_SECONDS:
                     self._read_folder()
                 self._show_own_wait()
+                self._tell_end()
                 for peer in self._place.members():
                     self._offer(peer)
                 await self._save()
@@ -277,12 +295,21 @@ class ConsentExchange:
 
     @property
     def _next_look(self) -> float:
-        # A simulation has no operator, and a timer would keep it from seeing that it can never go on.
-        is_simulated = getattr(self._node.transport, "in_process", False)
-        is_polled = self._place.folder is not None and (not is_simulated or self._wait is not None or self._warned)
-        poll = self._read_at + _POLL_SECONDS if is_polled else math.inf
+        poll = self._read_at + _POLL_SECONDS if self._has_operator else math.inf
+        if self._end_is_untold:
+            poll = min(poll, self._calm_at)
         is_due = self._leads and self._pending is not None and self._pending[0].safe() != self._wait
         return min(poll, self._pending[1] + _QUIET_SECONDS) if self._pending and is_due else poll
+
+    @property
+    def _has_operator(self) -> bool:
+        """Whether somebody may store a consent now. On virtual time, needless polls would make a long wait slow."""
+        if self._place.folder is None:
+            return False
+        if not getattr(self._node.transport, "in_process", False):
+            return True
+        is_watched = math.isfinite(self._node.settings.report_seconds)  # a simulation reports no waits
+        return is_watched and (self._wait is not None or bool(self._warned))
 
     def _read_folder(self) -> None:
         self._read_at = self._clock()
@@ -316,8 +343,10 @@ class ConsentExchange:
             linked = [self._contact(peer) for peer in self._place.members()]
             consents.is_passed_on = bool(linked) and all(self.rule.site in each.held for each in linked)
         state = (self.rule.version, hash(frozenset(consents.names.items())), consents.is_passed_on)
-        if state != self._saved and (consents.signatures or consents.names):
+        if state != self._saved:
             self._saved = state
+            addresses = {site: self._node.members.address_of(site) for site in consents.names}
+            consents.addresses |= {site: address for site, address in addresses.items() if address}
             await self.rule.save()
 
     def _contact(self, peer: Peer) -> _Contact:

@@ -6,14 +6,15 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pfl.node.events import Event, Trouble
+from p2pfl.node.events import Note, Trouble
 from p2pfl.sums.absences.stance import Plan
 from p2pfl.text import joined, plain
 
-__all__ = ["NewcomerWaits", "SiteAwaited", "SiteWait", "SiteWasLeftOut", "leave_out_command"]
+__all__ = ["NewcomerWaits", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut", "leave_out_command"]
 
 _MOST_NAMED = 20  # sites; a leader must not fill a terminal
 _MOST_CHARACTERS = 100
+_WITHOUT_FOLDER = "begin a new run with may_be_left_out, or with a folder for `p2pfl leave-out`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,19 +47,28 @@ class SiteWait:
         objecting, exposed = (tuple(map(_safe, names[:_MOST_NAMED])) for names in (self.objecting, self.exposed))
         return SiteWait(_safe(self.step), awaited, objecting, exposed)
 
-    def words(self, folder: str) -> str:
-        """The sites, the reason and the ways on, to follow "waits for". `folder`: see `leave_out_command`."""
+    def told(self, folder: str) -> SiteAwaited:
+        """The wait as a site tells it. `folder`: the site's own; empty if it has none, and so no command."""
         names = sorted(self.awaited.values())
         them, their = ("it", "its") if len(names) == 1 else ("them", "their")
+        shown = f"the data of {joined(self.exposed)}" if self.exposed else f"{their} data"
+        reason = f"a sum without {them} would show {shown}"
+        ways = []
         if self.exposed:
-            shown = f"since a sum without {them} would show the data of {joined(self.exposed)}"
-            other_way = f"or let {joined(self.exposed)} consent to being left out{leave_out_command(folder)}"
-        else:
-            shown = f"since a sum without {them} would show {their} data"
-            other_way = f"or run at {joined(self.objecting)}{leave_out_command(folder, *names)}"
-        if self.exposed and self.objecting:
-            other_way += f", and run at {joined(self.objecting)}{leave_out_command(folder, *names)}"
-        return f"{joined(names)}, {shown}. Start {them} again, {other_way}"
+            ways.append((f"let {joined(self.exposed)} consent to being left out:", leave_out_command(folder)))
+        if self.objecting or not self.exposed:
+            ways.append((f"run at {joined(self.objecting)}:", leave_out_command(folder, *names)))
+        *earlier, (lead, command) = ways
+        other_way = ", and ".join([*map(" ".join, earlier), lead])
+        if not folder:
+            other_way, command = _WITHOUT_FOLDER, ""
+        advice = f"Start {them} again, or {other_way}"
+        sentence = f"{self.step} waits for {joined(names)}, since {reason}. {advice} {command}".rstrip()
+        return SiteAwaited(sentence, self.step, tuple(names), reason, advice, command)
+
+    def words(self, folder: str) -> str:
+        """See `SiteAwaited.words`."""
+        return self.told(folder).words
 
 
 def _safe(text: str) -> str:
@@ -66,24 +76,39 @@ def _safe(text: str) -> str:
 
 
 def leave_out_command(folder: str, *names: str) -> str:
-    """The end of a sentence that gives a consent. `folder`: the site's own; empty if it has none, and so no command."""
-    if not folder:
-        return ": a new run with may_be_left_out, or with a folder for `p2pfl leave-out`"
+    """The command that gives a consent in a site's folder."""
     # A name is another site's word, and must not become an option.
     separator = ["--"] if any(name.startswith("-") for name in names) else []
-    return f": {shlex.join(['p2pfl', 'leave-out', folder, *separator, *names])}"
+    return shlex.join(["p2pfl", "leave-out", folder, *separator, *names])
 
 
 @dataclass(frozen=True, slots=True)
-class SiteAwaited(Event):
+class SiteAwaited(Note):
     """A masked run waits for a missing site, since that site has not consented to being left out."""
 
     step: str
     sites: tuple[str, ...]
-    words: str
+    """Their names."""
+    reason: str
+    advice: str
+    """The two ways on. `command` ends it, unless this site has no folder."""
+    command: str
+
+    @property
+    def words(self) -> str:
+        """The sites, the reason and the ways on, to follow "waits for"."""
+        return self.sentence.removeprefix(f"{self.step} waits for ")
 
     def __str__(self) -> str:
-        return f"{self.step} waits for {self.words}"
+        return self.sentence
+
+
+@dataclass(frozen=True, slots=True)
+class SiteWaitEnded(Note):
+    """The wait of the last `SiteAwaited` is over: the site is back, or may be left out now."""
+
+    def __str__(self) -> str:
+        return self.sentence
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +118,10 @@ class NewcomerWaits(Trouble):
     folder: str
 
     def __str__(self) -> str:
+        cure = f"run: {leave_out_command(self.folder)}" if self.folder else "start it with may_be_left_out"
         return (
             "WARNING: this site has joined after the first sum, so it gets the results but adds nothing: its arrival "
-            f"would show its data to the others. To accept that{leave_out_command(self.folder)}"
+            f"would show its data to the others. To accept that, {cure}"
         )
 
 

@@ -26,6 +26,10 @@ class StoredConsents(msgspec.Struct):
     """By the id of the site that has consented."""
     names: dict[str, str] = {}
     """The names of founders, by id, for the operator. They are the word of others."""
+    addresses: dict[str, str] = {}
+    """The same for their addresses."""
+    site: str = ""
+    """The id of this folder's own site; empty at a server that adds nothing."""
     is_passed_on: bool = False
     """Whether all linked sites have this site's own consent."""
 

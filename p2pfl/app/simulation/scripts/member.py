@@ -7,13 +7,13 @@ import math
 import random
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Protocol, Self, TypeVar, TypeVarTuple
+from typing import Any, NamedTuple, Protocol, Self, TypeVar, TypeVarTuple
 
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.simulation.scripts.deadlines import Deadline, NewDeadlines
@@ -35,14 +35,17 @@ from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.memory.secrets import seeded_bytes
 from p2pfl.modules.stateful import is_nnx
 from p2pfl.node.naming import known_name
+from p2pfl.node.node import Node
 from p2pfl.privacy.noise import Keyed, Source
 from p2pfl.privacy.policy import Policy
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.narrow import WIDE_BITS
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import vector_hash
+from p2pfl.text import joined
 
-__all__ = ["COURSE_NODES", "GroupPlan", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
+__all__ = ["COURSE_NODES", "GroupPlan", "NodeWait", "ScriptStart", "SimulatedRounds", "StartPlan", "watch_optimizers"]
 
 COURSE_NODES = "p2pfl.app.script_courses.simulated"
 """The plug-in with the nodes of a course. Those are hosts, which are built on the simulator."""
@@ -92,6 +95,14 @@ class StartPlan:
         random.seed(self._seed_text)  # from the same number, it would repeat numpy's draws
 
 
+class NodeWait(NamedTuple):
+    """Something that a simulated node waits for."""
+
+    sentence: str
+    sites: tuple[str, ...] = ()
+    """The names of the missing sites, if a sum without them would show a site's data."""
+
+
 class ScriptTurns(GroupThread, Protocol):
     """Lets a script and the event loop of its node take turns."""
 
@@ -113,7 +124,8 @@ class ScriptStart:
         self.plan = plan
         self.turns = turns
         self.signer = signer_of(seed, plan.index)
-        self.new_node = partial(new_node, network, self.signer, node_name(plan.index))
+        self._network = network
+        self._node: Node | None = None  # the latest
         self.clock = turns.loop.time
         self.entries: list[ProcessEntry[Any]] = []
         """The groups that it is in."""
@@ -134,6 +146,10 @@ class ScriptStart:
     def blocks_others(self) -> bool:
         """Whether no other member could run while the calling code waits."""
         return False
+
+    def new_node(self, peers: Sequence[str] = ()) -> Node:
+        self._node = new_node(self._network, self.signer, node_name(self.plan.index), peers)
+        return self._node
 
     def tell(self, method: Callable[[GroupRecord, SiteRecord, *ArgumentsT], None], *arguments: *ArgumentsT) -> None:
         """Call a method of the group's record for this member."""
@@ -188,9 +204,18 @@ class ScriptStart:
     def noise_home(self) -> tuple[Path, Source]:
         return self.plan.group.folder / node_name(self.plan.index) / "privacy", self._noise_source
 
-    def waits(self) -> list[str]:
-        """A sentence for each of its nodes that waits."""
-        return [f"{entry.node.name} waits for {what}" for entry in self.entries for what, _ in entry.node.waits()[:1]]
+    def waits(self) -> list[NodeWait]:
+        """What its latest node waits for. A named run is on a guest of that node."""
+        host = self._node
+        nodes = [] if host is None or not host.is_running else [host, *host.runs.guests]
+        found = []
+        for node in (each for each in nodes if isinstance(each, Node)):
+            exchange = exchange_of(node)
+            if exchange is not None and (awaited := exchange.awaited) is not None:
+                found.append(NodeWait(f"{awaited.step} waits for {joined(awaited.sites)}", awaited.sites))
+            else:
+                found += [NodeWait(f"{node.name} waits for {what}") for what, _ in node.waits()[:1]]
+        return found
 
     @property
     def new_deadlines(self) -> NewDeadlines:

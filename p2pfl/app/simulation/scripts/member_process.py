@@ -234,7 +234,7 @@ class _MainThread:
 
     def _take_window(self) -> None:
         try:
-            while (window := self._pipe.recv()) is None:  # the group has stalled
+            while (window := self._pipe.recv()) is None:  # the group may have stalled
                 start = ScriptStart.current()
                 self._pipe.send(start.waits() if start else [])
         except (EOFError, ConnectionError):  # the simulation is gone

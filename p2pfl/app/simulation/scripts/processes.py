@@ -24,7 +24,7 @@ from typing import IO, TextIO
 
 from p2pfl.app.simulation.scripts.fork_server import MemberServer
 from p2pfl.app.simulation.scripts.letters import RecordCall, ScriptEnding, TimeWindow, WindowReport
-from p2pfl.app.simulation.scripts.member import GroupPlan, StartPlan
+from p2pfl.app.simulation.scripts.member import GroupPlan, NodeWait, StartPlan
 from p2pfl.app.simulation.scripts.memory_need import MemoryNeed
 from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
 from p2pfl.app.simulation.scripts.router import LetterRouter, MemberMail
@@ -64,8 +64,8 @@ class ProcessWorld(ScriptWorld):
         self._router.detach(site)
         self._running.pop(site).close()
 
-    def _waits(self) -> list[str]:
-        waits: list[str] = []
+    def _waits(self) -> list[NodeWait]:
+        waits: list[NodeWait] = []
         for member in self._running.values():
             member.send(None)
             waits += member.pipe.recv()

@@ -15,7 +15,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, TextIO
 
-from p2pfl.app.simulation.scripts.member import GroupPlan, ScriptStart, StartPlan, watch_optimizers
+from p2pfl.app.simulation.scripts.member import GroupPlan, NodeWait, ScriptStart, StartPlan, watch_optimizers
 from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
 from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
 from p2pfl.app.simulation.scripts.script import UserScript
@@ -109,7 +109,7 @@ class _ThreadWorld(ScriptWorld):
         for start in self._running.values():
             start.turns.is_killed = True
 
-    def _waits(self) -> list[str]:
+    def _waits(self) -> list[NodeWait]:
         return [wait for start in self._running.values() for wait in start.waits()]
 
 

@@ -9,18 +9,20 @@ from collections.abc import Iterator
 from contextvars import copy_context
 from typing import Any
 
-from p2pfl.app.simulation.scripts.member import GroupPlan, StartPlan
+from p2pfl.app.simulation.scripts.member import GroupPlan, NodeWait, StartPlan
 from p2pfl.app.simulation.scripts.record import CourseRun, GroupRecord, SiteRecord
 from p2pfl.app.simulation.scripts.turns import ScriptLoop
 from p2pfl.app.simulation.scripts.wiring import SiteNetwork
 from p2pfl.host.status.words import span
 from p2pfl.sim.draws import uniform
 from p2pfl.sim.loop import Stalled
+from p2pfl.text import joined
 
 __all__ = ["ScriptFailed", "ScriptWorld"]
 
 _PATIENCE_SECONDS = 86_400.0  # without any result, beyond trainings and outages; a group waits an hour at most
 _PARTING_SECONDS = 3600.0  # the same once a script has ended; the others may then wait for a majority for ever
+_LOOK_SECONDS = 600.0  # between two looks at whether the others wait for a site that is lost for good
 _PATIENT_TRAININGS = 10  # a group waits as long for a member that it has never timed
 
 
@@ -66,20 +68,27 @@ class ScriptWorld(ABC):
         """End a script without a goodbye. Its future is cancelled next."""
 
     @abstractmethod
-    def _waits(self) -> list[str]:
+    def _waits(self) -> list[NodeWait]:
         """See `ScriptStart.waits`, for all running scripts."""
 
     async def run(self) -> None:
         """Run until all scripts have ended that still can, or until Ctrl-C. Raises ScriptFailed and Stalled."""
         loop = self._loop
         order = sorted(self._sites, key=lambda site: uniform(self._plan.settings.seed, "start", site.index))
-        hosts = [asyncio.create_task(self._host(site)) for site in order]
+        host_of = {site: asyncio.create_task(self._host(site)) for site in order}
+        hosts = list(host_of.values())
         try:
             while not (self._is_halted or loop.interrupted.done() or all(host.done() for host in hosts)):
                 living = [host for host in hosts if not host.done()]
+                lost = {site.name for site, host in host_of.items() if host.done() and site.ended_at is None}
+                if lost:
+                    self._require_needless(lost)
                 if loop.time() >= (deadline := self._deadline()):
-                    self._require_an_end()
+                    self._require_needless({site.name for site in self._sites})
+                    self._require_an_end(lost)
                     return
+                if lost:
+                    deadline = min(deadline, loop.time() + _LOOK_SECONDS)
                 awaited: list[asyncio.Future[Any]] = [*living, loop.interrupted, self._failure]
                 await asyncio.wait(awaited, timeout=deadline - loop.time(), return_when=asyncio.FIRST_COMPLETED)
                 for host in filter(asyncio.Task.done, living):
@@ -164,10 +173,21 @@ class ScriptWorld(ABC):
             return True
         return 2 * sum(site.ended_at is None for site in self._sites) > len(self._sites)
 
-    def _require_an_end(self) -> None:
+    def _require_needless(self, lost: set[str]) -> None:
+        """Raise Stalled if a masked sum waits only for sites with these names, which will not come back."""
+        for wait in self._waits():
+            if wait.sites and lost.issuperset(wait.sites):
+                raise Stalled(
+                    f"{wait.sentence}, which will not come back, and a masked run leaves no site out without its "
+                    "consent; to go on without missing sites, which shows their data, add --may-be-left-out"
+                )
+
+    def _require_an_end(self, lost: set[str]) -> None:
         if any(site.ended_at is not None for site in self._sites):
             return
-        waits = sorted(self._waits())
+        waits = sorted(wait.sentence for wait in self._waits())
+        if lost:
+            waits.insert(0, f"the trace never brings back {joined(sorted(lost))}")
         idle = span(self._loop.time() - self._record.progressed_at)
         raise Stalled(f"no site has got a result for {idle}: {'; '.join(waits[:3]) or 'none waits for the group'}")
 

@@ -12,7 +12,6 @@ class JournalEntry(StrEnum):
     ABSENT = "absent"
     AGREED = "agreed"
     AGREEMENT = "agreement"
-    ALL_SITES = "all-sites"
     CONSENTS = "consents"
     DISCARDED = "discarded"
     EDGE_MEAN = "edge-mean"

@@ -1,6 +1,5 @@
 """The warnings about what masked sums reveal among honest sites."""
 
-import asyncio
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +9,6 @@ import p2pfl
 from p2pfl.sums.trees.counts import cut_to
 from p2pfl.sums.trees.disclosures import DisclosureWatch, SumDiscloses
 from p2pfl.sums.trees.flat import FlatTree
-from tests.group.members import Hosts, until
 
 pytestmark = pytest.mark.slow
 
@@ -80,38 +78,13 @@ def test_only_a_table_with_few_trained_rows_is_named(decay):
     assert node.events == [SumDiscloses("rows", "posts")]
 
 
-def test_each_site_hears_once_of_an_absence_also_after_its_restart(tmp_path):
-    reached = set()
-
-    async def program(group, number):
-        async for round in group.rounds(np.zeros(1), 12):
-            reached.add(round.number)
-            await asyncio.sleep(10)
-            round.state += 1
-            await round.average()
-
-    async def main():
-        hosts = Hosts(4, tmp_path)
-        for number in range(4):
-            hosts.start(number, program)
-        await until(lambda: 2 in reached)
-        assert not hosts.troubles
-        await hosts.kill(3)
-        await until(lambda: 5 in reached)
-        hosts.start(3, program)
-        await hosts.outcomes()
-        return hosts.told(SumDiscloses)
-
-    assert p2pfl.run_virtual(main()) == [SumDiscloses("absence", who) for who in ["a site"] * 3 + ["this site"]]
-
-
 def careless():
     model = {"users": np.ones((40, 4), np.float32)}
     with p2pfl.Group() as group:
         for round in group.rounds(model, 3):
             model["users"][group.index] += 1 + round.number
             round.average()
-            group.average({"accuracy": (31 + round.number) / 412}, weight=group.index > 0 or round.number == 0)
+            group.average({"accuracy": (31 + round.number) / 412})
 
 
 @pytest.mark.costly(but=["True-star"])
@@ -119,7 +92,7 @@ def careless():
 @pytest.mark.parametrize("unmasked", [False, True])
 def test_only_masked_runs_warn(topology, unmasked, caplog):
     p2pfl.simulate(careless, nodes=4, train_seconds=10, settings={**topology, "unmasked": unmasked})
-    assert [cure in caplog.text for cure in ("all-sites", "local=", "weight=n")] == [not unmasked] * 3
+    assert [cure in caplog.text for cure in ("local=", "weight=n")] == [not unmasked] * 2
 
 
 @pytest.mark.costly

@@ -24,7 +24,6 @@ from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import FetchSlice
 from p2pfl.sums.sliced.recipe import Slice
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, once, until
 from tests.sweeps import sweep
 
@@ -66,9 +65,7 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
     sizes = {step: size for _, step, size in seen}
     assert (sizes[2], sizes[8], sizes[13]) == (5, 4, 5)
     assert (hosts.nodes[dead].id == before) == keeps_folder
-    others = [type(event) for event in hosts.troubles if not isinstance(event, SumDiscloses)]
-    assert others == ([MeanMissed] if keeps_folder else [RunJoined])
-    assert [each.kind for each in hosts.told(SumDiscloses)] == ["absence"] * (4 + keeps_folder)
+    assert [type(event) for event in hosts.troubles] == ([MeanMissed] if keeps_folder else [RunJoined])
 
 
 async def test_a_member_that_skips_the_start_does_not_add_its_random_model():

@@ -15,7 +15,6 @@ from p2pfl.crypto import drg
 from p2pfl.group.loop import program as program_module
 from p2pfl.sums.sliced import parts, slicing
 from p2pfl.sums.sliced.slicer import Slicer
-from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
@@ -62,24 +61,24 @@ async def test_between_two_steps_a_member_keeps_little_more_than_the_last_result
 
 
 async def test_the_copy_of_a_tree_is_gone_before_the_result_is_made(monkeypatch):
-    copies = []
+    copies = {}  # by the tasks of the scripts
     alive = []
     copied = FlatTree.of
-    result = TreeEncoding.result
+    result = FlatTree.separated
 
     def watched_copy(tree):
         flat = copied(tree)
-        copies.append(weakref.ref(flat.content))
+        copies[asyncio.current_task()] = weakref.ref(flat.content)
         return flat
 
     def watched_result(*given):
-        alive.append(sum(each() is not None for each in copies))
+        alive.append(copies[asyncio.current_task()]() is not None)
         return result(*given)
 
     monkeypatch.setattr(FlatTree, "of", watched_copy)
-    monkeypatch.setattr(TreeEncoding, "result", watched_result)
+    monkeypatch.setattr(FlatTree, "separated", watched_result)
     assert await Hosts(MEMBERS).run(lambda group, number: group.average(1.0)) == [1.0] * MEMBERS
-    assert len(copies) == MEMBERS and set(alive) == {0}
+    assert len(copies) == MEMBERS and set(alive) == {False}
 
 
 async def test_a_masked_vector_is_gone_before_the_slices_of_its_sum_are_joined(monkeypatch):

@@ -18,7 +18,6 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, until
 from tests.node.kit import Log
 from tests.sweeps import full
@@ -192,9 +191,8 @@ async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, a
     hosts = Hosts(4, **group_options)
     is_overlapped = "overlap" in options
     endings = await hosts.run(script({(2, 4): accident}, 7, outliers="skip", **options))
-    absence = [SumDiscloses] * group_options.get("masked", True)
     firsts = (HostSitsOut, HostSitsOut, RoundSatOut, HostSitsOut)
-    assert [kinds(each) for each in endings] == [[first, *absence] for first in firsts]
+    assert [kinds(each) for each in endings] == [[first] for first in firsts]
     assert endings[2].troubles[0].excess.part == PARTS[accident]
     assert endings[0].troubles[0] == HostSitsOut(4, "host2") and not hosts.told(StepRetried)
     if is_overlapped:  # the next training is lost too, and `counted` tells of the round before
@@ -232,7 +230,7 @@ async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road,
     ends = await hosts.run(program)
     (sat_out,) = hosts.told(RoundSatOut)
     assert sat_out.round == 1
-    assert {type(each) for each in hosts.troubles} <= {RoundSatOut, HostSitsOut, MeansCounted, SumDiscloses}
+    assert {type(each) for each in hosts.troubles} <= {RoundSatOut, HostSitsOut, MeansCounted}
     assert len(hosts.told(HostSitsOut)) == 3 and max(ratio for _, ratio in ends) < 2.5
     np.testing.assert_allclose(ends[1][0]["w"], fedavg(3, {(0, 1), (0, 2)})["w"], atol=1e-5)
 

@@ -14,7 +14,6 @@ from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.waits.pace import PeerPaceChanged
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts
 from tests.group.sites import Sites
 from tests.sweeps import full
@@ -66,9 +65,7 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
     assert 60 < program.gaps[2] < 62
     assert sum(program.gaps[3:]) < 20
     assert [event.pace for event in hosts.told(PeerPaceChanged)] == ["slow", "not awaited", "in time"]
-    assert [type(each) for each in hosts.troubles[:3]] == [HostNotAwaited] * 3
-    absences = [SumDiscloses("absence", who) for who in ["a site"] * 3 + ["this site"]]
-    assert sorted(hosts.troubles[3:], key=repr) == [MeanMissed("step 4", "late"), *absences]
+    assert hosts.troubles == [MeanMissed("step 4", "late")]
 
 
 @pytest.mark.parametrize("leads", [True, False])

@@ -13,13 +13,11 @@ from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.status.notices import ModelShared, ResultIncomplete
 from p2pfl.node.events import Note, UpdateMissing
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
 REFUSED = PeerUnreached("north", "refused", 1.0, fault="refused")
-ABSENCES = [str(SumDiscloses("absence", who)).removeprefix("WARNING: ") for who in ("a site", "this site")]
 
 
 def lacking(call, name):
@@ -139,7 +137,7 @@ async def test_deaths_and_returns_during_a_sum_print_only_what_it_lacks_and_reve
     for number in range(4):
         await hosts.kill(number)
     lacks = [lacking("group.average", f"host{number}") for number in range(4)]
-    assert set(caplog.messages) <= {*ABSENCES, *lacks}
+    assert set(caplog.messages) <= set(lacks)
 
 
 @pytest.mark.slow
@@ -183,7 +181,7 @@ async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog)
     network.take_offline(nodes["d"].id)
     tasks.pop().cancel()
     await asyncio.sleep(50)
-    assert caplog.messages == [lacking("group.sum", "d"), ABSENCES[0]] * 3
+    assert caplog.messages == [lacking("group.sum", "d")] * 3
     caplog.clear()
     await asyncio.sleep(100)
     assert [line.partition(":")[0] for line in caplog.messages] == ["d is gone"] * 3

@@ -26,7 +26,6 @@ from p2pfl.group.status.notices import (
     LoopLeftAlone,
     MeanLost,
     OldResult,
-    ResultIncomplete,
     RoundsAbandoned,
     RunFinished,
     RunJoined,
@@ -35,7 +34,6 @@ from p2pfl.group.status.notices import (
 from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, once, until
 from tests.sweeps import full
 
@@ -250,8 +248,7 @@ async def test_members_restart_at_any_point_of_a_round(count, victims, point, tm
     assert await hosts.outcomes() == [1.5 + 1.75 + 1.875 + 1.9375] * count
     assert all(is_counted for _, round, _, _, is_counted in program.log if round == 3)
     assert {total / round for _, round, at, total, _ in program.log if at == "begun" and round} <= {3, 4}
-    # A pooled call may go without a site that is still restarting, and such a sum discloses that site's value.
-    assert hosts.troubles == (hosts.told(SumDiscloses) if hosts.told(ResultIncomplete) else [])
+    assert not hosts.troubles
 
 
 async def test_after_a_restart_of_all_the_calls_before_the_mean_are_added_again(tmp_path):
@@ -359,8 +356,7 @@ async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restar
     for number in range(4):
         await hosts.kill(number)
     assert await hosts.run(program) == [2] * 4
-    assert hosts.troubles == [MeanMissed("the mean of round 2", "spent"), *hosts.told(SumDiscloses)]
-    assert [each.kind for each in hosts.told(SumDiscloses)] == ["absence"] * 4
+    assert hosts.troubles == [MeanMissed("the mean of round 2", "spent")]
     assert sum(is_counted for _, round, at, _, is_counted in program.log if (round, at) == (1, "averaged")) == 3
 
 

@@ -11,7 +11,6 @@ from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserErro
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
 from p2pfl.group.status.notices import ResultsForgotten, RunJoined, StartReplaced
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from tests.group.members import Hosts, all_of, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -258,7 +257,7 @@ async def test_members_that_leave_together_give_up_their_votes(count, leavers, m
     hosts = Hosts(count, latency=0.02, masked=masked)
     outcomes = await hosts.run(lambda group, number: counting(2 if number in leavers else 5)(group, number), 30)
     assert outcomes == [2 if number in leavers else 5 for number in range(count)]
-    assert hosts.troubles == [SumDiscloses("absence", "a site")] * 3 * masked
+    assert not hosts.troubles
 
 
 async def test_a_call_raises_once_too_many_have_left():

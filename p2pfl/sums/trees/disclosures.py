@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal
@@ -22,16 +21,14 @@ from p2pfl.text import joined
 
 __all__ = ["DisclosureWatch", "SumDiscloses"]
 
-_Kind = Literal["absence", "rows", "ratio"]
+_Kind = Literal["rows", "ratio"]
 _WORDS = {
-    "absence": "{} is in one masked sum and not in another, so their difference can reveal nearly its update or value; "
-    'to wait for every site instead, stop all sites, and write require = "all-sites" in their policies',
     "rows": "this site has changed only a few rows of {}, and a masked mean reveals each row that no other site "
     "changes; to keep such a table at its site, name it in local= or leave it out of your pytree, in a new run",
     "ratio": "{} looks like a ratio of counts k / n, and the digits of the pooled result can reveal each site's k and "
     "n; pass weight=n to group.average, or pool both counts with group.sum",
 }
-_KEPT = 256  # kinds of sums and of numbers; a script may name its calls anew in each round
+_KEPT = 256  # kinds of numbers; a script may name its calls anew in each round
 _FEWEST = 20  # rows of a table, and records in a ratio; 1 / 3 is more likely a constant
 _CHANCE = 1e-8  # that a loss passes for a ratio in one call; a long run has many thousands
 _RECENT = 8  # values of a number; they reach that chance unless 32 divides the denominator
@@ -54,10 +51,9 @@ class SumDiscloses(Trouble):
 
 
 class DisclosureWatch:
-    """Looks at what a site gives to masked sums, and at who is in them."""
+    """Looks at what a site gives to masked sums."""
 
     def __init__(self) -> None:
-        self._sites: dict[Hashable, Collection[str]] = {}
         self._numbers: dict[str, list[float]] = {}  # the last different ones
         self._has_seen_update = False
 
@@ -65,12 +61,6 @@ class DisclosureWatch:
         if kind not in node.disclosed:
             node.disclosed.add(kind)
             node.emit(SumDiscloses(kind, subject))
-
-    def note_sites(self, node: Node, key: Hashable, ids: Collection[str]) -> None:
-        """`key`: is equal for sums of the same thing."""
-        if missing := set(self._sites.pop(key, ())).difference(ids):
-            self.tell(node, "absence", "this site" if node.id in missing else "a site")
-        self._sites = dict([*self._sites.items(), (key, ids)][-_KEPT:])
 
     def check_numbers(self, node: Node, call: str, layout: TreeLayout, content: TreeBytes, weight: float) -> None:
         """Warn of a ratio that lacks its weight. With it, a member adds the whole count; see counts.py.

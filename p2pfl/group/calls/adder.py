@@ -106,7 +106,6 @@ class CallAdder(HoldingMember):
         self._consensus = commits.consensus
         self.census = planner.census
         self.planner = planner
-        self.all_sites = planner
         self._absentees = Absentees(self._node, timer)
         self._rule = None if planner.exchange is None else planner.exchange.rule
         self._minimums = replace(minimums, admits=self._admits, all_read=True, absences=self._rule)

@@ -81,8 +81,8 @@ class MissWatch:
     def look(self, standing: ScriptStanding, call: GroupCall | None) -> None:
         """Warn if a new state was made without this member. `call`: its open one."""
         state = self._commits.state
-        knows_why = standing == "staying out" or self._is_spectator or self._is_newcomer
-        reason = None if knows_why else self._reason(standing, call)
+        reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
+        self._is_told |= self._is_newcomer
         if reason in ("cut off", "late"):
             self._setback = reason
         if self._tally is not None:

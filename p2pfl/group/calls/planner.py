@@ -40,7 +40,6 @@ class SumPlanner:
         """Whether the first sum still waits for all listed hosts. Call `notify_change` after a change."""
         self.stays_out: Callable[[str], bool] = lambda site: False
         """Whether a member's policy asks for a larger sum than the group can make, so that a wait would be in vain."""
-        self.binds = exchange is not None and exchange.rule.stance.is_strict
         self._commits = commits
         self._departures = departures
 

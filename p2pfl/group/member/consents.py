@@ -39,10 +39,11 @@ def consent_exchange(site: GroupSite, run: str, consensus: ConsensusDriver, depa
         return None if peer is None else peer.id
 
     def name_of(peer_id: str) -> str:
-        name = plain(known_name(peer_id, node.members) or departures.addresses.get(peer_id, peer_id[:10]))
+        address = departures.addresses.get(peer_id, peer_id[:10])
+        name = plain(known_name(peer_id, node.members) or rule.consents.names.get(peer_id, address))
         # A site that has lost its folder returns under its old name, and the others must leave out its former id.
         is_replaced = peer_id in consensus.seats and departures.is_replaced(peer_id)
-        return f"former-{name}-{peer_id[:10]}" if is_replaced else name
+        return f"former-{name}-{peer_id[:10]}" if is_replaced and not name.endswith(peer_id[:10]) else name
 
     is_transient = home is None and site.users_node is None
     place = RunPlace(consensus.members, leader, home, str(site.folder or ""), name_of, is_transient)

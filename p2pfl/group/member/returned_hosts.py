@@ -34,8 +34,10 @@ class ReturnedHosts:
         owners = {owner for owner, address in self._site.addresses.items() if address in gone}
         ids = (*owners, *filter(SHORT_ID.fullmatch, gone))
         self._census.relist(run.listed_without(gone), ids)
-        if self._rule is not None:
-            self._rule.leave_out([founder for founder in self._rule.stance.founders if founder.startswith(ids)])
+        if (rule := self._rule) is not None:
+            # The addresses above are those that hosts announce, and the rule knows them as `peers` spells them.
+            listed = {site for site, address in rule.consents.addresses.items() if address in gone}
+            rule.leave_out([site for site in rule.stance.founders if site in listed or site.startswith(ids)])
 
     async def watch(self, linked_ids: Callable[[], tuple[str, ...]]) -> None:
         """Count a lost address again once a member answers there. `linked_ids` gives the ids of the linked members."""

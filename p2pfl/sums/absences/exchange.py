@@ -386,7 +386,9 @@ class ConsentExchange:
             return replace(news, stance=_ToldStance(*sets, is_strict=stance.is_strict))
         if leads:
             is_newcomer = peer.id in self._newcomers
-            return replace(news, wait=self._wait, is_newcomer=is_newcomer, left_out_by=self._left_out_by(peer.id))
+            # A site that has just returned is on its way, and must not be asked to start itself.
+            wait = None if self._wait is None or peer.id in self._wait.awaited else self._wait
+            return replace(news, wait=wait, is_newcomer=is_newcomer, left_out_by=self._left_out_by(peer.id))
         return news
 
     def _left_out_by(self, site: str) -> tuple[str, ...]:

@@ -1,17 +1,15 @@
 """A `Group` on a star whose sites have `require = "all-sites"`."""
 
 import time
-from dataclasses import replace
-from itertools import count
 
 import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.app.script_courses.adder import ScriptAdder
 from p2pfl.app.script_courses.call_sum import CallSum
 from p2pfl.errors import PolicyError, TooFewMembers
-from tests.app.script_courses.test_courses import STAR, run
+from tests.app.script_courses.test_courses import CONSENT, STAR, run
+from tests.app.script_courses.users_nodes import host_index
 from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
@@ -43,37 +41,15 @@ def test_sites_refuse_a_call_from_which_the_server_drops_one(monkeypatch):
         run(script, STAR)
 
 
-@pytest.mark.parametrize("is_honest", [True, False])
-def test_a_call_has_no_total_unless_all_sites_are_bound(is_honest, monkeypatch):
-    started = count()
-
+def test_the_consent_of_a_missing_site_does_not_excuse_it(tmp_path):
     def function():
-        with p2pfl.Group(policy=p2pfl.Policy(require=None if next(started) else "all-sites")) as group:
-            assert group.sum(1) != 4
+        return script(lambda: "all-sites" if host_index() == 0 else None)
 
-    def as_if_unbound(self, blank, adding, needed, attempt=ScriptAdder._attempt):
-        unbound = {seat: each._replace(told=replace(each.told, all_sites=0)) for seat, each in adding.items()}
-        return attempt(self, blank, unbound, needed)
-
-    if not is_honest:
-        monkeypatch.setattr(ScriptAdder, "_attempt", as_if_unbound)
-    with pytest.raises(TooFewMembers, match="add it to the policy of site" if is_honest else "not signed"):
-        run(function, STAR)
+    outcome = run(function, STAR | CONSENT | outage(tmp_path, "1,15,0", "1,1000,1"))
+    assert outcome.results[0] == (pytest.approx(9, abs=1e-3), [0, 4, 8])
 
 
 @pytest.mark.parametrize("settings", [{"topology.family": "hierarchy"}, STAR | {"course.fraction": 0.7}])
 def test_a_course_that_cannot_keep_the_rule_is_refused(settings):
     with pytest.raises(PolicyError, match="all-sites"):
         run(script, settings, 6)
-
-
-def test_no_site_sits_a_round_out_by_the_weight_zero():
-    def function():
-        with p2pfl.Group(policy=p2pfl.Policy(require="all-sites")) as group:
-            for round in group.rounds(w := np.zeros(1, np.float32), 2):
-                w += group.index * (round.number + 1)
-                round.average(weight=int((group.index, round.number) != (1, 1)))
-                assert round.number == 0
-
-    with pytest.raises(PolicyError, match="weight 0"):
-        run(function, STAR)

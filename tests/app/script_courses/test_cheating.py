@@ -23,7 +23,7 @@ from p2pfl.app.script_courses.model_desk import FetchMean
 from p2pfl.app.script_courses.results import packed
 from p2pfl.errors import AggregationAborted, P2pflError, TooFewMembers
 from p2pfl.sums.trees.flat import FlatTree
-from tests.app.script_courses.test_courses import RING, STAR, run, within
+from tests.app.script_courses.test_courses import CONSENT, RING, STAR, run, within
 from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
@@ -77,22 +77,23 @@ def test_a_site_of_gossip_answers_no_question_for_a_server_or_of_a_false_adder(q
     with_cheating_site(cheat)
 
 
-@pytest.mark.parametrize("do_sites_restart", [False, True])
-def test_a_site_gives_a_value_to_one_set_of_sites(do_sites_restart, monkeypatch, tmp_path):
+@pytest.mark.parametrize("pretext", ["none", "restart", "lost shares"])
+def test_a_site_gives_a_value_to_one_set_of_sites(pretext, monkeypatch, tmp_path):
     class Refused(Exception):
         pass
 
     async def again_without_one(self, members, fewest, masked=CallSum.masked):
         await masked(self, members, fewest)
         await asyncio.sleep(10)
+        self._is_remade = pretext == "lost shares"
         with pytest.raises(AggregationAborted):
             await masked(self, members[1:], fewest)
         raise Refused(self.refusal)
 
     monkeypatch.setattr(CallSum, "masked", again_without_one)
     restarts = outage(tmp_path, *(f"{site},{change}" for change in ("5,0", "6,1") for site in range(4)))
-    with pytest.raises(Refused, match="other sites" if do_sites_restart else "helped to reveal"):
-        run(POOLING, STAR | restarts if do_sites_restart else STAR)
+    with pytest.raises(Refused, match="helped to reveal" if pretext == "none" else "other sites"):
+        run(POOLING, STAR | CONSENT | (restarts if pretext == "restart" else {}))
 
 
 def test_a_masked_site_gives_no_plain_value(monkeypatch):

@@ -13,7 +13,7 @@ import p2pfl
 from p2pfl.errors import AggregationAborted, TooFewMembers
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.protocols.secagg_server import Aggregator
-from tests.app.script_courses.users_nodes import OnUsersNodes, new_group, on_users_nodes, run_sites
+from tests.app.script_courses.users_nodes import OnUsersNodes, host_index, new_group, on_users_nodes, run_sites
 from tests.app.simulation.test_scripts import outage
 from tests.sweeps import sweep
 
@@ -27,9 +27,11 @@ TOPOLOGIES = {  # each with the fewest sites that can lose one
     "torus": {"nodes": 9, "topology.family": "torus"},
 }
 GOSSIP = ("ring", "torus")
+NEED_CONSENT = ("hierarchy", "torus")  # their masked sums cannot have all sites
 TRAINING_SECONDS = 10
 ON_USERS_NODES = [on_users_nodes("star"), *(on_users_nodes(each, pytest.mark.costly) for each in ("ring", "peers"))]
 everywhere = pytest.mark.parametrize("topology", [*sweep(TOPOLOGIES, ["peers", "star", "ring"]), *ON_USERS_NODES])
+either_way = pytest.mark.parametrize("consents", [False, True], ids=["no consent", "consent"])
 
 
 def only(*topologies):
@@ -47,13 +49,15 @@ class Got(NamedTuple):
 class Script:
     """In round r, site i adds 1 to the entry [r, i] of the model. It then pools the model's rounds in the entry [i]."""
 
-    def __init__(self, topology, rounds=3, weight=lambda index, round: 1, patience=0, **settings):
+    def __init__(self, topology, rounds=3, weight=lambda index, round: 1, patience=0, consents=False, **settings):
+        """`consents`: whether all sites consent to being left out, or the indexes of those that do."""
         self.topology = topology
         self.settings = {**TOPOLOGIES[topology], "train_seconds": 0.01, "network.latency_ms": 50, **settings}
         self.sites = set(range(self.settings["nodes"]))
         self.rounds = rounds
         self.weight = weight
         self.patience = patience
+        self.consenting = self.sites if consents is True or topology in NEED_CONSENT else set(consents or ())
         self.means = defaultdict(dict)  # by round and index, like the calls
         self.calls = defaultdict(dict)
         self.spans = {}  # the start and the end of each call at site 2
@@ -65,7 +69,7 @@ class Script:
         return run_sites(self.topology, self.site, self.settings, **options)
 
     async def site(self):
-        async with new_group(patience=self.patience) as group:
+        async with new_group(patience=self.patience, may_be_left_out=host_index() in self.consenting) as group:
             self.ids[group.node.id] = group.index
             self.starts[group.index] += 1
             await self.pool(group, "before", 1)
@@ -135,16 +139,51 @@ def moments_of(topology, key, count, **settings):
 @everywhere
 def test_a_call_that_loses_a_site_gives_the_true_result_of_the_others(topology, tmp_path, caplog):
     for moment in moments_of(topology, 0, 3):
-        script = Script(topology, rounds=2, **outage(tmp_path, f"0,{moment},0"))  # in gossip, site 0 is the adder
+        script = Script(
+            topology, consents=True, rounds=2, **outage(tmp_path, f"0,{moment},0")
+        )  # in gossip, site 0 is the adder
         script.run()
         assert script.pooled(0) >= script.pooled(1) == script.sites - {0}
         assert all(script.calls[0][index].counted for index in script.sites - {0})
     assert "lacks site-0" in caplog.text
-    assert topology != "peers" or "in one masked sum and not in another" in caplog.text
+
+
+@only("peers", "star", on_users_nodes("star"))
+@pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
+def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, tmp_path):
+    for moment in moments_of(topology, key, 4):
+        script = Script(topology, rounds=2, **outage(tmp_path, f"1,{moment},0", f"1,{moment + 300},1"))
+        assert np.allclose(script.run()[0], 1 / 4, atol=1e-5)
+        assert [script.pooled(each) for each in ("before", 0, 1, "after")] == [script.sites] * 4
+
+
+@only("peers", "star", on_users_nodes("star"))
+@pytest.mark.parametrize("step", ["training", "call"])
+@pytest.mark.parametrize("fault", ["cut off", "hung"])
+def test_without_consent_the_others_wait_for_a_missing_site(topology, step, fault):
+    class Missing(Script):
+        async def miss(self, group):
+            if group.index == 1 and fault == "cut off":
+                cut_off(group.node, seconds=600)
+            await asyncio.sleep(3000 * (group.index == 1 and fault == "hung"))
+
+        async def train(self, group, round):
+            await super().train(group, round)
+            if (step, round.number) == ("training", 1):
+                await self.miss(group)
+
+        async def pool(self, group, key, number):
+            if (step, key) == ("call", 1):
+                await self.miss(group)
+            await super().pool(group, key, number)
+
+    script = Missing(topology, rounds=2)
+    assert np.allclose(script.run(), 1 / 4, atol=1e-5)
+    assert script.pooled(1) == script.sites and script.spans["after"][1] > 600
 
 
 def test_the_next_adder_finishes_a_masked_sum_of_gossip(tmp_path):
-    full = {"topology.family": "full", "unmasked": False, "nodes": 5}
+    full = {"topology.family": "full", "unmasked": False, "nodes": 5, "consents": True}
     found = set()
     for moment in moments_of("ring", 1, 8, **full)[4:]:
         script = Script("ring", rounds=2, **full, **outage(tmp_path, f"0,{moment},0"))
@@ -154,7 +193,8 @@ def test_the_next_adder_finishes_a_masked_sum_of_gossip(tmp_path):
 
 
 @everywhere
-def test_broken_links_cost_no_call_a_site(topology):
+@either_way
+def test_broken_links_cost_no_call_a_site(topology, consents):
     class Breaking(Script):
         async def pool(self, group, key, number):
             def cut():
@@ -165,15 +205,17 @@ def test_broken_links_cost_no_call_a_site(topology):
                 asyncio.get_running_loop().call_later(0.12, cut)
             await super().pool(group, key, number)
 
-    script = Breaking(topology, rounds=2, patience=20 if topology == "peers" else 0)
+    script = Breaking(topology, rounds=2, consents=consents, patience=20 if topology == "peers" and consents else 0)
     script.run()
     assert [script.pooled(key) for key in ("before", 0, 1, "after")] == [script.sites] * 4
 
 
 @pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
-def test_a_restart_of_the_server_within_a_call_changes_nothing(key, tmp_path):
+@either_way
+def test_a_restart_of_the_server_within_a_call_changes_nothing(key, consents, tmp_path):
     for moment in moments_of("star", key, 5):
-        script = Script("star", rounds=2, **outage(tmp_path, f"server,{moment},0", f"server,{moment + 100},1"))
+        restart = outage(tmp_path, f"server,{moment},0", f"server,{moment + 100},1")
+        script = Script("star", rounds=2, consents=consents, **restart)
         assert np.allclose(script.run(), 1 / 4, atol=1e-5)
         assert [script.pooled(key) for key in ("before", 0, 1, "after")] == [script.sites] * 4
 
@@ -193,7 +235,7 @@ def test_a_masked_call_with_two_weights_raises(topology):
             await group.average(float(group.index), weight=group.index < 2 or round.number == 0)
 
     with pytest.raises(TooFewMembers):
-        Unweighted(topology).run()
+        Unweighted(topology, consents=True).run()
 
 
 @everywhere
@@ -203,7 +245,7 @@ def test_a_slow_site_is_waited_for_and_a_hung_one_only_once(topology):
             await asyncio.sleep({0: 200, 2: 1e6}.get(key, 0) * (group.index == 1))
             await super().pool(group, key, number)
 
-    script = Evaluating(topology)
+    script = Evaluating(topology, consents=True)
     script.run()
     assert script.pooled(0) == script.sites and script.pooled(2) == script.pooled("after") == script.sites - {1}
     assert script.spans["after"][1] < 2500  # ten times its longest evaluation
@@ -223,7 +265,7 @@ def test_all_may_evaluate_for_hours_after_the_last_mean(topology):
 @everywhere
 @pytest.mark.parametrize("patience", sweep([600, math.inf], [600]))
 def test_with_patience_a_site_misses_nothing(topology, patience, tmp_path):
-    script = Script(topology, patience=patience, **outage(tmp_path, "1,20,0", "1,400,1"))
+    script = Script(topology, consents=True, patience=patience, **outage(tmp_path, "1,20,0", "1,400,1"))
     models = script.run()
     assert script.starts[1] == 2 and all(script.pooled(round) == script.sites for round in range(3))
     assert np.allclose(np.mean(models, axis=0), 1 / len(script.sites), atol=1e-4)
@@ -255,7 +297,7 @@ def test_a_further_call_at_one_site_stays_apart_and_all_are_told(topology, caplo
                 numbers = [0.5, 2.0] if group.index == 3 else [2.0]
                 seen[group.index, key] = [await group.average(each) for each in numbers]
 
-    Edited(topology).run()
+    Edited(topology, consents=True).run()
     assert seen[0, 1] == seen[0, 2] == [2] and seen[3, 1] == seen[3, 2] == [0.5, 2]
     assert "script differs" in caplog.text
 
@@ -272,7 +314,7 @@ def test_contributors_and_counted_are_those_of_the_mean(topology):
                 cut_off(group.node)
             await asyncio.sleep(100 * (round.number == 2))
 
-    script = CutOff(topology)
+    script = CutOff(topology, consents=True)
     script.run()
     for round in (0, 1):
         for index, got in script.means[round].items():
@@ -299,7 +341,7 @@ def test_a_site_that_is_cut_off_after_it_has_added_learns_that_it_was_counted(to
                 victims[:] = [group.node]
 
     monkeypatch.setattr(Pledges, "reveal", reveal)
-    script = CutOff(topology, nodes=5)
+    script = CutOff(topology, consents=True, nodes=5)
     script.run()
     [late] = [got for got in script.means[0].values() if rounds_in(got.value) == 2]
     assert late.counted and inside(late.value[0]) == script.sites
@@ -328,7 +370,7 @@ def test_after_a_lost_mean_the_sites_train_further_from_their_own_weights(topolo
 @everywhere
 @pytest.mark.parametrize("unit", [0.001, 3e9], ids=["fractions", "tokens"])
 def test_any_weight_counts_exactly_and_a_site_with_none_gets_every_result(topology, unit):
-    script = Script(topology, rounds=5, weight=lambda index, round: index * unit)
+    script = Script(topology, consents=True, rounds=5, weight=lambda index, round: index * unit)
     models = script.run()
     assert np.allclose(np.mean(models, axis=0), np.array(sorted(script.sites)) / sum(script.sites), atol=1e-4)
     for round in range(5):
@@ -351,7 +393,7 @@ def test_a_site_that_leaves_the_loop_has_only_left(topology, is_after_mean, capl
         async def after(self, group, round):
             return "break" if group.index == 3 and is_after_mean else None
 
-    script = Leaving(topology)
+    script = Leaving(topology, consents=True)
     models = script.run()
     assert [*map(rounds_in, models[:4])] == [3, 3, 3, 1]
     assert not any(3 in got.contributors for got in script.means[1].values())
@@ -397,7 +439,7 @@ def test_too_few_end_their_loops_with_a_warning_and_the_run_is_unfinished(topolo
         async def after(self, group, round):
             return "break" if cause == "left" and group.index % 2 else None
 
-    script = Dwindling(topology, weight=lambda index, round: round == 0 or index % 2 == 0)
+    script = Dwindling(topology, consents=True, weight=lambda index, round: round == 0 or index % 2 == 0)
     assert {*map(rounds_in, script.run(folder=tmp_path))} == {1}
     assert "ends after 1 of 3 rounds" in caplog.text and cause in caplog.text
     caplog.clear()
@@ -407,7 +449,7 @@ def test_too_few_end_their_loops_with_a_warning_and_the_run_is_unfinished(topolo
 
 @only("star", "hierarchy")
 def test_a_site_that_was_away_gets_the_final_model_from_a_restarted_server(topology, tmp_path, caplog):
-    script = Script(topology, **outage(tmp_path, "1,20,0", "server,500,0", "server,600,1", "1,700,1"))
+    script = Script(topology, consents=True, **outage(tmp_path, "1,20,0", "server,500,0", "server,600,1", "1,700,1"))
     models = script.run(folder=tmp_path / "run")
     [stored] = p2pfl.load_run(tmp_path / "run" / "site-1" / "state").values()
     assert rounds_in(models[0]) == 3 and np.array_equal(models[1], models[0]) and np.array_equal(stored, models[0])
@@ -435,7 +477,7 @@ WARNINGS = {"none": None, "outlier": "the learning rate", "zero": "exactly zero"
 @pytest.mark.parametrize("mistake", WARNINGS)
 def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
     async def site():
-        async with new_group() as group:
+        async with new_group(may_be_left_out=topology in NEED_CONSENT) as group:
             own = mistake if group.index == 2 else "none"
             draw = np.random.default_rng(group.index)
             async for round in group.rounds(np.full(16, float(own == "checkpoint"), np.float32), 2):
@@ -451,7 +493,7 @@ def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
 def test_a_buffer_that_differs_is_named(topology, caplog):
     async def site():
         model = torch.nn.BatchNorm1d(1)
-        async with new_group() as group:
+        async with new_group(may_be_left_out=topology in NEED_CONSENT) as group:
             model.register_buffer("scale", torch.tensor([5.0 if group.index == 2 else 3.0]))
             async for round in group.rounds(model, 1):
                 await round.average()

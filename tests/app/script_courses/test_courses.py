@@ -21,6 +21,7 @@ from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
 STAR = {"topology.family": "star"}
+CONSENT = {"may_be_left_out": True}
 RING = {"topology.family": "ring", "unmasked": True}
 BOTH = pytest.mark.parametrize("topology", [STAR, RING], ids=["star", "ring"])
 
@@ -51,7 +52,8 @@ def in_ci(values, *chosen):
 @pytest.mark.parametrize("topology", ["star", "torus"])
 def test_a_function_equals_the_hand_written_loop_without_a_needless_warning(topology, tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
-    run(script.main, {"topology.family": topology}, SITES[topology], arguments=["pytree"])
+    settings = {"topology.family": topology, "may_be_left_out": topology == "torus"}
+    run(script.main, settings, SITES[topology], arguments=["pytree"])
     check_results(topology)
     expected = ["sites' own models", "model of its own"] * (topology == "torus")
     assert all(words in each for words, each in zip(expected, caplog.messages, strict=True))
@@ -121,7 +123,7 @@ def test_the_cohort_of_a_sampled_round_gets_its_mean_and_pools_among_itself():
         model, inside = float(round.state[0]), set(group.contributors)
         return model, group.average(float(group.index)), set(group.contributors) == inside, round.counted
 
-    results = run(counting, {**STAR, "course.fraction": 0.5}, 6, arguments=[4, during]).results
+    results = run(counting, {**STAR, **CONSENT, "course.fraction": 0.5}, 6, arguments=[4, during]).results
     model = 0
     for round in range(4):
         cohort = {index: seen[round] for index, (_, seen) in enumerate(results) if round in seen}
@@ -225,7 +227,7 @@ def test_buffers_half_weights_and_masks_of_attention_survive_the_vector_of_a_cou
                 round.average(group.index > 0)
         return model.weight.item(), model.num_batches_tracked.item(), model.mask.tolist()
 
-    assert run(function, STAR).results == [(5, 8, [0, -np.inf])] * 4
+    assert run(function, STAR | CONSENT).results == [(5, 8, [0, -np.inf])] * 4
 
 
 @pytest.mark.parametrize("rounds", [2, 3])
@@ -281,6 +283,11 @@ REFUSALS = [
     (counting, {"course.name": "adpsgd"}, "--unmasked"),
     (counting, {**STAR, "course.fraction": 0.5}, "--unmasked"),
     (counting, {**STAR, "course.privacy": "secagg", "unmasked": True}, "course.privacy"),
+    (counting, {**STAR, "course.fraction": 0.8}, r"course.fraction.*Group\(may_be_left_out=True\)"),
+    (counting, {**STAR, "course.quorum": 0.8}, "course.quorum.*--may-be-left-out"),
+    (counting, {**STAR, "course.deadline_seconds": 60}, "course.deadline_seconds.*--may-be-left-out"),
+    (counting, {"topology.family": "full"}, "only some sites.*--may-be-left-out"),
+    (within(loop, gone=["abcdefgh"]), RING, "gone.*gossip"),
     (counting, {**STAR, "course.rounds": 5}, "course.rounds"),
     (counting, {**STAR, "course.patience": 5}, "group.finish"),
     (counting, {"topology.file": "ring-16"}, "16 sites"),
@@ -344,7 +351,7 @@ def test_a_site_with_other_settings_gets_no_seat():
         within(loop, masked=not is_other)()
 
     with pytest.raises(ConfigError, match=r"another course.*course\.privacy"):
-        run(function, {"topology.family": "full"})
+        run(function, {"topology.family": "full"} | CONSENT)
 
 
 def test_two_peers_are_told_of_unmasked():
@@ -362,7 +369,7 @@ def test_the_coordinator_has_the_latest_model_of_an_unfinished_run(tmp_path, cap
 def test_a_round_and_its_call_wait_for_a_dead_site_once_together(tmp_path):
     arguments = [3, lambda group, _: group.sum(1)]
     healthy = run(counting, STAR, arguments=arguments)
-    hurt = run(counting, STAR | outage(tmp_path, "1,15,0"), arguments=arguments)
+    hurt = run(counting, STAR | CONSENT | outage(tmp_path, "1,15,0"), arguments=arguments)
     assert hurt.results[0][1] == {0: 4, 1: 3, 2: 3}
     assert 20 < hurt.virtual_seconds - healthy.virtual_seconds < 35  # course.rejoin_seconds is 30
 

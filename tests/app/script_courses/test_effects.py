@@ -65,7 +65,8 @@ def training(count):
 def by_script(settings):
     """The sites' final models, and the virtual seconds."""
     count = ROUNDS * settings.get("course.edge_rounds", 1)
-    settings = {"unmasked": "course.privacy" not in settings, **settings}
+    is_masked = "course.privacy" in settings
+    settings = {"unmasked": not is_masked, "may_be_left_out": is_masked, **settings}  # masked gossip needs consent
     outcome = p2pfl.simulate(training, nodes=SITES, train_seconds=1, arguments=[count], settings=settings)
     return torch.stack(outcome.results), outcome.virtual_seconds
 

@@ -281,7 +281,7 @@ async def test_a_server_takes_only_the_run_that_it_names():
 
 async def test_a_server_says_if_all_sites_have_left_early():
     async def site(number):
-        async with where.group("star", number) as group:
+        async with where.group("star", number, may_be_left_out=True) as group:
             async for round in group.rounds(np.zeros(1, np.float32), 5):
                 await round.average()
                 if round.number == group.index < 2:  # the other two are too few for a masked mean

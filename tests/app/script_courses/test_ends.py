@@ -23,7 +23,7 @@ from p2pfl.sums.protocols.secagg_server import Aggregator
 from tests.app.simulation.test_scripts import outage
 
 pytestmark = pytest.mark.slow
-STAR = {"topology.family": "star"}
+STAR = {"topology.family": "star", "may_be_left_out": True}  # so that a run can end without a site
 RING = {"topology.family": "ring", "unmasked": True}
 BOTH = pytest.mark.parametrize("topology", [STAR, RING], ids=["star", "ring"])
 SITES, ROUNDS, LATE = 5, 2, 3
@@ -184,7 +184,7 @@ def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):
     "more", [{}, {"unmasked": True, "course.robust.rule": "self-centered-clipping"}], ids=["masked", "robust"]
 )
 def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_says_so(more, tmp_path, caplog):
-    folds = Folds().run({"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
+    folds = Folds().run(STAR | {"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
     model, count, _ = folds.ends[0][LATE]
     assert count == SITES - 1 and model[0].any() and not model[1].any() and "lacks a final model" in caplog.text
     assert folds.ends[1][LATE][1] == SITES

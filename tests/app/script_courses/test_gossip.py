@@ -54,7 +54,7 @@ def run(settings, weights, before=lambda *_: None, after=lambda *_: None, **more
 
     def function():
         marks = np.zeros(np.shape(weights), np.float32)
-        with p2pfl.Group() as group:
+        with p2pfl.Group(may_be_left_out=not settings.get("unmasked")) as group:
             for round in group.rounds(marks, len(weights)):
                 marks[round.number, group.index] += 1
                 before(group, round.number)

@@ -1,6 +1,7 @@
 """Each rule of a policy, in each place, for an update and for a pooled call. A wiretap decides what has left.
 
-Only the site `GUARDED` has the policy, so no other node keeps a rule for it.
+Only the site `GUARDED` has the policy, so no other node keeps a rule for it. All sites consent to being left out, so
+that only the rule of the row can hold a value back. test_absences.py has the rows without that consent.
 """
 
 import asyncio
@@ -51,6 +52,7 @@ class Case(NamedTuple):
     is_masked: bool = True
     is_weighed: bool = True
     """If not, gossip has no pooled call for the weights, so only the sums of its neighbourhoods judge them."""
+    consents: bool = True
 
 
 BREACHES = {
@@ -150,8 +152,9 @@ def tapped(topology, kind, case, monkeypatch, times=1):
     tap = Tap(monkeypatch, taps_neighbourhoods=(topology, kind) == ("gossip", "update"))
 
     async def site(is_guarded, policy=None):
+        options = {"policy": policy, "masked": case.is_masked, "may_be_left_out": case.consents}
         try:
-            async with asyncio.timeout(PATIENCE_SECONDS), new_group(policy=policy, masked=case.is_masked) as group:
+            async with asyncio.timeout(PATIENCE_SECONDS), new_group(**options) as group:
                 if is_guarded:
                     tap.guarded_id = group.node.id
                 weight = case.weights[min(group.index, len(case.weights) - 1)]
@@ -181,7 +184,7 @@ async def as_job(home, policy):
     names = [f"site{index}" for index in range(TOPOLOGIES["job"]["nodes"])]
     for index, name in enumerate(names):
         list_script(home / name, f"{APPROVED}\npartners = {names}")
-        rules = {"min_rows": 1, **(policy if index == GUARDED else {})}
+        rules = {"min_rows": 1, "may_be_left_out": True, **(policy if index == GUARDED else {})}
         (home / name / "policy.toml").write_text("\n".join(f"{rule} = {toml_value(rules[rule])}" for rule in rules))
     try:
         async with in_memory(home, dict.fromkeys((*names, "anna"))) as sites:
@@ -245,11 +248,12 @@ def test_a_site_is_in_no_more_sums_than_its_hour_allows(topology, kind, monkeypa
     assert len(tap.sums_with_guarded) == 2
 
 
-def test_with_all_sites_a_site_of_the_weight_0_is_refused(monkeypatch):
+@pytest.mark.parametrize("kind", KINDS)
+def test_without_consent_a_site_of_the_weight_0_is_refused(kind, monkeypatch):
     weights = tuple(0 if index == GUARDED else 100 for index in range(5))
-    tap = tapped("star", "update", Case({"require": "all-sites"}, weights), monkeypatch)
-    assert isinstance(tap.error, PolicyError) and tap.error.rules == ("require",)
-    assert not tap.sums_with_guarded
+    tap = tapped("star", kind, Case({}, weights, consents=False), monkeypatch)
+    assert isinstance(tap.error, PolicyError) and tap.error.rules == ("may_be_left_out",)
+    assert not tap.unmasked
 
 
 def test_a_sum_is_not_unmasked_after_the_loss_of_the_weight_that_hid_a_site(monkeypatch):
@@ -283,6 +287,7 @@ def test_the_root_of_a_hierarchy_is_no_member_of_a_sum(monkeypatch):
 
 def test_the_table_has_each_rule_that_forbids_something():
     only_allow = {"single_rows", "values", "code", "seeds", "unequal_sums", "site_statistics", "epsilon_delta"}
+    only_allow.add("may_be_left_out")
     in_table = {name for case in BREACHES.values() for name in case.policy} | {"sessions_per_hour"}
     assert {rule.name for rule in dataclasses.fields(p2pfl.Policy)} == in_table | only_allow
 

@@ -28,7 +28,7 @@ SETUPS = {
     "star": (STAR, None),
     "all-sites": (STAR, "all-sites"),
     "personal layers": (STAR | {"course.name": "fedper"}, "all-sites"),
-    "hierarchy": ({"nodes": 10, "topology.family": "hierarchy"}, None),
+    "hierarchy": ({"nodes": 10, "topology.family": "hierarchy", "may_be_left_out": True}, None),
 }
 
 

@@ -68,7 +68,10 @@ class Run:
         return self
 
     def _group(self, node, peers):
-        return p2pfl.Group(node, peers=peers, folder=self.folder / node.name, **self.arguments)
+        consents = bool(self.away) and node.name == self.lines.rough
+        return p2pfl.Group(
+            node, peers=peers, folder=self.folder / node.name, may_be_left_out=consents, **self.arguments
+        )
 
     async def _serve(self):
         async with node_on(self.lines, "server") as node:

@@ -51,6 +51,10 @@ def options_of(topology):
     return ["--topology.family", topology] * (topology != "peers") + ["--unmasked"] * (topology == "ring")
 
 
+def site_options(topology):
+    return options_of(topology) + ["--may-be-left-out"] * (topology in ("torus", "hierarchy"))
+
+
 @contextmanager
 def running(commands):
     with ExitStack() as held:
@@ -75,14 +79,14 @@ def simulated(topology, kind):
     changes = (f"{site},{at},{is_up}" for at, is_up in ((250, 0), (255, 1)) for site in range(sites))
     Path("outage.csv").write_text("\n".join(changes))
     world = ["--train-seconds", "100", "--availability.trace", "outage.csv", "--run", "it"]
-    assert main(["simulate", script.__file__, kind, "--nodes", str(sites), *options_of(topology), *world]) == 0
+    assert main(["simulate", script.__file__, kind, "--nodes", str(sites), *site_options(topology), *world]) == 0
     assert [site["restarts"] for site in json.loads(Path("runs/it/rehearsal.json").read_text())["sites"]] == [1] * sites
     return "runs/it"
 
 
 def launched(topology, kind):
     sites = SITES[topology]
-    run_twice(lambda stop: [["launch", *options_of(topology), sites, script.__file__, kind, stop]], sites)
+    run_twice(lambda stop: [["launch", *site_options(topology), sites, script.__file__, kind, stop]], sites)
     return f"runs/script-launch-{sites}-{topology}".removesuffix("-peers")
 
 
@@ -90,15 +94,16 @@ def as_nodes(topology, kind):
     sites, servers = SITES[topology], SERVERS.get(topology, 0)
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(servers or sites)]
     Path("job.toml").write_text(f'model.name = "script"\ntopology.n = {sites + servers}')
-    course = options_of(topology) + ["--course", "job.toml"] * bool(servers)
+    file = ["--course", "job.toml"] * bool(servers)
 
     def commands(stop):
         for seat in range(servers):
             own = ["--listen", hosts[seat], "--run", f"server-{seat}", "--identity", f"{seat}.key"]
-            yield ["node", *course, *own, *["--peers", hosts[0]] * bool(seat)]
+            yield ["node", *options_of(topology), *file, *own, *["--peers", hosts[0]] * bool(seat)]
         for site in range(sites):
             place = ["--peers", hosts[0]] if servers else ["--listen", hosts[site], "--peers", *hosts]
-            yield ["node", script.__file__, kind, stop, *course, "--folder", f"state-{site}", *place]
+            place += ["--folder", f"state-{site}"]
+            yield ["node", script.__file__, kind, stop, *site_options(topology), *file, *place]
 
     run_twice(commands, sites)
     return "runs/server-0" if servers else "state-0"

@@ -31,12 +31,16 @@ def place_in_run(meeting: ScriptMeeting, shown_folder: str) -> RunPlace:
         return [peer for peer in meeting.node.peers if meeting.is_here(peer)]
 
     folder = meeting.home.path if shown_folder else None
-    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown_folder, partial(_name_of, meeting))
+    is_transient = folder is None and meeting.seat in meeting.course.sites
+    name_of = partial(_name_of, meeting)
+    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown_folder, name_of, is_transient=is_transient)
 
 
 def _name_of(meeting: ScriptMeeting, site: str) -> str:
     peer = meeting.node.peer(site)
     seat = meeting.seat_of(peer)
+    if seat is None and meeting.seat == 0:  # A newcomer may have its seat and its name by now.
+        return f"former-{site[:10]}"
     has_own_name = not site.startswith(peer.stable_name)
     return peer.stable_name if has_own_name or seat is None else seat_called(seat, meeting.node.members)
 
@@ -69,7 +73,7 @@ class Attendance:
             return
         home = self._meeting.home
         # A restarted server must not wait for ever for such a site either.
-        folderless = {each.peer.id for each in present.values() if not each.told.has_folder}
+        folderless = {each.peer.id for each in present.values() if self.exchange.is_transient(each.peer.id)}
         home.update(folderless=tuple(sorted(folderless.union(home.facts.folderless))))
         if self.lacks_founders and self._are_founders_here():
             await self.note_list([each.peer.id for each in present.values()])

@@ -261,7 +261,6 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     """The id of the node that the sender obeys."""
     rounds: int | None = None
     """Those of the course, once the script has reached its loop."""
-    has_folder: bool = True
     fewest: int = 1
     """The sites of the smallest sum that it enters."""
     pace: MemberPace = field(default_factory=MemberPace)

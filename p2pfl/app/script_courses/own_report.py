@@ -27,9 +27,7 @@ class OwnReport:
         if seat.course.is_masked:
             fewest = seat.floors.fewest(has_reader=0 in seat.course.sites)
         self.timer = WorkTimer(Journal(seat.home.disk, run))
-        self.told = PlaceTold(
-            run, ScriptPlace(), has_folder=bool(seat.shown_folder), fewest=fewest, pace=self.timer.summary
-        )
+        self.told = PlaceTold(run, ScriptPlace(), fewest=fewest, pace=self.timer.summary)
         self.verdict: Verdict | None = None
         """The adder's for the present place."""
         self._seat = seat

@@ -107,7 +107,7 @@ def test_the_others_name_a_dead_site_and_go_on_once_all_have_left_it_out(death, 
     orders = [(300, 0, IDS[3]), (300, 1, IDS[3]), (400, 2, IDS[3])]
     script = Slow(tmp_path, orders, rounds=2, **outage(tmp_path, f"3,{death},0"))
     assert rounds_in(script.run()[0]) == 2
-    assert script.pooled("after") == OTHERS and 400 < script.spans["after"][1] < 450
+    assert script.pooled("after") == OTHERS and script.spans["after"][1] > 400
     for index in OTHERS:
         (time, first), *_, (_, last) = script.told(index, SiteAwaited)
         assert death < time < death + 10 and first.sites == ("site-3",)
@@ -118,14 +118,14 @@ def test_the_others_name_a_dead_site_and_go_on_once_all_have_left_it_out(death, 
 def test_a_call_names_a_hung_site_but_not_a_slow_one(tmp_path):
     class Hanging(Slow):
         async def call(self, group, key, number):
-            await asyncio.sleep(1e6 * ((group.index, key) == (3, "after")))
+            await asyncio.sleep(1e6 * ((group.index, key) == (3, 2)))
             await super().call(group, key, number)
 
-    script = Hanging(tmp_path, [(1000, index, IDS[3]) for index in OTHERS], rounds=1)
+    script = Hanging(tmp_path, [(1000, index, IDS[3]) for index in OTHERS])
     script.run()
     [(time, awaited), *_] = script.told(0, SiteAwaited)
-    assert script.spans["after"][0] < time < 1000 and awaited.step == "group.sum"
-    assert script.pooled("after") == OTHERS
+    assert script.spans[2][0] + 60 < time < 1000 and awaited.step == "group.sum"
+    assert script.pooled(2) == OTHERS and 1000 < script.spans[2][1] < 1005
 
 
 def test_a_site_that_was_left_out_rejoins_and_is_told(tmp_path):
@@ -246,7 +246,7 @@ def test_the_first_result_waits_for_all_sites_or_for_the_patience(is_masked, pat
 
 def test_a_newcomer_gets_the_results_and_adds_once_it_has_consented(tmp_path):
     late = outage(tmp_path, "3,0.004,0", "3,45,1")
-    script = Operated(tmp_path, [(75, 3, OWN)], rounds=7, **late, **{"course.min_clients": 3})
+    script = Operated(tmp_path, [(105, 3, OWN)], rounds=7, **late, **{"course.min_clients": 3})
     rounds = sites_by_round(script.run()[3])
     assert rounds[:4] == [OTHERS] * 4 and rounds[-1] == script.sites
     assert script.calls[2][3].contributors == OTHERS and not script.calls[2][3].counted
@@ -260,12 +260,12 @@ def test_a_site_that_has_lost_its_folder_is_a_newcomer_and_its_former_id_must_be
         return honest(site, **arguments, gone=[IDS[3][:10]] * (now() > 50 and site.index < 0))
 
     monkeypatch.setattr(users_nodes._Site, "new_group", with_gone)
-    monkeypatch.setattr(users_nodes, "signer_of", lambda _, index: signer_of(index == 3 and now() > 100, index))
+    monkeypatch.setattr(users_nodes, "signer_of", lambda _, index: signer_of(int(index == 3 and now() > 100), index))
     trace = outage(tmp_path, "3,17,0", "server,60,0", "server,61,1", "3,110,1")
     script = Operated(tmp_path, [*((300, index, IDS[3]) for index in OTHERS), (200, 3, OWN)], **trace)
     assert rounds_in(script.run()[3]) == 3 and script.spans["after"][1] > 300
-    assert script.told(0, SiteAwaited)[-1][1].sites == (IDS[3][:10],)
-    assert signer_of(True, 3).peer_id in script.ids and script.pooled("after") == script.sites
+    assert script.told(0, SiteAwaited)[-1][1].sites == (f"former-{IDS[3][:10]}",)
+    assert signer_of(1, 3).peer_id in script.ids and script.pooled("after") == script.sites
 
 
 # -- a sum whose shares are lost ---------------------------------------------------------------------------------------

@@ -1,4 +1,7 @@
-"""Five peers run train.py, and train one model together. Their leader is killed, and the others end with one model.
+"""Five peers run train.py, and train one model together, although two of them are killed.
+
+The leader is killed first. The others wait until it is back, since a sum without it would show them its update. Then
+another site is lost for good. It has consented to being left out, so the others go on, and end with one model.
 
 Each peer is `python -m p2pfl.node train.py` on this host, with its own folder and its own part of the digits. Updates
 are masked, so peers see only sums. The survivors' models must be equal to the last bit, and the accuracy must be at
@@ -13,68 +16,113 @@ import shlex
 import socket
 import sys
 from asyncio.subprocess import PIPE, STDOUT, Process
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pfl import NetworkKey
 
 SCRIPT = Path(__file__).with_name("train.py")
-PEERS = 5
-FATAL_ROUND = 10
+NAMES = [f"site-{index}" for index in range(5)]
+CRASH_ROUND = 5  # after which the leader is killed
+LOSS_ROUND = 12  # after which the consenting site is killed
 ACCURACY = 0.93
 
 
-async def main(home: Path) -> dict[str, str]:
-    """Run the script in five processes. Returns the last line of each survivor, by name."""
-    NetworkKey.generate().save(home / "network.key")
-    with ExitStack() as held:
-        ports = [held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(PEERS)]
-    hosts = [f"127.0.0.1:{port}" for port in ports]
-    print(f"{PEERS} sites start {SCRIPT.name}, each in its own process")
-    said: set[str] = set()
-    async with asyncio.TaskGroup() as group:
-        tasks = {f"site-{index}": group.create_task(peer(home, hosts, index, said)) for index in range(PEERS)}
-    return {name: task.result() for name, task in tasks.items() if task.result()}
+class Demo:
+    """The processes of the five sites."""
 
+    def __init__(self, home: Path) -> None:
+        self.home = home
+        NetworkKey.generate().save(home / "network.key")
+        with ExitStack() as held:
+            sockets = {name: held.enter_context(socket.create_server(("127.0.0.1", 0))) for name in NAMES}
+            self.hosts = {name: f"127.0.0.1:{each.getsockname()[1]}" for name, each in sockets.items()}
+        self.processes: dict[str, Process] = {}
+        self.models: dict[str, str] = {}  # the last line of each survivor
+        self.said: set[str] = set()  # the first sentences of the notes so far, since all sites give the same
+        self.crashed = ""
+        self.consenting = ""
+        self.lost = ""
+        self.is_waiting = asyncio.Event()
 
-async def peer(home: Path, hosts: list[str], index: int, said: set[str]) -> str:
-    """Run one process. `said`: the warnings that any peer has given."""
-    name = f"site-{index}"
-    command = [sys.executable, "-m", "p2pfl.node", str(SCRIPT), "--network-key", "network.key", "--peers", *hosts]
-    command += ["--listen", hosts[index], "--folder", f"state-{index}"]  # on real hosts, the defaults do
-    command += ["--name", name]  # or warnings would call this site by its address
-    variables = {**os.environ, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
-    # In its own session, so that Ctrl-C reaches only this process, which then ends the others.
-    process = await asyncio.create_subprocess_exec(
-        *command, cwd=home, env=variables, stdout=PIPE, stderr=STDOUT, start_new_session=True
-    )
-    try:
-        return await follow(process, name, said)
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
+    async def run(self) -> dict[str, str]:
+        """Returns the last line of each survivor, by name."""
+        print(f"{len(NAMES)} sites start {SCRIPT.name}, each in its own process")
+        async with asyncio.TaskGroup() as group:
+            for name in NAMES:
+                group.create_task(self.site(name))
+        return dict(sorted(self.models.items()))
 
+    async def site(self, name: str) -> None:
+        await self.run_script(name)
+        if name == self.crashed:
+            await self.is_waiting.wait()
+            await self.consent(next(other for other in reversed(NAMES) if other != name))
+            print(f"{name} starts again, with the same command")
+            await self.run_script(name)
 
-async def follow(process: Process, name: str, said: set[str]) -> str:
-    """Print the rounds that a peer leads, and kill it after the fatal one. Returns the last line of a survivor."""
-    assert process.stdout is not None
-    line = ""
-    async for raw in process.stdout:
-        line = raw.decode().strip()
-        if line.startswith("round"):
-            print(f"{line}  {name} leads  {'█' * round(30 * float(line.split()[-1]))}")
-        elif not line.startswith("model") and line not in said:
-            said.add(line)
+    async def consent(self, name: str) -> None:
+        """Do what the operator of a site does that may go away."""
+        print(f"meanwhile, {name} consents to being left out: p2pfl leave-out {name}")
+        async with self.python("p2pfl", "leave-out", name) as process:
+            output, _ = await process.communicate()
+        if process.returncode:
+            raise SystemExit(output.decode())
+        self.consenting = name
+
+    async def run_script(self, name: str) -> None:
+        options = ["--network-key", "network.key", "--peers", *self.hosts.values()]
+        options += ["--listen", self.hosts[name], "--folder", name]  # on real hosts, the defaults do
+        options += ["--name", name]  # or messages would call this site by its address
+        async with self.python("p2pfl.node", str(SCRIPT), *options) as process:
+            self.processes[name] = process
+            assert process.stdout is not None
+            async for line in process.stdout:
+                self.follow(name, line.decode().strip())
+            code = await process.wait()
+        if code and name in self.processes:
+            raise SystemExit(f"{name} failed with exit code {code}")
+
+    @asynccontextmanager
+    async def python(self, *arguments: str) -> AsyncIterator[Process]:
+        variables = {**os.environ, "PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": "1"}
+        command = [sys.executable, "-m", *arguments]
+        # In its own session, so that Ctrl-C reaches only this process, which then ends the others.
+        process = await asyncio.create_subprocess_exec(
+            *command, cwd=self.home, env=variables, stdout=PIPE, stderr=STDOUT, start_new_session=True
+        )
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.communicate()
+
+    def follow(self, name: str, line: str) -> None:
+        """Print the rounds that a site leads, and its notes."""
+        words = line.split()
+        if line.startswith("model"):
+            self.models[name] = line
+        elif line.startswith("round") and "accuracy" in words:
+            print(f"{line}  {name} leads  {'█' * round(30 * float(words[-1]))}")
+            self.after_round(int(words[1]), leader=name)
+        elif (sentence := line.partition(". ")[0]) not in self.said:
+            self.said.add(sentence)
             print(line)
-        if line.startswith(f"round {FATAL_ROUND} "):
-            process.kill()
-            print(f"{name} is killed, and never returns")
-            return ""
-    if await process.wait():
-        raise SystemExit(f"{name} failed with exit code {process.returncode}")
-    return line
+        if f"waits for {self.crashed}," in line:
+            self.is_waiting.set()
+
+    def after_round(self, number: int, leader: str) -> None:
+        if number >= CRASH_ROUND and not self.crashed:
+            self.crashed = leader
+            self.processes.pop(leader).kill()
+            print(f"{leader}, the leader, is killed")
+        elif number >= LOSS_ROUND and self.consenting and not self.lost:
+            self.lost = self.consenting
+            self.processes.pop(self.lost).kill()
+            print(f"{self.lost} is killed, and never returns")
 
 
 def compare(models: dict[str, str]) -> int:
@@ -85,13 +133,13 @@ def compare(models: dict[str, str]) -> int:
     are_equal = len(set(models.values())) == 1
     print(f"the models of the {len(models)} survivors are {'EQUAL' if are_equal else 'NOT EQUAL'}")
     print(f"next: {shlex.join([sys.executable, '-m', 'p2pfl', 'simulate', str(SCRIPT)])} --nodes 5 --baselines")
-    return 0 if are_equal and len(models) == PEERS - 1 and float(line.split()[-1]) >= ACCURACY else 1
+    return 0 if are_equal and len(models) == len(NAMES) - 1 and float(line.split()[-1]) >= ACCURACY else 1
 
 
 if __name__ == "__main__":
     with TemporaryDirectory(prefix="p2pfl-demo-") as folder:
         try:
-            sys.exit(compare(asyncio.run(main(Path(folder)))))
+            sys.exit(compare(asyncio.run(Demo(Path(folder)).run())))
         except KeyboardInterrupt:
             print("\ninterrupted; all processes have ended")
             sys.exit(130)

@@ -20,9 +20,10 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 # One telling line of each, as a pattern over the whole of stdout.
 LACKS = r"(?:WARNING: the result of group.average lacks site-\d.*\n)?"  # its place depends on the moment of the kill
 TELLING = {
-    "demo.py": r"\A5 sites start .*\n(round .* leads .*\n){10}site-\d is killed.*\n"
-    rf"{LACKS}(?:round .* 5 sites .*\n)?WARNING: a site is in one masked sum and not in another.*\n{LACKS}"
-    r"(round .* leads .*\n){8,10}"
+    "demo.py": r"\A5 sites start .*\n(?:round .* 5 sites .*\n){5}(site-\d), the leader, is killed\n"
+    r"(?:round .* 5 sites .*\n)?round \d waits for \1, .*p2pfl leave-out .*\n.* consents .*\n\1 starts again.*\n"
+    r"(?:round .* 5 sites .*\n|.* waits for \1.*\n){5,}site-\d is killed, and never returns\n"
+    rf"{LACKS}(round .* leads .*\n{LACKS}){{6,8}}"
     r"WARNING: not every site was counted(?!.*127\.0\.0\.1).*site-\d.*\n\n"
     r"site-\d  model (\w+)  test accuracy (0\.9[3-9]\d+)\n(site-\d  model \3  test accuracy \4\n){3}"
     r"the models of the 4 survivors are EQUAL\nnext: .*simulate .*\n\Z",

@@ -141,11 +141,7 @@ def on_this_host(text: str, addresses: list[str]) -> str:
 
 
 def demo(home: Path) -> None:
-    of_the_kill = (
-        "a site is in one masked sum and not in another",
-        "the result of group.average lacks",
-        "not every site was counted",
-    )
+    of_the_kill = ("the result of group.average lacks", "not every site was counted")
     print(Terminal(home).type("python -m p2pfl.examples.demo", warns=of_the_kill).splitlines()[-2])
 
 

@@ -212,3 +212,17 @@ def test_a_site_says_that_the_founder_decides_unless_it_lists_ids(tmp_path):
     said = {name: [line for line in lines if "the founder decides" in line] for name, lines in logs.items()}
     assert {name: len(lines) for name, lines in said.items() if lines} == {"south": 1, "west": 1}
     assert "WARNING" in said["west"][0] and "WARNING" not in said["south"][0] and ids["west"] in said["west"][0]
+
+
+@pytest.mark.parametrize(
+    ("of_file", "key", "in_a_job", "between_jobs"),
+    [(None, "", False, False), (None, "true", True, True), ("true", "", True, False), ("true", "false", False, False)],
+)
+def test_the_consent_of_site_toml_holds_in_a_job_and_between_jobs(tmp_path, of_file, key, in_a_job, between_jobs):
+    script = served(tmp_path, of_file and f"may_be_left_out = {of_file}", keys=key and f"may_be_left_out = {key}")
+    assert (script.policy.may_be_left_out, script.offer().may_be_left_out) == (in_a_job, between_jobs)
+
+
+def test_a_consent_in_the_table_that_only_tightens_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match=r"may_be_left_out.*\[scripts.fit\]"):
+        served(tmp_path, None, "may_be_left_out = true")

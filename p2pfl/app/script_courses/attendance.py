@@ -31,9 +31,11 @@ def place_in_run(meeting: ScriptMeeting, shown_folder: str) -> RunPlace:
         return [peer for peer in meeting.node.peers if meeting.is_here(peer)]
 
     folder = meeting.home.path if shown_folder else None
-    is_transient = folder is None and meeting.seat in meeting.course.sites
+    is_site = meeting.seat in meeting.course.sites
     name_of = partial(_name_of, meeting)
-    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown_folder, name_of, is_transient=is_transient)
+    shown = shown_folder if is_site else "FOLDER"  # A server's operator passes the command on to the sites.
+    is_transient = is_site and folder is None
+    return RunPlace(members, lambda: meeting.home.facts.hub, folder, shown, name_of, is_transient=is_transient)
 
 
 def _name_of(meeting: ScriptMeeting, site: str) -> str:

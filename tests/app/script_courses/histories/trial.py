@@ -151,7 +151,7 @@ class Trial:
         site = start.plan.index
         self._waits[site] = start.waits
         if self._network is None:
-            self._network, *_ = start.new_node.args
+            self._network = start._network
             self._schedule_faults()
         while not start.turns.is_killed:
             if site in self._unended:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.sim.loop import VirtualLoop
-from tests.group.members import Hosts
+from tests.group.members import BRIEF, Hosts
 
 
 @pytest.fixture
@@ -15,8 +15,7 @@ def consent(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def brief_patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any patience ends the wait for the listed hosts, and this one is shorter than every other wait."""
-    monkeypatch.setitem(Hosts.defaults, "patience", 0.001)
+    monkeypatch.setitem(Hosts.defaults, "patience", BRIEF)
 
 
 @pytest.fixture

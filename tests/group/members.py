@@ -15,9 +15,12 @@ from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.status.notices import ResultIncomplete
 from p2pfl.node.events import Note
 from p2pfl.sums.absences.left_out import OWN, store_left_out
+from p2pfl.sums.absences.notices import SiteAwaited, SiteWaitEnded
 from tests.node.kit import Log
 
 Program = Callable[[Group, int], Awaitable[Any]]
+BRIEF = 0.001
+"""Any patience ends the wait for the listed hosts, and this one is shorter than every other wait."""
 consenting = pytest.mark.usefixtures("consent")
 """For a test of going on without a site: all its hosts may be left out."""
 short_of_hosts = pytest.mark.usefixtures("brief_patience")
@@ -93,10 +96,13 @@ class Hosts:
         Log(node).events = self.events
         return node
 
-    async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
+    def options_of(self, number: int, options: dict[str, Any]) -> dict[str, Any]:
+        """The arguments of a host's `Group`, with these on top."""
         folder = self.folder and self.folder / str(number)
-        options = {"peers": self.addresses, "folder": folder, **self.defaults, **self.options, **options}
-        async with self.node(number) as node, Group(node, **options) as group:
+        return {"peers": self.addresses, "folder": folder, **self.defaults, **self.options, **options}
+
+    async def _host(self, number: int, program: Program, options: dict[str, Any]) -> Any:
+        async with self.node(number) as node, Group(node, **self.options_of(number, options)) as group:
             self.groups[number] = group
             return await program(group, number)
 
@@ -132,7 +138,7 @@ class Hosts:
     @property
     def troubles(self) -> list[Trouble | Note]:
         """The warnings and notes, without those that follow whenever a host is down; `told` has these."""
-        usual = PeerUnreached | ResultIncomplete
+        usual = PeerUnreached | ResultIncomplete | SiteAwaited | SiteWaitEnded
         return [event for event in self.told(Trouble | Note) if not isinstance(event, usual)]
 
     @property

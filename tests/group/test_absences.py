@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl import InvalidTree, PolicyError, TooFewMembers
+from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.member import consents
 from p2pfl.node.waits.pace import PeerPaceChanged
@@ -210,7 +211,11 @@ async def test_a_site_that_has_lost_its_folder_is_a_newcomer_and_its_former_id_i
     assert len(hosts.told(NewcomerWaits)) == 1
 
 
-async def test_a_renewed_key_stays_the_same_founder(tmp_path):
+async def test_a_renewed_key_stays_the_same_founder(tmp_path, monkeypatch):
+    def signer_of(node):  # that of a seeded network hides its identity
+        return next(IdentitySigner(each) for each in hosts.identities.values() if each.peer_id == node.id)
+
+    monkeypatch.setattr(consents, "signer_of", signer_of)
     run = Training(hosts := Hosts(4, tmp_path))
     await run.after_first_round()
     await hosts.kill(3)

@@ -30,16 +30,16 @@ def training(sizes, rounds=3):
 
 
 async def test_the_consent_of_a_dead_host_counts_only_after_this_site_has_left_it_out(tmp_path):
-    hosts, sizes = Hosts(4, tmp_path, patience=5), {}
+    hosts, sizes = Hosts(5, tmp_path, patience=5), {}
     start(hosts, [DEMANDER], training(sizes))
-    start(hosts, range(3), training(sizes), may_be_left_out=True)
+    start(hosts, (0, 1, 2, 4), training(sizes), may_be_left_out=True)
     await until(lambda: sizes)
     await hosts.kill(1)
     await asyncio.sleep(60)
-    assert sizes == {0: 4}
+    assert sizes == {0: 5}
     hosts.leave_out(1, at=[DEMANDER])
     assert not any(await hosts.outcomes())
-    assert sizes == {0: 4, 1: 3, 2: 3}
+    assert sizes == {0: 5, 1: 4, 2: 4}
 
 
 async def test_the_first_sum_waits_for_the_whole_list_whatever_the_patience():

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl import Identity, SumLost
+from p2pfl import Identity, TooFewMembers
 from p2pfl.consensus import replica
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.objections import LeaderRefused, StateDiffers
@@ -370,8 +370,9 @@ async def test_a_sum_is_lost_if_too_few_of_its_members_live_to_check_its_result(
         await group.sum(0)
         await asyncio.sleep(10)
         if number == 0:
-            with pytest.raises(SumLost):
+            with pytest.raises(TooFewMembers):  # the call waits to be made again
                 await group.average(1.0)
+            assert (group._entry.member.state.step, group._entry.member.state.losses) == (1, 1)
         elif number < 3:
             await group.average(1.0)
         else:

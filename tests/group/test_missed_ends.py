@@ -20,7 +20,7 @@ from p2pfl.group.member.runs import KeptRun, home_in
 from p2pfl.group.status.absences import HostLeftOut
 from p2pfl.group.status.notices import RoundsAbandoned
 from p2pfl.node.events import HandlerFailed, Note, PeerMisbehaved
-from tests.group.members import Hosts, until
+from tests.group.members import BRIEF, Hosts, until
 from tests.group.sites import now
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -42,10 +42,13 @@ class Fold:
 
 
 class Folds:
-    """Hosts whose script has a `Group` for each name. Site n adds the n-th unit vector to the model in each round."""
+    """Hosts whose script has a `Group` for each name. Site n adds the n-th unit vector to the model in each round.
+
+    They go on without a missing site, also into the next run, since only then can a site miss an end.
+    """
 
     def __init__(self, folder, names=("a", "b"), count=4, **options):
-        self.hosts = Hosts(count, folder, latency=0.01, **options)
+        self.hosts = Hosts(count, folder, latency=0.01, **{"may_be_left_out": True, "patience": BRIEF, **options})
         self.names = names
         self.rounds = ROUNDS
         self.pause = {}  # seconds before each further fold, by site
@@ -59,7 +62,7 @@ class Folds:
 
     async def _script(self, number, names, options):
         hosts = self.hosts
-        options = {"peers": hosts.addresses, "folder": hosts.folder / str(number), **hosts.options, **options}
+        options = hosts.options_of(number, options)
         for name in names:
             if name != names[0]:
                 await asyncio.sleep(self.pause.get(number, 0))

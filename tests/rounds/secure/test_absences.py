@@ -146,7 +146,8 @@ def test_the_first_sum_waits_for_all_sites_whatever_min_clients_says(settings):
     course = ruled(**settings, min_clients=3)
 
     async def story():
-        await asyncio.sleep(0.001)
+        while not course.world.alive(VICTIM):  # noqa: ASYNC110 - within the first instant, before any link
+            await asyncio.sleep(0)
         course.world.kill(VICTIM)
         await asyncio.sleep(900)
         await course.world.restart(VICTIM)

@@ -8,11 +8,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl import InvalidTree, PolicyError, TooFewMembers
+from p2pfl import InvalidTree, Node, PolicyError, TooFewMembers
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.member import consents
-from p2pfl.node.waits.pace import PeerPaceChanged
+from p2pfl.node.waits.pace import Pace, PeerPaceChanged
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWasLeftOut
 from tests.group.members import Hosts, until
@@ -29,6 +29,7 @@ class Training:
         self.hosts, self.rounds = hosts, rounds
         self.means, self.sums = {}, {}  # the hosts in each, by round
         self.seconds = lambda number, round: 2
+        self.evaluation_seconds = 0
         self.breaks = set()  # of (number, round)
         self.start(*numbers)
 
@@ -45,6 +46,7 @@ class Training:
             await round.average()
             if round.counted:
                 self.means[round.number] = np.flatnonzero(round.state > 0.01).tolist()
+            await asyncio.sleep(self.evaluation_seconds)
             total = await group.sum(2**number)
             self.sums[round.number] = [each for each in range(5) if total >> each & 1]
 
@@ -76,6 +78,13 @@ async def test_a_healthy_run_says_nothing_although_a_site_is_slow():
     assert not run.hosts.troubles and not run.hosts.told(SiteAwaited)
 
 
+async def test_a_slow_site_that_blocks_its_event_loop_is_not_taken_for_a_frozen_one(monkeypatch):
+    monkeypatch.setattr(Pace, "is_silent", lambda *_: True)
+    run = Training(Hosts(4))
+    run.seconds = lambda number, round: 30 if number == 3 else 2
+    assert await run.end() == [ALL] * 3 and not run.hosts.told(SiteAwaited)
+
+
 @pytest.mark.parametrize(("is_leader", "patience"), [(False, 5), (True, 0)])
 async def test_all_name_a_dead_site_within_ten_seconds_and_wait_until_it_is_back(tmp_path, is_leader, patience):
     run = Training(hosts := Hosts(4, tmp_path, patience=patience))
@@ -94,6 +103,32 @@ async def test_all_name_a_dead_site_within_ten_seconds_and_wait_until_it_is_back
     run.start(victim)
     assert await run.end() == [ALL] * 3
     assert len(hosts.told(SiteAwaited)) == 3 and not hosts.troubles
+
+
+@pytest.mark.parametrize("fatal_round", [1, 2])
+async def test_a_site_that_dies_after_a_mean_returns_to_the_pooled_call_of_that_round(tmp_path, fatal_round):
+    run = Training(hosts := Hosts(4, tmp_path))
+    run.evaluation_seconds = 2
+    await until(lambda: fatal_round in run.means)
+    await asyncio.sleep(1)
+    await hosts.kill(3)
+    await asyncio.sleep(20)
+    run.start(3)
+    assert await run.end() == [ALL] * 3
+
+
+@pytest.mark.parametrize(("is_leader", "may_pause"), [(False, False), (False, True), (True, False)])
+async def test_a_site_that_is_cut_off_is_named_and_waited_for(monkeypatch, is_leader, may_pause):
+    monkeypatch.setattr(Node, "pauses", may_pause)  # as in a group's own node, whose links outlast a silence
+    run = Training(hosts := Hosts(4))
+    await run.after_first_round()
+    victim, others = victim_and_others(hosts, is_leader)
+    hosts.network.partition(f"host{victim}", [f"host{number}" for number in others])
+    await asyncio.sleep(10)
+    assert [awaited(hosts, number) for number in others] == [(f"host{victim}",)] * 3
+    await asyncio.sleep(100)
+    hosts.network.heal()
+    assert await run.end() == [ALL] * 3
 
 
 @pytest.mark.parametrize("patience", [0, math.inf])

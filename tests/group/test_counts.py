@@ -15,7 +15,7 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import LoopLeftAlone, RoundsAbandoned
 from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status import saving
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting, short_of_hosts
 from tests.group.sites import Sites, both_ways, now
 from tests.sweeps import full
 
@@ -30,6 +30,7 @@ def sentence(status):
     return "".join(phrase.text for phrase in status.sentence)
 
 
+@consenting
 async def test_a_member_is_told_while_it_still_trains():
     sites = Sites(Hosts(4), 9, lambda number, round: math.inf if (number, round) == (3, 2) else 4)
     await sites.reach(3)
@@ -38,6 +39,7 @@ async def test_a_member_is_told_while_it_still_trains():
     assert "patience=" in str(sites.hosts.told(MeanMissed)[0])
 
 
+@consenting
 @pytest.mark.parametrize("victim", [0, full(3)], ids=["leader", "follower"])
 async def test_a_member_that_was_cut_off_is_told_so(victim):
     sites = Sites(Hosts(4), 12)
@@ -77,6 +79,7 @@ async def test_the_counts_outlast_the_loss_of_a_majority(tmp_path):
     assert {name.removeprefix("memory:"): count for name, count in counts.items()} == truth(sites)
 
 
+@short_of_hosts
 async def test_a_listed_host_that_never_comes_is_named():
     sites = Sites(Hosts(4), 2)
     await sites.hosts.kill(3)
@@ -84,6 +87,8 @@ async def test_a_listed_host_that_never_comes_is_named():
     assert [each.counts for each in sites.hosts.told(MeansCounted)] == [truth(sites)] * 3
 
 
+@short_of_hosts
+@consenting
 @pytest.mark.parametrize("listed", [1, 4])
 async def test_a_host_without_data_waits_for_sites_that_have_not_come(listed):
     async def script(group, number):

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl import InvalidTree
 from p2pfl.group.calls.comparison import CallsDiffer
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 HALF = np.float32(0.5)
@@ -43,6 +43,7 @@ async def test_single_numbers_are_pooled_whatever_their_types(masked):
     assert not hosts.told(CallsDiffer)
 
 
+@consenting
 async def test_a_late_member_with_a_plain_zero_gets_the_others_result():
     async def script(group, number):
         async for each in group.rounds(np.zeros(2), 9):
@@ -70,6 +71,7 @@ async def test_a_restart_finds_the_results_from_before_the_loop(tmp_path, monkey
         assert await hosts.start(0, script) == [4, 0.5, 1]
 
 
+@consenting
 async def test_a_call_after_a_cancelled_one_is_not_taken_for_that_with_other_types():
     async def script(group, number):
         await group.sum(1)
@@ -130,6 +132,7 @@ async def test_a_further_call_with_a_name_leaves_the_other_calls_complete():
     assert ["accuracy" in each.call for each in hosts.told(CallsDiffer) if each.verdict == "own"] == [True]
 
 
+@consenting
 async def test_a_member_counts_again_once_its_calls_agree():
     _, found = await run_calls(
         4, lambda number, round: [MEAN, LOSS] if number else [MEAN, (6.0, ""), LOSS][: 3 - bool(round)]
@@ -166,6 +169,7 @@ async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_
     assert losses[0] == [2] * 3 + [2 if adds_a_call else 3] * 3
 
 
+@consenting
 async def test_an_edited_site_adds_at_once_if_the_others_have_too_few_known_hosts(tmp_path):
     async def first(group, number):
         async for each in group.rounds(np.zeros(2), 5):

@@ -23,7 +23,7 @@ from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, BuffersUncompared, WeightsDiscarded
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.trees.encoding import TreeEncoding
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, short_of_hosts, until
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
@@ -179,6 +179,7 @@ async def test_a_member_that_restarts_after_the_mean_gets_the_first_weights(monk
     assert await hosts.outcomes() == [1.5] * 4
 
 
+@consenting
 async def test_a_leader_may_die_within_the_mean(monkeypatch):
     async def die(go_on):
         hosts.tasks.pop(hosts.leader).cancel()
@@ -248,6 +249,7 @@ def test_a_latecomer_is_not_refused_if_the_others_begin_without_the_mean():
     assert (choice.call, choice.mistaken) == (calls[0], [])
 
 
+@consenting
 async def test_a_slow_member_that_only_watches_is_not_told_of_missed_means():
     async def program(group, number):
         async for each in group.rounds({"w": 0.0, "running_var": 1.0}, 6):
@@ -260,6 +262,8 @@ async def test_a_slow_member_that_only_watches_is_not_told_of_missed_means():
     assert hosts.told(MeanMissed) == []
 
 
+@short_of_hosts
+@consenting
 async def test_a_latecomer_is_told_which_of_its_buffers_are_replaced():
     async def program(group, number):
         model = nn.BatchNorm1d(2)

@@ -20,7 +20,7 @@ from p2pfl.sums.misfits import RangesTooSmall
 from p2pfl.sums.protocols import enlisting
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.trees.encoding import TreeEncoding
-from tests.group.members import Hosts, once
+from tests.group.members import Hosts, consenting, once
 
 pytestmark = pytest.mark.slow
 VALUES = np.random.default_rng(0).standard_normal((6, 500)).astype(np.float32)
@@ -121,6 +121,7 @@ async def test_attempts_at_one_call_have_one_blur_and_the_next_call_has_another(
     assert ranges[0] == ranges[1] != ranges[2]
 
 
+@consenting
 @pytest.mark.parametrize("is_equal", [True, False])
 async def test_a_death_costs_another_attempt_only_if_a_tensor_is_equal_everywhere(is_equal, way, monkeypatch):
     hosts, attempts = Hosts(4), []
@@ -154,6 +155,7 @@ async def test_the_next_leader_finishes_a_sum_with_an_equal_tensor(way, monkeypa
 # -- unequal weights ---------------------------------------------------------------------------------------------------
 
 
+@consenting
 async def test_two_large_members_stay_out_and_the_others_go_on():
     weights = [30_000, 20_000, 60, 80, 50, 70]
     ends = await Hosts(6, policy=STRICT).run(lambda group, n: group.average(VALUES[n], weight=weights[n]))

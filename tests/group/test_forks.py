@@ -15,7 +15,7 @@ from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.member import forks
 from p2pfl.group.member.forks import CommittedPast, RunForked
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 
 ROUNDS = 5
 PAST = CommittedPast(commits=10, version=5, stamps=((1, 7),), state="a")
@@ -92,6 +92,7 @@ class Fork:
         assert self.hosts.told(RunForked)
 
 
+@consenting
 @pytest.mark.slow
 async def test_a_member_that_meets_another_past_in_an_election_stops_and_its_cure_works(tmp_path):
     fork = Fork(tmp_path, 4)
@@ -105,6 +106,7 @@ async def test_a_member_that_meets_another_past_in_an_election_stops_and_its_cur
     assert await fork.hosts.outcomes() == [41] * 3
 
 
+@consenting
 @pytest.mark.slow
 async def test_members_that_have_finished_another_past_give_no_second_result(tmp_path):
     fork = Fork(tmp_path, 5)

@@ -14,7 +14,7 @@ from p2pfl.group.calls.call import WeightDominates
 from p2pfl.privacy.policy import Policy
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting, short_of_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -99,6 +99,7 @@ async def test_all_agree_on_the_members_and_the_leader():
     assert len(set(members)) == len(set(leaders)) == sum(leads) == 1
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize("odd", [0, 3])
 @pytest.mark.parametrize(
@@ -124,6 +125,7 @@ async def test_a_bad_tree_fails_only_its_own_member(bad, named, odd):
     assert await Hosts(4).run(program) == [None if number == odd else ([2.0, 2.0], 3, True) for number in range(4)]
 
 
+@consenting
 async def test_a_member_that_adds_while_the_others_average_is_told():
     async def program(group, number):
         return await (group.sum(1.0) if number == 2 else group.average(1.0))
@@ -172,6 +174,7 @@ async def test_the_first_step_waits_for_a_listed_host_that_starts_late():
     assert await hosts.outcomes() == [5] * 5
 
 
+@short_of_hosts
 async def test_a_majority_goes_on_without_a_listed_host():
     hosts = Hosts(5)
     for number in (1, 2, 4):
@@ -187,6 +190,7 @@ async def test_two_members_need_a_plain_sum_and_must_name_it():
     )
 
 
+@short_of_hosts
 @pytest.mark.smoke
 async def test_a_member_without_masks_is_not_admitted_to_a_masked_group():
     async def program(group, number):
@@ -212,6 +216,7 @@ async def test_a_member_with_nearly_all_the_weight_is_warned_once():
     assert len(hosts.told(WeightDominates)) == 1
 
 
+@consenting
 @pytest.mark.parametrize(("dominant", "weight"), [(0, 10**6), (1, 10**6), (1, 36)])
 async def test_a_policy_keeps_a_dominant_member_out(dominant, weight):
     async def program(group, number):

@@ -24,7 +24,7 @@ from p2pfl.sums.sliced.slicer import Slicer
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.vectors import tensors_of
 from p2pfl.wire.tensor import TensorSpec
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = pytest.mark.slow
 
@@ -228,12 +228,14 @@ async def three_add(group, number):
     return await averaging(group, number, weight=int(number < 3))
 
 
+@consenting
 async def test_voters_outside_of_a_sum_sign_what_its_members_have_derived():
     hosts = Hosts(7)
     assert await hosts.run(three_add) == [(pytest.approx([3, 4]), 3, 3)] * 7
     assert not hosts.troubles
 
 
+@consenting
 async def test_voters_outside_of_a_sum_refuse_what_only_the_leader_and_strangers_have_signed(monkeypatch):
     cheat(monkeypatch, value, asks_witnesses=False)
     await assert_replaced(Hosts(7), three_add, adding=3)
@@ -365,6 +367,7 @@ async def test_members_that_get_their_sum_from_the_next_leader_are_its_witnesses
     assert await hosts.outcomes() == [11111] * 4
 
 
+@consenting
 async def test_a_sum_is_lost_if_too_few_of_its_members_live_to_check_its_result(monkeypatch):
     async def program(group, number):
         await group.sum(0)

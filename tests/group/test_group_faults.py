@@ -24,7 +24,7 @@ from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.messages import FetchSlice
 from p2pfl.sums.sliced.recipe import Slice
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 from tests.sweeps import sweep
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -104,6 +104,7 @@ async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_
         assert await hosts.outcomes() == [([9.0, 9.0], 4)] * 4
 
 
+@consenting
 async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
     async def program(group, number):
         model = await group.start_from(np.zeros(2) if number < 3 else np.full(2, 1e6))
@@ -121,6 +122,7 @@ async def test_a_latecomer_gets_the_sums_from_before_and_after_the_loop():
     assert await hosts.outcomes() == [([14.0, 14.0], {"examples": 30}, {"sites": 4})] * 4
 
 
+@consenting
 async def test_a_member_that_has_missed_the_last_two_steps_needs_nobody_for_them():
     async def program(group, number):
         await group.start_from(0.0)
@@ -226,6 +228,7 @@ async def test_a_leader_dies_after_a_stage_and_no_call_fails(owner, stage, count
     assert await hosts.outcomes() == [[whole if counts else others, 2 * others]] * (count - 1)
 
 
+@consenting
 @pytest.mark.parametrize(("deaths", "first"), [(1, "whole"), (2, "lost")])
 async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch):
     async def kill_and_go_on(go_on):
@@ -244,6 +247,7 @@ async def test_members_die_before_the_masks_come_off(deaths, first, monkeypatch)
     assert await hosts.outcomes() == [[11111 if first == "whole" else first, 2 * others]] * (5 - deaths)
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize("sliced", [False, True])
 @pytest.mark.parametrize(("count", "deaths", "first"), [(4, 1, 1111), (5, 2, 11111), (9, 4, "lost")])
@@ -270,6 +274,7 @@ async def test_a_sum_that_one_has_revealed_is_finished_or_lost_for_all(count, de
     assert [outcomes[0] for outcomes in await hosts.outcomes()] == [first] * (count - deaths)
 
 
+@consenting
 async def test_a_member_that_spoils_each_sum_is_left_out_of_the_next_attempt(monkeypatch):
     """Of four, all must stay to the end."""
 
@@ -358,6 +363,7 @@ async def test_a_member_whose_values_are_never_added_is_told():
     assert hosts.troubles == [MeanMissed("step 1", "policy"), *[HostLeftOut("host3", "policy")] * 3]
 
 
+@consenting
 @pytest.mark.parametrize("bad", [np.zeros(3), np.array([np.nan, 0])])
 async def test_nobody_waits_for_a_listed_host_that_has_left_with_a_bad_start(bad):
     async def program(group, number):
@@ -369,6 +375,7 @@ async def test_nobody_waits_for_a_listed_host_that_has_left_with_a_bad_start(bad
     assert isinstance(outcomes.pop(2), InvalidTree) and max(outcomes) < 10
 
 
+@consenting
 @pytest.mark.parametrize("fails", [True, False])
 async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
     async def program(group, number):
@@ -419,6 +426,7 @@ async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp
         await hosts.kill(number)
 
 
+@consenting
 async def test_a_restarted_founder_starts_from_the_latest_mean(tmp_path):
     """It takes itself for the leader until it hears of the next one."""
 

@@ -17,7 +17,7 @@ from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HISTORY, HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
 from p2pfl.journal import json_lines
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -66,6 +66,7 @@ async def test_each_number_has_its_round_and_its_members_also_without_a_folder(o
     assert hosts.groups[0].history == first
 
 
+@consenting
 async def test_numbers_are_named_by_key_name_and_order_and_a_model_has_none():
     model = {"fc.weight": np.ones(3), **{f"bn{n}.num_batches_tracked": np.int64(1) for n in range(50)}}
 
@@ -172,6 +173,7 @@ async def test_a_new_run_does_not_inherit_the_history_of_a_deleted_one(tmp_path)
     assert values(stored(tmp_path / "0").numbers(), "before") == [(1, 0)]
 
 
+@consenting
 async def test_the_history_outlasts_the_loss_of_a_majority(tmp_path):
     hosts = Hosts(6, tmp_path)
     await hosts.run(training(1))

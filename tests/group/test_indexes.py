@@ -10,7 +10,7 @@ from p2pfl import Group
 from p2pfl.errors import ConfigError, ImpossibleValue
 from p2pfl.group.member.index_table import MOST_INDEXES, IndexClaim, IndexTable, marks_of
 from p2pfl.group.member.indexes import ListDiffers, RunGrown
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 from tests.group.sites import Sites
 
 
@@ -188,6 +188,7 @@ async def test_a_member_that_reaches_only_the_leader_still_waits_for_its_index(r
     assert await run.enter(4, peers=listing(4, 0, 1, 2, 3)) == [(4, 5)]
 
 
+@consenting
 @pytest.mark.slow
 async def test_patience_ends_when_another_host_has_the_index(tmp_path):
     sites = Sites(Hosts(4, tmp_path, patience=5000), 6)

@@ -13,7 +13,7 @@ from p2pfl.link.memory.network import MemoryTransport
 from p2pfl.link.trust import AllowList, Open, allowed_ids
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified, KnownHosts
 from p2pfl.sums.protocols.secagg_server import Aggregator
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -72,6 +72,7 @@ async def test_an_unlisted_member_with_the_whole_list_raises_the_threshold_and_n
     assert thresholds == [4] and not hosts.troubles
 
 
+@consenting
 async def test_a_policy_that_requires_a_secure_sum_never_falls_back():
     hosts = Hosts(3)
     start_with_an_unlisted_member(hosts, adding(1), policy=Policy(require="secure-sum"))
@@ -96,6 +97,7 @@ def test_the_allowed_ids_are_those_that_every_list_has():
     assert allowed_ids(Open() & AllowList([one, two]) & AllowList([two, three])) == {two}
 
 
+@consenting
 async def test_a_host_that_restarts_without_a_folder_is_known_again_at_once():
     hosts = Hosts(3)
     for number in range(3):
@@ -108,6 +110,7 @@ async def test_a_host_that_restarts_without_a_folder_is_known_again_at_once():
     assert not hosts.told(HostsUnverified)
 
 
+@consenting
 async def test_a_restart_is_waited_out(tmp_path):
     hosts = Hosts(3, tmp_path)
     start_with_an_unlisted_member(hosts, adding(3), peers=hosts.addresses)
@@ -136,6 +139,7 @@ async def test_a_lost_host_is_given_up_after_ten_minutes_and_not_awaited_again_a
     assert await hosts.outcomes(120) == [3] * 3
 
 
+@consenting
 async def test_a_host_that_has_left_is_not_waited_for():
     async def program(group, number):
         await asyncio.sleep(10)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from p2pfl import InvalidTree
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
 each_way = pytest.mark.parametrize("masked", [True, False], ids=["masked", "plain"])
@@ -57,6 +57,7 @@ async def test_rounds_keep_an_attention_mask(masked):
         assert torch.equal(state["mask"], mask) and torch.equal(state["row"], mask[0]) and state["w"] == 3.25
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.smoke
 @each_way

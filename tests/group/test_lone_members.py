@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.notices import LoopLeftAlone
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.group.sites import Sites
 
 pytestmark = pytest.mark.slow
@@ -61,6 +61,7 @@ async def test_only_a_member_that_leaves_the_loop_alone_is_told_of_finish(way, w
     assert len(hosts.told(LoopLeftAlone)) == warnings
 
 
+@consenting
 @pytest.mark.parametrize("number", [0, 3], ids=["founder", "follower"])
 async def test_a_member_that_returns_after_the_end_says_how_to_get_the_model(number, tmp_path):
     sites = Sites(Hosts(4, tmp_path), 2)

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from p2pfl.group.status.notices import ZeroUpdate
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.group.test_rounds import by_hand, network, train
 from tests.learn.pretend_device import DEVICE, peak_memory
 from tests.modules.wrappers import WRAPPERS
@@ -67,6 +67,7 @@ async def test_half_weights_keep_a_progress_that_is_below_their_precision(dtype)
     assert await Hosts(4).run(program) == pytest.approx([8 / 4] * 4, abs=0.15)
 
 
+@consenting
 async def test_a_member_whose_update_is_zero_is_told_once():
     """The second one has an optimizer for another model, so only its statistics move. The last one only watches."""
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pfl import ConfigError, InvalidTree, run_virtual
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.sweeps import full
 
 pytestmark = pytest.mark.slow
@@ -147,6 +147,7 @@ def test_listed_hosts_that_are_too_many_are_refused_before_the_first_round():
     assert "at least 5" in str(error)
 
 
+@consenting
 @pytest.mark.smoke
 @pytest.mark.parametrize("has_rounds", [False, True])
 def test_a_member_with_other_bits_is_told_so_and_the_others_go_on(has_rounds):

@@ -20,7 +20,7 @@ from p2pfl.group.member import runs
 from p2pfl.group.member.older_models import OlderModels, member_disk, older_models_in, rounds_to_keep
 from p2pfl.journal.disk import Folder
 from tests.group.folders import LARGE, counting, finished, round_of
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
 
@@ -162,6 +162,7 @@ async def test_a_start_on_a_full_disk_gets_their_room(tmp_path, monkeypatch):
     assert await hosts.run(counting(3)) == [3] * 3
 
 
+@consenting
 async def test_a_disk_that_stays_full_loses_no_saved_state(tmp_path, monkeypatch, caplog):
     """Each write of host 1 tears its file and fails, from the end of round 2 on."""
 

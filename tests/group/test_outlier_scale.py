@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier, RoundSatOut
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 
 MODES = ["warn", "skip"]
 
@@ -36,6 +36,7 @@ async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):
     assert {each.round for each in hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)} == {2}
 
 
+@consenting
 @pytest.mark.parametrize("masked", [True, False])
 async def test_a_later_loop_has_its_own_scale(masked, tmp_path):
     async def program(group, number):

@@ -18,7 +18,7 @@ from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.spread.spreader import Spreader
 from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 from tests.node.kit import Log
 from tests.sweeps import full
 
@@ -121,6 +121,7 @@ async def test_each_member_warns_once_of_an_accident(way, accident):
         assert 'outliers="skip"' in str(warning) and "--round" not in str(warning), "no folder has the model"
 
 
+@consenting
 @pytest.mark.parametrize("masked", [True, False])
 async def test_a_member_without_a_weight_warns_too_and_a_second_episode_is_told(masked):
     accidents = {(2, 3): "rate", (2, 9): "variance"}
@@ -204,6 +205,7 @@ async def test_an_outlier_sits_out_and_the_rest_is_as_if_it_had_no_weight(way, a
         assert_models(endings, fedavg(7, {(2, 4)}), 0.02 if options else 1e-5)
 
 
+@consenting
 async def test_with_overlap_the_outlier_adds_no_zeros_after_it_has_loaded_the_whole_model():
     endings = await Hosts(4).run(script({(2, 1): "nan"}, 6, outliers="skip", overlap=True))
     assert endings[2].counted[1:] == [True, False, False, True, True]
@@ -235,12 +237,14 @@ async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road,
     np.testing.assert_allclose(ends[1][0]["w"], fedavg(3, {(0, 1), (0, 2)})["w"], atol=1e-5)
 
 
+@consenting
 @pytest.mark.parametrize("masked", [True, False])
 async def test_an_outlier_is_found_behind_a_larger_one(masked):
     endings = await Hosts(6, masked=masked).run(script({(1, 1): "huge", (4, 1): "rate"}, outliers="skip"))
     assert_models(endings, fedavg(3, {(1, 1), (4, 1)}, sites=6))
 
 
+@consenting
 async def test_a_weight_that_a_policy_would_refuse_sits_out():
     hosts = Hosts(5, policy=Policy(require="secure-sum"))
     assert_models(await hosts.run(script({(1, 1): "weight"}, outliers="skip")), fedavg(3, {(1, 1)}, sites=5))
@@ -275,6 +279,7 @@ async def test_an_outlier_that_the_others_need_raises_at_once_and_the_run_goes_o
     assert_models(await hosts.outcomes(), fedavg(3, set(), sites=3))
 
 
+@consenting
 async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away():
     hosts = Hosts(4)
     for number in range(4):
@@ -301,6 +306,7 @@ async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_o
         await hosts.kill(number)
 
 
+@consenting
 @pytest.mark.parametrize("victim", ["leader", "outlier"])
 async def test_a_death_between_the_two_attempts_costs_no_more_than_a_restart(victim, tmp_path, monkeypatch):
     hosts = Hosts(4, tmp_path)
@@ -324,6 +330,7 @@ async def test_a_death_between_the_two_attempts_costs_no_more_than_a_restart(vic
     assert_models(await hosts.outcomes(), fedavg(3, {(2, 1)}))
 
 
+@consenting
 async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_switch_it_on(tmp_path):
     hosts = Hosts(4, tmp_path)
     for number in range(4):

@@ -11,7 +11,7 @@ from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.group.loop.overlap import TravellingMean
 from p2pfl.group.status.notices import FragmentsDropped, MeanLost
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -203,6 +203,7 @@ def test_a_lost_fragment_is_sent_again_after_further_training(monkeypatch, lost)
     assert hosts.told(MeanLost) == [MeanLost(lost)] * 3
 
 
+@consenting
 def test_a_sick_member_gets_the_error_and_comes_back():
     errors = []
 
@@ -257,6 +258,7 @@ def test_narrow_fragments_of_one_large_tensor():
     assert [part.mean() for part in np.array_split(models[0].ravel(), 4)] == pytest.approx([4, 5, 5, 5], abs=0.02)
 
 
+@consenting
 @pytest.mark.parametrize("is_forged", [False, True])
 def test_a_member_that_is_not_in_a_mean_checks_the_fragments_that_it_does_not_load(is_forged, monkeypatch):
     result = TravellingMean.result

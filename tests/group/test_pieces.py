@@ -23,7 +23,7 @@ from p2pfl.sums.sliced.pieces import PieceSlicer
 from p2pfl.sums.sliced.recipe import Slice
 from p2pfl.sums.trees import flat
 from p2pfl.sums.vectors import tensors_of
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = pytest.mark.slow
 WEIGHTS = 2 * CHUNK_ENTRIES + 1000
@@ -147,6 +147,7 @@ async def test_a_member_holds_one_buffer_beside_its_model_and_the_common_state(m
     assert not remade
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize("is_sum", [False, True], ids=["of its update", "of the sum"])
 @pytest.mark.parametrize("seat", [0, 2], ids=["leader", "follower"])
@@ -164,6 +165,7 @@ async def test_a_member_dies_between_two_pieces(monkeypatch, remade, seat, is_su
     assert len(remade) == (3 if seat else 0)  # the next leader begins a new session
 
 
+@consenting
 @pytest.mark.smoke
 async def test_a_value_that_has_changed_is_not_given_out_under_the_same_masks(monkeypatch, remade):
     async def kill(slicer, peer, request, piece):
@@ -220,6 +222,7 @@ async def test_only_the_missing_slice_of_a_sum_comes_from_the_leader(monkeypatch
     assert set(passed_on) == {3} and not hosts.troubles
 
 
+@consenting
 @pytest.mark.smoke
 @pytest.mark.parametrize("momentum", [0, 0.5])
 async def test_the_next_leader_finishes_a_sum_of_which_only_the_result_is_left(monkeypatch, momentum):
@@ -256,6 +259,7 @@ async def test_a_leader_that_has_decoded_wrongly_is_refused_and_its_sum_is_finis
     assert await Hosts(MEMBERS).run(training()) == [[(2.5, 4)] * 2] * 4
 
 
+@consenting
 @pytest.mark.smoke
 async def test_a_model_that_its_program_has_taken_back_is_not_added(monkeypatch):
     async def program(group, number):
@@ -282,6 +286,7 @@ async def test_a_model_that_its_program_has_taken_back_is_not_added(monkeypatch)
     assert await Hosts(MEMBERS).run(program) == [mean_without(calls[2][0])] * MEMBERS
 
 
+@consenting
 async def test_a_state_does_not_stay_for_a_newcomer_that_has_it():
     async def program(group, number):
         model = {"w": np.zeros(WEIGHTS, np.float32)}

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.variables import HostSettings
 from tests.end_to_end.process import free_port
-from tests.group.members import Hosts, all_of
+from tests.group.members import Hosts, all_of, consenting
 from tests.manual.ways_in import free_addresses
 
 pytestmark = pytest.mark.slow
@@ -26,6 +26,7 @@ async def place(group, number):
     return group.index, group.size
 
 
+@consenting
 async def test_the_index_is_the_place_in_the_list_also_when_hosts_are_gone(tmp_path):
     hosts = Hosts(5, tmp_path)
     hosts.addresses.reverse()

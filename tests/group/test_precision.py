@@ -135,7 +135,7 @@ def test_statistics_keep_their_precision_beside_unix_times(family, unmasked):
 
     settings = {"unmasked": unmasked} | ({"topology.family": family} if family else {})
     if family == "full":
-        settings["course.privacy"] = "secagg-hood"
+        settings |= {"course.privacy": "secagg-hood", "may_be_left_out": True}
     found = p2pfl.simulate(script, nodes=4, settings=settings).results[0]
     for times, results in enumerate(found, 1):
         for at, (dtype, tolerance) in enumerate([("f", 1e-5), ("d", 1e-13)]):

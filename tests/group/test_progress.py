@@ -14,7 +14,7 @@ from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.node.waits.pace import PeerPaceChanged
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.group.sites import Sites
 from tests.sweeps import full
 
@@ -68,6 +68,7 @@ async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_resu
     assert hosts.troubles == [MeanMissed("step 4", "late")]
 
 
+@consenting
 @pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_that_hangs_within_a_sum_is_left_out(leads, monkeypatch):
     encoding = CallVector.encoding
@@ -167,6 +168,7 @@ async def test_joining_a_loop_does_not_start_the_deadline_of_the_first_round():
     assert await Hosts(5, latency=0.05).run(program) == [pytest.approx(3)] * 5
 
 
+@consenting
 async def test_a_member_gains_no_time_by_crashing_again_and_again(tmp_path):
     sites = Sites(Hosts(4, tmp_path), 9, lambda number, round: HOURS if (number, round) == (3, 2) else 4)
     await sites.reach(2)
@@ -178,6 +180,7 @@ async def test_a_member_gains_no_time_by_crashing_again_and_again(tmp_path):
     assert sites.length(2) == pytest.approx(64, abs=2)
 
 
+@consenting
 @pytest.mark.smoke
 async def test_calls_with_a_short_deadline_still_outlast_a_hung_member():
     async def program(group, number):

@@ -13,7 +13,7 @@ from p2pfl.group.member import quiet_log
 from p2pfl.group.member.quiet_log import QuietLog
 from p2pfl.group.status.notices import ModelShared, ResultIncomplete
 from p2pfl.node.events import Note, UpdateMissing
-from tests.group.members import Hosts, all_of, until
+from tests.group.members import Hosts, all_of, consenting, until
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -114,6 +114,7 @@ async def test_a_lost_update_is_no_warning_but_an_unusable_one_is(caplog):
     assert caplog.messages == [str(unusable)]
 
 
+@consenting
 @pytest.mark.slow
 async def test_deaths_and_returns_during_a_sum_print_only_what_it_lacks_and_reveals(tmp_path, caplog):
     async def program(group, number):
@@ -170,7 +171,7 @@ async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog)
 
     async def member(name):
         node = nodes[name] = Node(transport=network.transport(), listen=name)
-        async with node, Group(node, peers=names) as group:
+        async with node, Group(node, peers=names, may_be_left_out=True) as group:
             while True:
                 await group.sum(1)
                 await asyncio.sleep(10)

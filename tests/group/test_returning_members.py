@@ -15,7 +15,7 @@ from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.messages import Mask
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -25,6 +25,7 @@ def start_all(hosts, program):
         hosts.start(number, program)
 
 
+@consenting
 async def test_a_long_evaluation_at_the_end_of_a_round_costs_means_only_once():
     async def program(group, number):
         counted = []
@@ -40,6 +41,7 @@ async def test_a_long_evaluation_at_the_end_of_a_round_costs_means_only_once():
     assert (await Hosts(4).run(program))[3] == [0, 1, 2, 5, 6, 7, 8]
 
 
+@consenting
 @pytest.mark.parametrize("killed_after_step", [2, 3], ids=["before the sum", "between the sum and the mean"])
 async def test_with_patience_a_restart_costs_a_script_of_bare_calls_no_step(killed_after_step, tmp_path):
     async def program(group, number):
@@ -77,6 +79,7 @@ async def test_the_last_call_of_a_dead_process_does_not_end_the_patience_for_its
     assert not hosts.told(MeansCounted)
 
 
+@consenting
 @pytest.mark.smoke
 async def test_a_member_that_repeats_its_round_passes_the_earlier_calls_and_is_in_the_mean():
     async def program(group, number):
@@ -92,6 +95,7 @@ async def test_a_member_that_repeats_its_round_passes_the_earlier_calls_and_is_i
     assert await Hosts(4).run(program) == [True] * 4
 
 
+@consenting
 async def test_a_member_that_has_cancelled_a_call_and_made_the_next_is_not_called_late():
     async def program(group, number):
         for round in range(2):
@@ -106,6 +110,7 @@ async def test_a_member_that_has_cancelled_a_call_and_made_the_next_is_not_calle
     assert hosts.told(MeanMissed) == [MeanMissed("step 3", "cancelled")]
 
 
+@consenting
 async def test_a_member_that_is_late_after_a_round_without_weight_is_told():
     async def program(group, number):
         async for round in group.rounds({"w": np.zeros(2)}, 4):
@@ -117,6 +122,7 @@ async def test_a_member_that_is_late_after_a_round_without_weight_is_told():
     assert hosts.told(MeanMissed) == [MeanMissed("the mean of round 3", "late")]
 
 
+@consenting
 async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other_program(tmp_path, monkeypatch):
     async def program(group, number):
         with suppress(SumLost):
@@ -136,6 +142,7 @@ async def test_a_member_that_repeats_a_call_whose_only_sum_was_lost_has_no_other
     assert await hosts.outcomes() == [4] * 4
 
 
+@consenting
 async def test_a_death_during_the_masking_leaves_no_value_in_a_sum_that_its_policy_forbids(tmp_path, monkeypatch):
     ask_stage = StepMaker._ask_stage
 

@@ -11,7 +11,7 @@ from p2pfl import SumLost, TooFewMembers
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
 from p2pfl.group.status.notices import MeanLost
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 ACCURACY, LOSS = 7.0, 2.0
@@ -104,6 +104,7 @@ async def test_no_call_gets_another_ones_result_after_a_lost_mean(style, evaluat
     assert script.lost == [] or style == "helper"
 
 
+@consenting
 @pytest.mark.smoke
 @STYLES
 async def test_no_call_gets_another_ones_result_in_the_round_after_the_finish(style):

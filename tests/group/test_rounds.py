@@ -34,7 +34,7 @@ from p2pfl.group.status.notices import (
 from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -147,6 +147,7 @@ async def test_a_module_is_trained_as_by_fedavg_and_diloco(momentum, way, monkey
     assert hosts.troubles == []
 
 
+@consenting
 async def test_frozen_parameters_stay_at_home_and_are_compared():
     async def program(group, number):
         model = network()
@@ -212,6 +213,7 @@ async def test_a_wrong_velocity_is_refused(monkeypatch):
     assert hosts.told(LeaderRefused)
 
 
+@consenting
 async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
     async def program(group, number):
         model, was_counted = {"w": 0.0}, False
@@ -269,6 +271,7 @@ async def test_after_a_restart_of_all_the_calls_before_the_mean_are_added_again(
             await hosts.kill(number)
 
 
+@consenting
 async def test_a_member_that_falls_behind_gets_the_groups_results_and_is_told_so():
     async def program(group, number):
         model, seen = {"w": 0.0}, []
@@ -283,6 +286,7 @@ async def test_a_member_that_falls_behind_gets_the_groups_results_and_is_told_so
     assert weight == 12 and seen[3] == (3, False, 3, False) and seen[4][0] > 5 and seen[-1] == (11, True, 4, True)
 
 
+@consenting
 async def test_a_lost_mean_is_repeated_with_further_training(monkeypatch):
     async def kill_two(go_on):
         for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
@@ -298,6 +302,7 @@ async def test_a_lost_mean_is_repeated_with_further_training(monkeypatch):
     assert [loss for _, round, at, loss, _ in program.log if (round, at) == (1, "evaluated")] == [1] * 3 + [3] * 3
 
 
+@consenting
 async def test_after_a_lost_mean_the_metrics_of_the_same_model_are_not_added_again(monkeypatch):
     async def kill_two(go_on):
         for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
@@ -339,6 +344,7 @@ async def test_a_change_that_was_being_revealed_is_not_added_again_after_a_resta
     assert await hosts.run(program) == [3] * 3
 
 
+@consenting
 async def test_the_others_make_the_mean_if_only_one_has_revealed_before_a_restart_of_all(tmp_path, monkeypatch):
     async def reveal_own_shares(session, members):
         monkeypatch.setattr(FinishableSum, "_ask_to_reveal", real)
@@ -372,6 +378,7 @@ async def test_a_finished_run_says_where_the_model_is_if_the_tree_cannot_be_load
     assert kinds(hosts) == [RunFinished] and "rounds.state" in str(hosts.troubles[0])
 
 
+@consenting
 async def test_the_next_leader_finishes_the_mean_of_a_round(monkeypatch):
     async def die(go_on):
         await go_on()
@@ -517,6 +524,7 @@ async def test_the_rounds_end_with_a_warning_once_too_many_have_left(leavers):
     assert hosts.troubles == [LoopLeftAlone()] * leavers + [RoundsAbandoned(2, 9)] * (4 - leavers)
 
 
+@consenting
 @pytest.mark.parametrize(("early", "rounds"), [(1, 4), (2, 2)])
 async def test_members_that_have_left_the_loop_meet_the_others_after_it(early, rounds):
     async def program(group, number):
@@ -583,6 +591,7 @@ async def test_a_stored_run_of_another_model_is_an_error(changed, named, tmp_pat
     assert await hosts.run(Counting(2)) == [2]
 
 
+@consenting
 async def test_a_member_that_makes_another_call_in_a_round_is_told():
     async def program(group, number):
         async for each in group.rounds({"w": 0.0}, 1):

@@ -11,7 +11,7 @@ from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserErro
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
 from p2pfl.group.status.notices import ResultsForgotten, RunJoined, StartReplaced
-from tests.group.members import Hosts, all_of, until
+from tests.group.members import Hosts, all_of, consenting, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -117,6 +117,7 @@ async def test_a_loop_of_a_mean_and_metrics_outlives_restarts_and_gets_no_old_me
     assert await hosts.outcomes() == [4] * count
 
 
+@consenting
 async def test_step_and_contributors_belong_to_the_result_that_a_latecomer_gets():
     async def program(group, number):
         examples = await group.sum({"examples": 10})
@@ -250,6 +251,7 @@ async def test_a_node_of_your_own_keeps_no_role_and_no_seat_of_its_group():
 # -- leaving -----------------------------------------------------------------------------------------------------------
 
 
+@consenting
 @pytest.mark.parametrize(
     ("count", "leavers", "masked"), [(6, {0, 1, 2}, True), (7, {3, 4, 5, 6}, True), (3, {0, 2}, False)]
 )
@@ -260,11 +262,13 @@ async def test_members_that_leave_together_give_up_their_votes(count, leavers, m
     assert not hosts.troubles
 
 
+@consenting
 async def test_a_call_raises_once_too_many_have_left():
     outcomes = await Hosts(4).run(lambda group, number: counting([2, 3, 9, 9][number])(group, number))
     assert outcomes[:2] == [2, 3] and all(isinstance(error, TooFewMembers) for error in outcomes[2:])
 
 
+@consenting
 async def test_the_dead_are_waited_for_without_end():
     hosts = Hosts(3)
     for number in range(3):

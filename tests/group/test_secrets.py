@@ -20,7 +20,7 @@ from p2pfl.sums.trees import leaves
 from p2pfl.sums.trees.digits import WordFormat
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.rounding import ChunkMemory, UnitGrid
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
 ROWS = np.array([1213, 3407, 2750, 571, 1894])
@@ -233,6 +233,7 @@ async def test_the_ranges_of_three_members_do_not_show_their_powers_of_two(monke
     assert (choices[np.abs(np.log(scaled[:, None] / choices)).argmin(axis=1)] == totals).mean() < 0.55
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize("members", [4, 5])
 @pytest.mark.parametrize("shape", [(), (2, 2)], ids=["single numbers", "large tensors"])
@@ -265,6 +266,7 @@ async def test_a_sum_that_is_tried_again_does_not_show_the_ranges_of_the_lost_me
         assert 1.01 * weight < ranges[0] < 2.02 * weight
 
 
+@consenting
 async def test_the_blur_of_the_weights_changes_only_with_the_members(monkeypatch):
     totals = []
     result = TreeEncoding.result
@@ -282,6 +284,7 @@ async def test_the_blur_of_the_weights_changes_only_with_the_members(monkeypatch
     assert sorted(count for count, _ in set(totals)) == [3, 4]
 
 
+@consenting
 async def test_the_leader_is_not_told_why_a_member_withdraws():
     reasons = []
     for value, weight in ((-math.inf, 1), (1.0, 10**6)):

@@ -11,7 +11,7 @@ from p2pfl import InvalidTree, load_run
 from p2pfl.group.loop import models
 from p2pfl.group.status.notices import ModelShared, VarianceNegative
 from p2pfl.modules import kinds
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.modules.quantized import adapted
 from tests.sweeps import full
 
@@ -29,6 +29,7 @@ def tuning(build, rounds=1):
     return program
 
 
+@consenting
 @pytest.mark.smoke
 async def test_the_scales_of_a_quantized_layer_are_compared_and_not_sent():
     *found, odd = await Hosts(4).run(tuning(lambda number: adapted(scale=2 + (number == 3))))

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl import ConfigError, Group, MemoryNetwork, Node, Policy, PolicyError, Reveals, UserError
 from p2pfl.group.member.site_rules import RowsUncounted
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
 REFUSED = [
@@ -48,7 +48,7 @@ async def test_a_rule_that_the_group_cannot_keep_is_refused(rules, options, name
 def test_every_rule_of_a_policy_has_been_considered():
     only_allow = {"single_rows", "values", "code", "seeds", "unequal_sums", "site_statistics", "epsilon_delta"}
     refused = {name for rules, _, _ in REFUSED for name in rules}
-    assert {rule.name for rule in dataclasses.fields(Policy)} == {*refused, *only_allow, "min_rows"}
+    assert {rule.name for rule in dataclasses.fields(Policy)} == {*refused, *only_allow, "min_rows", "may_be_left_out"}
 
 
 @pytest.mark.costly(but=["mine.toml"])
@@ -80,6 +80,7 @@ async def test_a_policy_that_cannot_be_read_is_refused(policy):
     assert isinstance(refused, ConfigError) and "policy" in str(refused)
 
 
+@consenting
 async def test_a_member_stays_out_of_sums_whose_threshold_is_too_low_for_it():
     hosts = Hosts(5)
     for number in range(5):

@@ -28,7 +28,7 @@ from p2pfl.group.status.roll_call import GroupRollCall
 from p2pfl.host.status import saving
 from p2pfl.host.status.status import NodeStatus
 from p2pfl.journal.disk import Folder
-from tests.group.members import Hosts, all_of, until
+from tests.group.members import Hosts, all_of, consenting, short_of_hosts, until
 from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -175,6 +175,7 @@ def test_the_others_name_a_listed_host_that_is_left_out(tmp_path, boards, progra
     run_virtual(scenario())
 
 
+@short_of_hosts
 def test_the_others_name_a_listed_node_that_runs_no_group():
     async def scenario():
         hosts = Hosts(4)
@@ -187,6 +188,7 @@ def test_the_others_name_a_listed_node_that_runs_no_group():
     run_virtual(scenario())
 
 
+@consenting
 @pytest.mark.parametrize("seconds", [1, 5])
 def test_the_others_hear_of_another_model_in_a_loop_of_rounds(seconds):
     async def program(group, number):
@@ -244,6 +246,7 @@ def test_the_others_hear_of_another_model_also_if_no_round_follows(tmp_path):
     run_virtual(scenario())
 
 
+@consenting
 def test_a_member_does_not_tell_that_it_refuses_a_sum_for_its_large_weight():
     async def scenario():
         hosts = Hosts(5, policy=Policy(require="secure-sum"))
@@ -254,6 +257,7 @@ def test_a_member_does_not_tell_that_it_refuses_a_sum_for_its_large_weight():
     run_virtual(scenario())
 
 
+@short_of_hosts
 def test_a_short_program_is_warned_of_a_host_that_never_came():
     async def scenario():
         hosts = Hosts(4)
@@ -309,6 +313,7 @@ def test_the_command_reads_the_folder_of_a_finished_member(tmp_path, capsys, run
     assert "after 3 rounds" in capsys.readouterr().out
 
 
+@short_of_hosts
 @pytest.mark.smoke
 def test_a_folder_does_not_silence_the_log_of_a_users_node(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("tests.group.members.Log", lambda node: type("Nothing", (), {})())

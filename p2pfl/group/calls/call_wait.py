@@ -34,7 +34,7 @@ __all__ = ["CallWait"]
 
 Reports = Mapping[Peer, ReportStatus]
 _SLOW_SECONDS = 2.0  # beyond twice the others' time, before a member is called slow
-_SILENT_MARGIN = 1.5  # over a member's last time of work, since a script may train on its event loop
+_SILENT_MARGIN = 1.5  # over a member's longest time for a call, since a script may train on its event loop
 
 
 class _Heard(NamedTuple):
@@ -62,6 +62,7 @@ class CallWait:
         self._clock = asyncio.get_running_loop().time
         self._next_look = math.inf  # the next deadline, on the event loop's clock
         self._suspects: Sequence[Peer] = ()  # the workers that lose their links if they are frozen
+        self._call = ""  # the key of the call that is waited for
         self._version = -1  # of the state on which the calls build
         self._heard: dict[str, _Heard] = {}  # by id
         self._last: dict[Peer, MemberActivity] = {}  # as of the last look
@@ -107,9 +108,9 @@ class CallWait:
         if self._are_after_mean(calls):
             self._excuse_leavers(beyond)
         needed = self._needed(calls)
-        call = _next_call(calls)
-        ends = deadlines(self._last, call, needed, self._pace.patience)
-        usual_ends = deadlines(self._last, call, needed, patience=0) if self._pace.patience else ends
+        self._call = _next_call(calls)
+        ends = deadlines(self._last, self._call, needed, self._pace.patience)
+        usual_ends = deadlines(self._last, self._call, needed, patience=0) if self._pace.patience else ends
         # The operator's word overrides a patience, which may have no limit.
         ends = {peer: usual_ends[peer] if self._planner.is_left_out(peer.id) else end for peer, end in ends.items()}
         now = self._clock()
@@ -304,7 +305,8 @@ class CallWait:
         if member not in self._suspects or not self._pace.is_silent(member):
             return False
         last = self._last[member]
-        return 0 < _SILENT_MARGIN * last.worked_seconds < self._clock() - last.since
+        pace = last.pace.calls.get(self._call)
+        return pace is not None and self._clock() - last.since > _SILENT_MARGIN * max((pace.longest, *pace.recent))
 
     def _give_up(self, workers: Sequence[Peer]) -> None:
         """Leave these workers out of later waits too, so that a member that hangs costs the others only one."""

@@ -30,7 +30,7 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["ConsentExchange", "ConsentsTaken", "PassConsents", "RunPlace", "exchange_of"]
 
 _POLL_SECONDS = 2.0  # between two looks at the folder, for the operator's consents
-_QUIET_SECONDS = 4.0  # a broken link is usually back by then, and is no news
+_QUIET_SECONDS = 3.0  # a broken link is usually back by then; with more, a silent leader is not named within ten
 _MAX_RETRY_SECONDS = 30.0  # for a peer that is not in the run yet
 
 
@@ -219,11 +219,12 @@ class ConsentExchange:
 
     def name_of(self, site: str) -> str:
         """The name of a site, also of one that has not been linked since this node has started."""
-        name = self._node.name if site == self._node.id else (self._place.name_of or self._peer_name)(site)
+        is_named = site == self._node.id and not site.startswith(self._node.name)
+        name = self._node.name if is_named else (self._place.name_of or self._peer_name)(site)
         return self.rule.consents.names.get(site, name) if site.startswith(name) else name
 
     def _peer_name(self, site: str) -> str:
-        return self._node.peer(site).name
+        return self._node.name if site == self._node.id else self._node.peer(site).name
 
     def _show(self, wait: SiteWait | None) -> None:
         if wait is not None:

@@ -63,7 +63,7 @@ async def test_a_broken_link_repeats_only_the_slices_that_were_on_it(sent, ms, r
 
 
 async def test_a_site_that_has_missed_a_sum_has_the_time_to_link_again():
-    hosts = Hosts(4, latency=0.01)
+    hosts = Hosts(4, latency=0.01, may_be_left_out=True)
     callers = set()
     ended = set()
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.group.fuzz.absences import FAULTS, AbsenceTrial, try_absences
 from tests.group.fuzz.changes import CHANGES, changes_of, try_changes
 from tests.group.fuzz.trial import try_seed
 from tests.sweeps import SEEDS, sweep
@@ -18,6 +19,7 @@ IN_CI = (
     343,  # a lost mean with overlap, and a cancelled call
 )
 CHANGES_IN_CI = (5, 12, 37, 124, 165)
+ABSENCES_IN_CI = (0, 1, 2, 3)
 
 
 @pytest.mark.costly
@@ -30,6 +32,18 @@ async def test_each_mean_has_the_right_values_and_members_and_all_are_told_the_t
 @pytest.mark.parametrize("seed", sweep(dict.fromkeys([*CHANGES_IN_CI, *range(SEEDS)]), CHANGES_IN_CI))
 async def test_a_run_keeps_its_indexes_and_one_past_through_changes(seed, tmp_path):
     await try_changes(seed, tmp_path)
+
+
+@pytest.mark.parametrize("seed", sweep(range(100), ABSENCES_IN_CI))
+async def test_no_sums_show_a_site_without_consent_and_the_run_ends_once_all_are_back(seed, tmp_path):
+    await try_absences(seed, tmp_path)
+
+
+async def test_the_seeds_in_ci_draw_every_absence(tmp_path):
+    trials = [AbsenceTrial(seed, tmp_path) for seed in ABSENCES_IN_CI]
+    assert {fault for trial in trials for fault in trial.faults} == set(FAULTS)
+    assert any(not trial.consenting for trial in trials)
+    assert any(trial.watcher is not None for trial in trials)
 
 
 def test_the_seeds_in_ci_draw_every_change():

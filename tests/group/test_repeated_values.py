@@ -12,7 +12,7 @@ import pytest
 from p2pfl import InvalidTree, P2pflError, SumLost
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted
-from p2pfl.group.calls.absentees import CallIgnored, HostNotAwaited
+from p2pfl.group.calls.absentees import CallIgnored
 from p2pfl.group.calls.adder import CallAdder, SumNotRepeated
 from p2pfl.group.calls.call_wait import CallWait
 from p2pfl.group.calls.choice import CallChoice
@@ -20,7 +20,9 @@ from p2pfl.group.calls.history import CallHistory
 from p2pfl.group.calls.results import LostSum
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import BeginSum, CheckMembers, EndCall, FetchTree
-from p2pfl.sums.masked.messages import Mask
+from p2pfl.sums.masked.member import AggregationLeft
+from p2pfl.sums.masked.messages import Mask, Share
+from p2pfl.sums.protocols.secagg_client import Client
 from tests.group.members import Hosts, all_of, once, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -60,7 +62,7 @@ async def test_a_restart_repeats_a_sum_only_among_the_same_members(is_before, ba
             await train(group, 2)
         return total
 
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
     factor = 1
     assert await hosts.run(program) == [15] * 4
     factor = 10
@@ -80,7 +82,7 @@ async def test_a_sum_in_a_round_that_a_restart_repeats_gets_its_stored_result(tm
             await each.average()
         return total
 
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
     for number in range(4):
         hosts.start(number, program)
     await asyncio.sleep(15)
@@ -97,7 +99,7 @@ async def test_two_unnamed_calls_do_not_pass_one_stored_result_off_as_both(tmp_p
         await train(group, 5)
         return totals
 
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
     for number in range(4):
         hosts.start(number, program)
     await until(lambda: 0 in hosts.groups and hosts.groups[0].step == 3)
@@ -110,17 +112,99 @@ async def test_two_unnamed_calls_do_not_pass_one_stored_result_off_as_both(tmp_p
 # -- steps that pass ---------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def revealed(monkeypatch):
+    """The sizes of the different sets of members for which anybody has given out a share."""
+    reveal, sets = Client.reveal, set()
+    monkeypatch.setattr(Client, "reveal", lambda client: sets.add(client._survivors) or reveal(client))
+    return lambda: sorted(map(len, sets))
+
+
+def calling_lost(monkeypatch, meanwhile=None):
+    """The leader unmasks the next sum, and then commits it as lost."""
+
+    async def lose(go_on):
+        await go_on()
+        if meanwhile is not None:
+            await meanwhile()
+        is_lost.set()
+        raise AggregationAborted("too few shares, it says")
+
+    is_lost = asyncio.Event()
+    once(monkeypatch, FinishableSum, "total", lose)
+    return is_lost
+
+
+async def test_a_lost_sum_is_made_again_without_a_site_that_was_not_in_it(monkeypatch, revealed):
+    async def program(group, number):
+        await group.sum(0, name="all are here")
+        if number == 0:
+            await asyncio.sleep(5)
+            calling_lost(monkeypatch, lambda: arrives.set() or asyncio.sleep(1))
+        if number == 4:
+            await arrives.wait()
+        return await count_rows(group, number) if number < 4 else await group.sum(1 << number)
+
+    arrives = asyncio.Event()
+    hosts = Hosts(5, may_be_left_out=True)
+    assert await hosts.run(program, 5000) == [15] * 5
+    assert revealed() == [4, 5]
+
+
+async def test_a_lost_sum_is_given_up_if_one_of_its_sites_is_left_out(monkeypatch, revealed, tmp_path):
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
+    calling_lost(monkeypatch, lambda: hosts.kill((hosts.leader + 1) % 4))
+    for number in range(4):
+        hosts.start(number, count_rows)
+    await until(lambda: len(hosts.tasks) == 3)
+    assert [type(end) for end in await hosts.outcomes()] == [SumLost] * 3
+    for number in list(hosts.tasks):
+        hosts.start(number, count_rows)
+    assert [type(end) for end in await hosts.outcomes()] == [SumLost] * 3
+    assert revealed() == [4]
+    assert await hosts.run(count_rows) == [15] * 4
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("dropped_from", ["the list", "the survivors"])
+async def test_a_leader_gets_no_second_sum_of_other_sites(dropped_from, restarts, monkeypatch, revealed, tmp_path):
+    async def no_objection(*_):
+        return None
+
+    monkeypatch.setattr(StepMaker, "_as_promised", lambda maker, step: step)
+    monkeypatch.setattr(CallAdder, "_object_to_absences", no_objection)
+    hosts = Hosts(7, tmp_path, may_be_left_out=True)
+    is_lost = calling_lost(monkeypatch)
+    for number in range(7):
+        hosts.start(number, count_rows)
+    await is_lost.wait()
+    skipping(monkeypatch, BeginSum if dropped_from == "the list" else Mask, times=1000, among=7)
+    if restarts:
+        await stop(hosts)
+        for number in range(7):
+            hosts.start(number, count_rows)
+    await until(lambda: any("lost sum" in each.reason for each in hosts.told(AggregationLeft)) or len(revealed()) > 1)
+    await asyncio.sleep(3)
+    await stop(hosts)
+    assert revealed() == [7]
+
+
 @pytest.mark.smoke
-async def test_a_masked_value_is_lost_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
+async def test_a_masked_value_is_bound_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
     async def lose_another(maker, *_):
         await maker.lose(LostSum("another", None, ""))
+        await hosts.kill((hosts.leader + 1) % 4)
 
     async def fail(_):
         raise AggregationAborted("nobody has revealed")
 
     monkeypatch.setattr(StepMaker, "_give_up", lose_another)
     once(monkeypatch, FinishableSum, "_ask_to_reveal", fail)
-    assert [type(end) for end in await Hosts(4).run(count_rows)] == [SumLost] * 4
+    hosts = Hosts(4, may_be_left_out=True)
+    for number in range(4):
+        hosts.start(number, count_rows)
+    await until(lambda: len(hosts.tasks) == 3)
+    assert [type(end) for end in await hosts.outcomes()] == [SumLost] * 3
 
 
 async def test_members_that_have_all_revealed_before_a_restart_add_in_the_next_step(tmp_path, monkeypatch):
@@ -145,7 +229,7 @@ async def test_members_that_have_all_revealed_before_a_restart_add_in_the_next_s
 async def test_no_sum_is_made_without_a_host_that_calls(monkeypatch):
     contributors = CallChoice.contributors
     monkeypatch.setattr(CallChoice, "contributors", lambda *asked: contributors(*asked)[:-1])
-    hosts = Hosts(4)
+    hosts = Hosts(4, may_be_left_out=True)
     for number in range(4):
         hosts.start(number, count_rows)
     await asyncio.sleep(300)
@@ -160,16 +244,16 @@ async def test_the_members_wait_for_a_host_that_works_even_if_the_leader_does_no
         return await count_rows(group, number)
 
     monkeypatch.setattr(CallWait, "awaited", lambda *_: {})
-    assert await Hosts(4).run(program) == [15] * 4
+    assert await Hosts(4, may_be_left_out=True).run(program) == [15] * 4
 
 
-def skipping(monkeypatch, kind, times):
+def skipping(monkeypatch, kind, times, among=4):
     """The leader keeps a request from the last member."""
     ask = StepMaker._ask
     left = iter(range(times))
 
     async def without_the_last(maker, requests, take):
-        if len(requests) == 4 and isinstance(next(iter(requests.values())), kind) and next(left, None) is not None:
+        if len(requests) == among and isinstance(next(iter(requests.values())), kind) and next(left, None) is not None:
             requests = dict(list(requests.items())[:-1])
         return await ask(maker, requests, take)
 
@@ -183,8 +267,8 @@ async def test_members_check_the_list_and_the_survivors_unasked(kind, monkeypatc
 
     skipping(monkeypatch, kind, times=1)
     monkeypatch.setattr(StepMaker, "_check_members", unchecked)
-    ends = await Hosts(4).run(count_rows)
-    assert ends == [15] * 4 if kind is BeginSum else all(isinstance(end, SumLost) for end in ends)
+    ends = await Hosts(4, may_be_left_out=True).run(count_rows)
+    assert ends == [15] * 4
 
 
 @pytest.mark.smoke
@@ -200,29 +284,30 @@ async def test_a_false_size_of_the_sum_excuses_no_host(seats, monkeypatch):
 
     skipping(monkeypatch, BeginSum, times=1)
     monkeypatch.setattr(StepMaker, "_check_members", lying)
-    assert await Hosts(4).run(count_rows) == [15] * 4
+    assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
 
 
 async def test_a_host_from_which_a_commit_is_withheld_is_waited_for(monkeypatch):
     intent = CallAdder._intent
     monkeypatch.setattr(CallAdder, "_intent", lambda adder, asked: intent(adder, replace(asked, version=9)))
     skipping(monkeypatch, BeginSum, times=1)
-    assert await Hosts(4).run(count_rows) == [15] * 4
+    assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
 
 
-async def test_a_live_host_that_fails_once_is_in_the_next_attempt(monkeypatch):
-    skipping(monkeypatch, Mask, times=1)
-    hosts = Hosts(4)
+@pytest.mark.parametrize("consents", [False, True])
+@pytest.mark.parametrize("kind", [BeginSum, Share, Mask])
+async def test_a_live_host_that_fails_once_is_in_the_next_attempt(kind, consents, monkeypatch):
+    skipping(monkeypatch, kind, times=1)
+    hosts = Hosts(4, may_be_left_out=consents)
     assert await hosts.run(count_rows) == [15] * 4
     assert not hosts.troubles
 
 
 @pytest.mark.smoke
-async def test_every_member_warns_before_it_goes_on_without_a_host_that_keeps_failing(monkeypatch):
+async def test_the_others_go_on_without_a_consenting_host_that_keeps_failing(monkeypatch):
     skipping(monkeypatch, Mask, times=1000)
-    hosts = Hosts(4)
+    hosts = Hosts(4, may_be_left_out=True)
     assert [total.bit_count() for total in await hosts.run(count_rows)] == [3] * 4
-    assert len(hosts.told(HostNotAwaited)) == 3
 
 
 async def test_a_barred_host_is_invited_again_if_the_others_insist(monkeypatch):
@@ -233,7 +318,7 @@ async def test_a_barred_host_is_invited_again_if_the_others_insist(monkeypatch):
         maker.retries.bar([list(step.calls)[-1].id])
 
     monkeypatch.setattr(StepMaker, "make", barring)
-    assert await Hosts(4).run(count_rows) == [15] * 4
+    assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
 
 
 # -- first weights -----------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ class Restore:
     """Four hosts. A round adds 1 before the restore, and 10 after it."""
 
     def __init__(self, folder, masked):
-        self.hosts = Hosts(4, folder / "run", masked=masked)
+        self.hosts = Hosts(4, folder / "run", masked=masked, may_be_left_out=True)
         self.backup = folder / "backup"
         self.gain = 1
         self.rounds = 0

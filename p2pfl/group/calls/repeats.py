@@ -54,7 +54,8 @@ class CallPromises:
         if promise is None or promise.step >= state.sums:
             return
         result = state.results.get(call.id.key)
-        if result is None or result.version <= promise.version:
+        # A start has the key of its means, and a leader can make one up.
+        if result is None or result.call.is_start or result.version <= promise.version:
             call.promise = promise
 
     def release(self, call: GroupCall) -> None:

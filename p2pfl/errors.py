@@ -306,7 +306,7 @@ class MethodFailed(CourseError):
 
 
 class SumLost(CourseError):
-    """A sum has failed after its masks had begun to come off. Its values must not be added again."""
+    """A sum has failed after its masks had begun to come off, and cannot be made again among the same sites."""
 
 
 class TooFewMembers(CourseError):

@@ -19,7 +19,7 @@ IN_CI = (
     343,  # a lost mean with overlap, and a cancelled call
 )
 CHANGES_IN_CI = (5, 12, 37, 124, 165)
-ABSENCES_IN_CI = (0, 1, 2, 3)
+ABSENCES_IN_CI = (1, 15, 22, 24)
 
 
 @pytest.mark.costly

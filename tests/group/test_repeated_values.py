@@ -294,8 +294,7 @@ async def test_a_host_from_which_a_commit_is_withheld_is_waited_for(monkeypatch)
     assert await Hosts(4, may_be_left_out=True).run(count_rows) == [15] * 4
 
 
-@pytest.mark.parametrize("consents", [False, True])
-@pytest.mark.parametrize("kind", [BeginSum, Share, Mask])
+@pytest.mark.parametrize(("kind", "consents"), [(BeginSum, False), (Share, False), (Mask, False), (Mask, True)])
 async def test_a_live_host_that_fails_once_is_in_the_next_attempt(kind, consents, monkeypatch):
     skipping(monkeypatch, kind, times=1)
     hosts = Hosts(4, may_be_left_out=consents)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import errno
+import itertools
 import random
 import shutil
 
@@ -19,6 +20,7 @@ from p2pfl.group.local import state
 from p2pfl.group.local.files import LocalFiles, SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalStateBehind, LocalStateDamaged, LocalStateUnsaved
+from p2pfl.group.local.unended import StartFile
 from p2pfl.journal import disk
 from tests.group.members import Hosts, until
 
@@ -111,10 +113,61 @@ def saves(folder):
     return sorted((folder / "0").glob("local-state-*"))
 
 
-async def test_a_kill_after_a_mean_costs_one_round_and_says_so(tmp_path):
+async def killed_after_a_mean(tmp_path):
     hosts = alone(tmp_path / "live")
     await hosts.run(counting(5, lambda number: number == 2 and shutil.copytree(hosts.folder, tmp_path / "killed")))
     hosts.folder = tmp_path / "killed"
+    return hosts
+
+
+async def test_a_site_that_is_killed_after_a_mean_runs_that_round_again(tmp_path):
+    hosts = await killed_after_a_mean(tmp_path)
+    assert await hosts.run(counting(5)) == [[0, 1, 2, 3, 4]]
+    assert not hosts.told(LocalStateBehind)
+
+
+async def test_a_kill_just_after_a_save_does_not_count_that_round_twice(tmp_path, monkeypatch):
+    def copying_first(file):
+        if next(rounds) == 2:
+            shutil.copytree(hosts.folder, tmp_path / "killed")
+        forget(file)
+
+    forget, rounds = StartFile.forget, itertools.count()
+    monkeypatch.setattr(StartFile, "forget", copying_first)
+    hosts = alone(tmp_path / "live")
+    await hosts.run(counting(5))
+    hosts.folder = tmp_path / "killed"
+    assert await hosts.run(counting(5)) == [[0, 1, 2, 3, 4]]
+    assert not hosts.told(LocalStateBehind)
+
+
+async def test_a_round_that_only_leads_to_a_pooled_call_leaves_no_trace(tmp_path):
+    async def program(group, number):
+        trained = []
+        async for each in group.rounds({"w": np.zeros(1)}, 3, local=[trained]):
+            trained.append(each.number)
+            await each.average()
+            if (number, each.number) == (2, 1) and not has_averaged.is_set():
+                shutil.copytree(tmp_path / "2", tmp_path / "killed", ignore=shutil.ignore_patterns("*-start"))
+                has_averaged.set()
+                await asyncio.Future()
+            assert await group.sum(1) == 3
+        return trained
+
+    has_averaged = asyncio.Event()
+    hosts = Hosts(3, tmp_path)
+    for number in range(3):
+        hosts.start(number, program)
+    await has_averaged.wait()
+    await hosts.kill(2)
+    hosts.start(2, program, folder=tmp_path / "killed")
+    assert await hosts.outcomes() == [[0, 1, 2], [0, 1, 2], [0, 2]]
+    assert [each.rounds for each in hosts.told(LocalStateBehind)] == [1]
+
+
+async def test_without_the_start_of_its_round_a_kill_after_a_mean_costs_that_round_and_says_so(tmp_path):
+    hosts = await killed_after_a_mean(tmp_path)
+    (hosts.folder / "0" / "local-state-1-start").unlink()
     assert await hosts.run(counting(5)) == [[0, 1, 3, 4]]
     (behind,) = hosts.told(LocalStateBehind)
     assert behind.rounds == 1 and "1 round older" in str(behind) and "scheduler" in str(behind)
@@ -139,7 +192,7 @@ async def test_a_member_that_misses_rounds_is_told_that_its_state_is_behind(tmp_
             numbers.append(each.number)
         return numbers
 
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
     late = (await hosts.run(program))[3]
     assert len(late) < 8 and late[-1] == 7
     assert hosts.told(LocalStateBehind)[-1].rounds == 8 - len(late)

@@ -337,6 +337,8 @@ class UpdateMissing(Trouble):
     cause: Cause
     is_spent: bool = field(default=False, kw_only=True, repr=False)
     """Whether the peer has refused, because its privacy budget is spent."""
+    is_needed: bool = field(default=False, kw_only=True, repr=False)
+    """Whether the round is tried again instead, because a masked sum without this peer would show its data."""
 
     @classmethod
     def because(cls, round: int, peer: str, error: Exception) -> Self:
@@ -345,7 +347,8 @@ class UpdateMissing(Trouble):
         return cls(round, peer, str(error) or "no answer in time", _cause(error), is_spent=is_spent)
 
     def __str__(self) -> str:
-        return f"round {self.round} goes on without {self.peer}: {with_pronoun(self.peer, self.reason)}"
+        outcome = "still lacks" if self.is_needed else "goes on without"
+        return f"round {self.round} {outcome} {self.peer}: {with_pronoun(self.peer, self.reason)}"
 
 
 @dataclass(frozen=True, slots=True)

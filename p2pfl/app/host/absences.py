@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from p2pfl.app.host.joining.resume import OpenRun
 from p2pfl.app.host.options import NodeOptions
@@ -48,6 +49,8 @@ def exchanging_consents(
     rule = AbsenceRule(signer_of(node), mark.run, mark.run, kept.journal, consents=has_consented, is_strict=is_strict)
     rule.leave_out(_named_by(options.gone, rule.stance.founders, mark))
     place = RunPlace(lambda: [peer for peer in node.peers if peer.seat is not None], leader, folder, str(folder))
+    if not site.trains:  # nobody can consent here, so its operator passes the command on to the sites
+        place = replace(place, folder=None, shown_folder="FOLDER")
     exchange = ConsentExchange(node, rule, place)
     exchange.open()
     try:

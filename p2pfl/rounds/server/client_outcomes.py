@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pfl.node.events import UpdateMissing
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -58,6 +60,7 @@ class ClientOutcomes(CohortDraws):
 
     def _report(self, node: Node, seat: int, missing: UpdateMissing) -> None:
         """Emit a failure once, however often its round is tried."""
+        missing = replace(missing, is_needed=self.is_needed(seat))
         self.missing[seat] = missing
         if self._reported.get(seat) != missing:
             self._reported[seat] = missing

@@ -175,7 +175,8 @@ class ClientStages(ClientOutcomes):
                     watch.answered(peer)
                     found[peer] = reply
         for peer, error in asking.failed.items():
-            node.emit(UpdateMissing.because(round + 1, peer.name, error))
+            missing = UpdateMissing.because(round + 1, peer.name, error)
+            node.emit(replace(missing, is_needed=self.is_needed(seat_of(peer))))
         for peer in _by_seat(asking.waiting):
             node.emit(UpdateMissing(round + 1, peer.name, LATE, "late"))
         return found

@@ -178,3 +178,7 @@ class FounderWatch(StragglerWatch):
             self._founders.note_stall(peer)
         # Not infinite, since a consent may come at any time, and only a look finds it.
         return self.next_look if is_late and self._founders.needs(peer.id) else until
+
+    def _judge(self, peer: Peer, *, is_needed: bool) -> None:
+        if not (self.is_over and self._founders.needs(peer.id)):  # it would be said to be no longer waited for
+            super()._judge(peer, is_needed=is_needed)

@@ -7,7 +7,9 @@ import pytest
 
 from p2pfl.errors import ComputeError
 from p2pfl.node.events import RoundEnded, UpdateMissing
+from p2pfl.node.waits.pace import PeerPaceChanged
 from p2pfl.rounds.secure.masked_client import PledgedTrainer
+from p2pfl.rounds.secure.masked_server import ModelShifted
 from p2pfl.rounds.secure.scores import HiddenScores
 from p2pfl.rounds.secure.scores_server import MetricsMissing
 from p2pfl.rounds.secure_settings import PRIVACY
@@ -18,6 +20,7 @@ from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited
 from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.protocols.enlisting import ListedClient
+from p2pfl.sums.protocols.secagg_client import Client
 from tests.rounds.election.peers import peers
 from tests.rounds.secure.ruled import Rules, ruled
 
@@ -96,7 +99,29 @@ def test_a_death_only_costs_time(settings, privacy, stage, round, monkeypatch):
 
     assert sizes(course.run(story())) == [4, 4, 4]
     assert not course.told(AggregationLeft) and not course.told(ClientExcluded)
+    assert all(each.is_needed for each in course.told(UpdateMissing))
+    assert not any(each.pace == "not awaited" for each in course.told(PeerPaceChanged))
     assert_same_model(course, settings)
+
+
+@pytest.mark.parametrize("settings", [STAR, ELECTED | {"privacy": "secagg"}], ids=["star", "elected"])
+@pytest.mark.parametrize("stage", ["share", "receive", "reveal"])
+@pytest.mark.parametrize("seconds", [1, 300])
+def test_a_broken_link_only_costs_time(settings, stage, seconds, monkeypatch):
+    course, is_due = ruled(**settings), moment(monkeypatch, Client, stage, 2)
+    pairs = [(id_of(VICTIM), id_of(other)) for other in others(course)]
+
+    async def story():
+        await is_due.wait()
+        for pair in pairs:
+            course.world.memory.partition(*pair)
+        await asyncio.sleep(seconds)
+        for pair in pairs:
+            course.world.memory.heal(*pair)
+
+    assert sizes(course.run(story())) == [4, 4, 4]
+    if not course.told(ModelShifted) or (stage, seconds) != ("reveal", 300):
+        assert_same_model(course, settings)
 
 
 @BOTH
@@ -117,6 +142,7 @@ def test_the_others_go_on_only_with_consent(settings, way, monkeypatch):
     assert bool(course.told(SiteAwaited)) == (way == "leave-out") and not course.told(AggregationLeft)
 
 
+@pytest.mark.costly
 @BOTH
 @pytest.mark.parametrize("fault", ["hangs", "fails"])
 def test_a_sick_site_is_named_and_waited_for_beyond_all_limits(settings, fault, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 from p2pfl import SumLost
 from p2pfl.group.member.dialling import ABSENCE_SECONDS
 from p2pfl.sums.known_hosts import UNREACHED_SECONDS, HostsUnverified
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, consenting, until
 from tests.group.test_guests import counted_dials
 from tests.sweeps import full
 
@@ -35,6 +35,7 @@ class Steps:
         await until(lambda: all(self.totals.get(number) == len(numbers) for number in numbers), seconds)
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("run", [full(""), "first"])
 async def test_members_restart_when_no_founder_is_left(run, tmp_path):
@@ -73,6 +74,7 @@ async def test_a_damaged_file_of_addresses_is_named_and_replaced(tmp_path, caplo
     assert "host1" in (tmp_path / "0" / "addresses.json").read_text()
 
 
+@consenting
 @pytest.mark.costly
 async def test_a_host_that_is_long_gone_is_not_dialled_until_the_group_needs_it(tmp_path):
     hosts = Hosts(4, tmp_path)

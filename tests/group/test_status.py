@@ -478,10 +478,10 @@ async def test_the_margin_counts_the_members_that_the_policy_needs(tmp_path, boa
     await stop(hosts)
 
 
-async def test_all_members_show_that_one_requires_all_sites(tmp_path, boards):
+async def test_a_member_shows_that_it_requires_all_sites(tmp_path, boards):
     hosts = Hosts(4, tmp_path)
     for number in range(4):
         hosts.start(number, for_ever, policy=Policy(require=None if number else "all-sites"))
     await asyncio.sleep(20)
-    assert ["all-sites" in status.privacy.readers.detail for status in statuses(boards)] == [True] * 4
+    assert ["all-sites" in status.privacy.readers.detail for status in statuses(boards)] == [True] + [False] * 3
     await stop(hosts)

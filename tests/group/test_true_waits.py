@@ -16,7 +16,7 @@ from p2pfl.errors import JournalError
 from p2pfl.group.member import dialling
 from p2pfl.group.member.gone_hosts import GoneHosts
 from tests.group import members
-from tests.group.members import Hosts, until
+from tests.group.members import Hosts, short_of_hosts, until
 from tests.group.sites import Sites, now
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -89,6 +89,7 @@ async def test_a_second_gone_adds_to_the_first(tmp_path):
     await goes_on(sites, [2, 3])
 
 
+@short_of_hosts
 async def test_known_hosts_may_be_said_again_or_left_out(tmp_path, caplog):
     sites = Sites(Hosts(2, tmp_path, masked=False, peers=["host0", "host1", "lost:1"]), 999)
     await sites.reach(2)

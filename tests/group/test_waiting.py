@@ -15,7 +15,7 @@ from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.sums.masked.leader import MaskedSum
-from tests.group.members import Hosts, once, until
+from tests.group.members import Hosts, consenting, once, until
 from tests.group.sites import Sites, both_ways, now
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -77,6 +77,7 @@ async def test_if_most_are_slow_none_is_late(way):
     assert sites.members[2] == [0, 1, 2, 3, 4]
 
 
+@consenting
 @pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize("victims", [[0], [0, 1, 2, 3]], ids=["leader", "all"])
@@ -93,6 +94,7 @@ async def test_paces_outlast_a_restart(way, victims, tmp_path):
     assert 200 < sites.length(3) < 220
 
 
+@consenting
 async def test_a_new_leader_gives_no_new_hour():
     began = now()
     sites = Sites(Hosts(5), 9, odd_one(math.inf, [0]))
@@ -120,6 +122,7 @@ async def test_a_leader_whose_other_work_hangs_is_replaced(way, monkeypatch):
 # -- dead, frozen or behind --------------------------------------------------------------------------------------------
 
 
+@consenting
 @both_ways
 async def test_a_dead_member_has_its_grace_period(way):
     sites = Sites(Hosts(4), 5, way=way)
@@ -130,6 +133,7 @@ async def test_a_dead_member_has_its_grace_period(way):
     assert sites.length(4) == pytest.approx(4, abs=0.5)
 
 
+@consenting
 @both_ways
 async def test_a_frozen_member_has_one_and_a_half_rounds_more(way, monkeypatch):
     monkeypatch.setattr(Node, "pauses", True)  # as in a group's own node, so that no link ends by itself
@@ -242,6 +246,7 @@ async def test_with_patience_a_member_misses_nothing(way, fault, patience, tmp_p
     assert list(sites.members.values()) == [[0, 1, 2, 3]] * 4
 
 
+@consenting
 @pytest.mark.pairings
 @both_ways
 @pytest.mark.parametrize(("fault", "patience", "length"), [("dead", 100, 101), ("hung", 100, 104), ("hung", 1, 64)])
@@ -279,6 +284,7 @@ async def test_with_patience_the_first_round_waits_for_all_listed_hosts():
     assert sites.members[0] == [0, 1, 2, 3]
 
 
+@consenting
 async def test_a_host_that_returns_without_a_folder_ends_the_wait_for_its_former_self():
     sites = Sites(Hosts(4, patience=math.inf), 3)
     await sites.reach(1)

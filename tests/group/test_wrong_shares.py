@@ -13,7 +13,7 @@ from p2pfl.sums.masked.leader import WrongShares
 from p2pfl.sums.masked.member import MaskingMember
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.sliced import slicing
-from tests.group.members import Hosts
+from tests.group.members import Hosts, consenting
 from tests.sums.wrong_shares import change_share, deal_wrongly, reveal_wrongly
 
 pytestmark = pytest.mark.slow
@@ -109,6 +109,7 @@ async def test_of_three_members_each_error_names_the_sender(monkeypatch, liar):
     assert await hosts.sums() == [hosts.names()] * 3
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize(
     ("fault", "count", "liars"), [(reveal_wrongly, 5, (0, 2)), (deal_wrongly, 4, (0,)), (deal_wrongly, 4, (1,))]
@@ -119,6 +120,7 @@ async def test_after_a_lost_sum_the_next_ones_do_without_the_senders(monkeypatch
     assert await hosts.sums() == [hosts.names(), hosts.total(*liars), hosts.total(*liars)]
 
 
+@consenting
 async def test_a_wrong_share_of_a_lost_members_mask_key_is_found(monkeypatch):
     """Five of seven shares are needed, and six come."""
 
@@ -142,6 +144,7 @@ async def test_a_wrong_share_of_a_lost_members_mask_key_is_found(monkeypatch):
     assert hosts.warned() == hosts.names()
 
 
+@consenting
 @pytest.mark.pairings
 @pytest.mark.parametrize(("count", "liars"), [(4, (0,)), (5, (1,)), (5, (0, 1))])
 async def test_the_next_leader_finds_wrong_shares_in_the_sum_that_it_takes_over(monkeypatch, any_size, count, liars):

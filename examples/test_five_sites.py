@@ -3,7 +3,8 @@
     pip install pytest pytest-asyncio
     pytest test_five_sites.py
 
-Each site moves the model to its own target, so the global model tells which sites were in a mean.
+Each site moves the model to its own target, so the global model tells which sites were in a mean. All consent to being
+left out; otherwise the others would wait for a site that is missing.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ TARGETS = {"north": 1.0, "south": 2.0, "east": 6.0, "west": 15.0, "centre": 26.0
 
 async def program(node: p2pfl.Node, target: float, pause: Callable[[], Awaitable[object]]) -> float:
     """The program under test. Returns its final model."""
-    async with node, p2pfl.Group(node, peers=list(TARGETS)) as group:
+    async with node, p2pfl.Group(node, peers=list(TARGETS), may_be_left_out=True) as group:
         rounds = group.rounds(np.zeros(1, np.float32), 3)
         async for round in rounds:
             if round.number == 1:

@@ -28,6 +28,7 @@ _TOLD = (
 _PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from", "data.image_range")
 _HOSTS = ("north", "south", "east", "west")  # as in the README
 _PORT = 7700
+_CONSENT = "--may-be-left-out"
 
 
 def advice(options: InitOptions, settings: Settings, setup: Setup, data_notes: Sequence[str]) -> str:
@@ -60,6 +61,8 @@ def _privacy_notes(settings: Settings, setup: Setup) -> Iterator[str]:
         if MASKED.field in settings and settings[MASKED.field].reason:
             unmasked += "; course.toml says why"
         yield unmasked
+    if terms.absence_cause:
+        yield f"{terms.absence_cause}, so two sums can show a site's update; each site accepts that with {_CONSENT}"
     if drowned := drowning(terms, max((table.units for table in setup.tables.values()), default=0)):
         yield drowned
     if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
@@ -85,7 +88,8 @@ def _commands(options: InitOptions, config: Config[Any]) -> str:
     lines.append((simulate, "try it alone, in one process"))
     own = _options_of_a_host(options, config)
     if not (options.peers or config.shape.settings.is_elected):
-        lines.append(("p2pfl host course.toml", "start the course, and show the invitation for the others"))
+        consent = f" {_CONSENT}" if config.shape.absence_cause and config.shape.settings.server_trains else ""
+        lines.append((f"p2pfl host course.toml{consent}", "start the course, and show the invitation for the others"))
         lines.append((f"p2pfl join INVITATION{own}", "on each of the other hosts"))
         return _commented(lines)
     lines.append(("p2pfl key network.key", "make the secret that admits a host"))
@@ -98,7 +102,7 @@ def _commands(options: InitOptions, config: Config[Any]) -> str:
 
 
 def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
-    """The options that name a host's own data, and the code that it must allow."""
+    """The options that name a host's own data, the code that it must allow, and its consent."""
     text = ""
     if options.data:
         text += f" --data {shlex.quote(Path(options.data[0]).name)}"
@@ -107,6 +111,8 @@ def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
         code.append(config.data.tokenizer)
     if code:
         text += f" --code {shlex.join(code)}"
+    if config.shape.absence_cause:
+        text += f" {_CONSENT}"
     return text
 
 

@@ -246,16 +246,18 @@ class Group:
     async def average(self, tree: TreeT, weight: float = 1, *, name: str = "", bits: int = 32) -> TreeT:
         """The weighted mean over the members that take part in this step. Integers in or beside arrays are rounded.
 
-        With `weight=0`, this member adds nothing. `name` tells calls with pytrees of the same shapes apart. If this
-        member has missed the step, it gets a result of this same call without its value; see `counted`.
+        With `weight=0`, this member adds nothing, which under masks needs `may_be_left_out`. `name` tells calls with
+        pytrees of the same shapes apart. If this member has missed the step, it gets a result of this same call without
+        its value; see `counted`.
 
         `bits`: 16, or 8 down to 4, sends fewer bytes if the call has a last result. The change since that result is
         then quantized with stochastic rounding, which adds noise but no bias. Running statistics and small tensors stay
         precise. All members must pass the same.
 
-        Raises InvalidTree if the pytree differs from the others', or has a number that is not finite; the others then
-        go on. Raises TooFewMembers if the others have left. Raises SumLost if too many members die while the masks come
-        off. Do not pass the same values again then: the difference between two sums could show one member's.
+        Raises InvalidTree if the pytree differs from the others', or has a number that is not finite. Raises
+        TooFewMembers if the others have left, or a member without consent skips the call. A sum that a crash interrupts
+        is made again by the same members; it raises SumLost if one of them is left out. Do not pass the same values
+        again then: the difference between two sums could show one member's.
         """
         return await self._call(TreeCall("average", tree, weight, name, calling_line(), bits))
 

@@ -29,7 +29,7 @@ from p2pfl.app.simulation.scripts.letters import LinkLetter, Post, RecordCall, S
 from p2pfl.app.simulation.scripts.member import ScriptStart, StartPlan, watch_optimizers
 from p2pfl.app.simulation.scripts.piped_links import PipedNetwork
 from p2pfl.app.simulation.scripts.process_state import is_users_file, is_users_module
-from p2pfl.app.simulation.scripts.record import GroupRecord
+from p2pfl.app.simulation.scripts.record import GroupRecord, drop_advice
 from p2pfl.app.simulation.scripts.stand_ins import on_virtual_time
 from p2pfl.app.simulation.scripts.turns import ScriptLoop, awaited
 from p2pfl.atomic import SKIPS_SYNCS
@@ -139,6 +139,7 @@ class _ProcessStart(ScriptStart):
 
     def forward_warning(self, record: logging.LogRecord) -> bool:
         """A filter that leaves warnings to the simulation, unless the script has set up logging."""
+        drop_advice(record)
         if logging.getLogger(record.name).hasHandlers():
             return True
         self.tell(GroupRecord.note_warning, record.levelno, logging.Formatter().format(record))

@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from p2pfl.app.runs.rehearsals import SimulatedSite
 from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledNumber, PooledResult
 from p2pfl.host.launched import coordinator_name, site_name
+from p2pfl.sums.absences.notices import SiteAwaited
 from p2pfl.text import log_line, log_note
 
-__all__ = ["CourseRun", "GroupRecord", "SiteRecord", "node_name"]
+__all__ = ["CourseRun", "GroupRecord", "SiteRecord", "drop_advice", "node_name"]
 
 _ECHO_SECONDS = 60.0  # in which all members notice the same thing
 
@@ -26,6 +27,13 @@ _ECHO_SECONDS = 60.0  # in which all members notice the same thing
 def node_name(index: int) -> str:
     """A node without a script has the index -1 - its seat."""
     return site_name(index) if index >= 0 else coordinator_name(-1 - index)
+
+
+def drop_advice(record: logging.LogRecord) -> None:
+    """Take the ways on out of the line about a missing site. Nobody can act on them, and each site has its own."""
+    match record.args:
+        case (SiteAwaited() as awaited,):
+            record.args = (awaited.sentence.partition(f" {awaited.advice}")[0],)
 
 
 class CourseRun(NamedTuple):

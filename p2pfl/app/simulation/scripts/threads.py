@@ -17,7 +17,7 @@ from typing import Any, TextIO
 
 from p2pfl.app.simulation.scripts.member import GroupPlan, NodeWait, ScriptStart, StartPlan, watch_optimizers
 from p2pfl.app.simulation.scripts.process_state import ProcessSwitch
-from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord
+from p2pfl.app.simulation.scripts.record import GroupRecord, SiteRecord, drop_advice
 from p2pfl.app.simulation.scripts.script import UserScript
 from p2pfl.app.simulation.scripts.sharing import TensorOwners
 from p2pfl.app.simulation.scripts.stand_ins import on_virtual_time, replacing
@@ -169,7 +169,10 @@ class _ThreadStart(ScriptStart):
 
 def _is_news(record: logging.LogRecord) -> bool:
     start = _ThreadStart.current()
-    return start is None or (not start.is_mute and start.record.is_news(record.getMessage(), start.clock()))
+    if start is None:
+        return True
+    drop_advice(record)
+    return not start.is_mute and start.record.is_news(record.getMessage(), start.clock())
 
 
 def _signal(real: Callable[..., Any], number: int, handler: object) -> Any:

@@ -24,7 +24,7 @@ def test_a_history_keeps_the_contract(topology, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+@pytest.mark.parametrize("seed", [1, 2, 7, 13, 46])  # 7 and 13 have a newcomer, and 46 loses a mean
 def test_no_history_of_a_star_shows_a_site_without_consent(seed):
     try_seed("mixed", seed)
 

@@ -157,7 +157,7 @@ def test_any_one_script_that_is_started_again_gives_a_late_site_its_end(again, t
     folds = Again().run(RING | outage(tmp_path, f"{LATE},40,0", f"{LATE},500,1"))
     assert LATE not in folds.check(1, SITES - 1)[-1] and folds.ends[1][LATE][2] < 1260
     assert max(folds.trainings[LATE]) < 40 and "continues alone" not in caplog.text
-    assert any("start any one of their scripts again" in each for each in waits)
+    assert any("start any one of their scripts again" in each.sentence for each in waits)
 
 
 def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):

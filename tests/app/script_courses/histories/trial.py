@@ -209,7 +209,7 @@ class Trial:
     def _note_waits(self, kind, time):
         for site in sorted(self._unended):
             errors = [note.text for note in self._record.of("error", site=site)]
-            text = "; ".join(self._waits[site]() or errors[-1:])
+            text = "; ".join([each.sentence for each in self._waits[site]()] or errors[-1:])
             self._record.notes.append(Note(time, site, self._starts[site], kind, text=text, run=self._runs[site]))
 
     def _start_one_script(self):

@@ -73,10 +73,12 @@ class Trial:
     async def begin(self):
         latecomer = self.plan.latecomer
         founders = [member for member in self.everybody if member != latecomer]
+        # Without patience, the first result waits for all listed hosts, so the founders do not list the latecomer yet.
+        listed = self.everybody if self.plan.patience else founders
         for member in founders:
-            self.start(member)
+            self.start(member, peers=[self.hosts.addresses[each] for each in listed])
         if latecomer is not None and self.plan.patience == math.inf:
-            await asyncio.sleep(100)  # without patience, the founders would have begun
+            await asyncio.sleep(100)  # the founders wait for it
         else:
             await self.goes_on(founders)
         if latecomer is not None:

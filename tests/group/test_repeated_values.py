@@ -191,7 +191,7 @@ async def test_a_leader_gets_no_second_sum_of_other_sites(dropped_from, restarts
 
 @pytest.mark.smoke
 async def test_a_masked_value_is_bound_with_its_step_even_if_the_leader_names_another_session(monkeypatch):
-    async def lose_another(maker, *_):
+    async def lose_another(maker, *_, **__):
         await maker.lose(LostSum("another", None, ""))
         await hosts.kill((hosts.leader + 1) % 4)
 

@@ -313,13 +313,19 @@ class StepMaker:
             await self._give_up(step, recipe.nonce, error)
             raise
 
-    async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError) -> None:
-        """Commit the session of a step as lost, unless a later attempt may still finish it."""
-        is_invalid = isinstance(error, SumOverflow)
+    async def _give_up(self, step: GroupStep, nonce: str, error: P2pflError, *, is_final: bool = False) -> None:
+        """Commit the session of a step as lost, unless a later attempt may still finish it.
+
+        `is_final`: whether the answers are at fault, and no absence. The same members would only fail again.
+        """
+        loss = LostSum(nonce, step.call, str(error)[:MAX_REASON], isinstance(error, SumOverflow))
+        if is_final or loss.is_invalid:
+            await self.lose(replace(loss, given_up_at=self._commits.state.version))
+            return
         # A member whose link has broken still has its shares. The wait for one that the run needs costs no more time.
         has_new_link = any(peer.connected and peer.active is not link for peer, link in self._links.items())
-        if is_invalid or not (has_new_link or self._lacks_needed_site):
-            await self.lose(LostSum(nonce, step.call, str(error)[:MAX_REASON], is_invalid))
+        if not (has_new_link or self._lacks_needed_site):
+            await self.lose(loss)
             return
         self._unfinished = self._commits.state.sums
         # Only new reports name the revealed session. Without them, the next pass would begin another one.
@@ -408,6 +414,7 @@ class StepMaker:
         await self._enlist(step, session)  # nothing is revealed yet, so a failure here loses no sum
         async with self._given_up_on_failure(step, session):
             await session.total()
+        async with self._given_up_on_failure(step, session, has_all_shares=True):
             return await self._outcome(tree_sum, session)
 
     async def _enlist(self, step: GroupStep, session: FinishableSum) -> None:
@@ -479,6 +486,7 @@ class StepMaker:
         async with self._given_up_on_failure(step, session):
             await session.take_over(holders, self._expect_result(step))
             await session.recover_masks()
+        async with self._given_up_on_failure(step, session, has_all_shares=True):
             return await self._outcome(tree_sum, session)
 
     def _expect_result(self, step: GroupStep) -> tuple[int, int | None]:
@@ -511,7 +519,9 @@ class StepMaker:
         return _Outcome(result.content, tuple(seats), result.velocity, recipe)
 
     @asynccontextmanager
-    async def _given_up_on_failure(self, step: GroupStep, session: FinishableSum) -> AsyncIterator[None]:
+    async def _given_up_on_failure(
+        self, step: GroupStep, session: FinishableSum, *, has_all_shares: bool = False
+    ) -> AsyncIterator[None]:
         """Commit the sum as lost if the block fails once members were asked to reveal. Warn of wrong shares."""
         try:
             yield
@@ -521,8 +531,10 @@ class StepMaker:
             # This is the point of no return. With the shares that may be out, a second sum of the same values could be
             # subtracted from this one.
             if session.is_revealing:
-                await self._give_up(step, session.nonce, error)
+                await self._give_up(step, session.nonce, error, is_final=has_all_shares or session.is_spoilt)
             raise
+        if not has_all_shares:
+            return
         # A member that sends wrong shares in every sum is named only in the first.
         for peer_id, what in session.aggregator.culprits.items():
             if peer_id not in self._warned:

@@ -75,7 +75,8 @@ import p2pfl
 
 number, dies_in, *peers = sys.argv[1:]
 for fold in range(5):
-    with p2pfl.Group(peers=peers, listen=peers[int(number)], folder=number, run=f"fold-{fold}") as group:
+    options = {"folder": number, "run": f"fold-{fold}", "may_be_left_out": True}
+    with p2pfl.Group(peers=peers, listen=peers[int(number)], **options) as group:
         model, counted = {"w": np.zeros(4)}, []
         for round in group.rounds(model, 3):
             if (str(fold), round.number) == (dies_in, 2):

@@ -197,7 +197,8 @@ async def test_services_enter_a_group_while_they_start_and_leave_it_in_order(ser
 
         @asynccontextmanager
         async def entered():
-            async with Group(node, peers=peers, folder=tmp_path / str(number), run=run) as groups[number]:
+            options = {"folder": tmp_path / str(number), "run": run, "may_be_left_out": number == 2}  # that one leaves
+            async with Group(node, peers=peers, **options) as groups[number]:
                 yield
                 assert node.is_running
 

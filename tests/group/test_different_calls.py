@@ -108,6 +108,7 @@ async def run_calls(count, calls_of, overlap=False, **options):
     return hosts, found
 
 
+@consenting
 @pytest.mark.costly(but=["usual1-edited1-3-options1"])
 @pytest.mark.pairings
 @pytest.mark.parametrize(("count", "options"), [(4, {}), (3, {}), (2, {"masked": False})])
@@ -140,6 +141,7 @@ async def test_a_member_counts_again_once_its_calls_agree():
     assert found[1, 2.0] == [3, 2, 3, 3]
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("adds_a_call", [True, False])
 async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_same_calls(adds_a_call, tmp_path):
@@ -198,6 +200,7 @@ async def test_a_further_call_does_not_part_the_means_that_overlap():
     assert found[1, 2.0] == [2] * 4
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("pools_first", [True, False])
 async def test_hosts_that_restart_one_by_one_with_another_model_all_learn_that(pools_first, tmp_path):

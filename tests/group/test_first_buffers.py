@@ -144,6 +144,7 @@ async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path
     assert hosts.told(BuffersAveraged | WeightsDiscarded) == [BuffersAveraged("b")] * 3
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("odd", [None, torch.zeros(3)])
 @pytest.mark.parametrize("seat", [0, 3])
@@ -197,6 +198,7 @@ async def test_a_member_is_told_of_a_mean_only_if_the_sender_has_taken_it():
     assert hosts.told(BuffersShown | BuffersAveraged) == [BuffersShown("b")]
 
 
+@consenting
 @pytest.mark.costly(but=["values3-None-SumLost-0"])
 @pytest.mark.parametrize(
     ("values", "policy", "outcome", "warnings"),
@@ -220,6 +222,7 @@ async def test_after_a_lost_mean_no_buffers_leave_in_silence(monkeypatch, values
     assert hosts.told(BuffersUncompared) == [BuffersUncompared("b")] * warnings
 
 
+@consenting
 @pytest.mark.costly(but=["shape0"])
 @pytest.mark.parametrize("shape", [(), (1,)])
 async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tmp_path, shape):

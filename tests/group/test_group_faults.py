@@ -46,6 +46,7 @@ def counting(steps, seen=None):
     return program
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("keeps_folder", [True, False])
@@ -83,6 +84,7 @@ async def test_a_member_that_skips_the_start_does_not_add_its_random_model():
     assert await hosts.outcomes() == [*[[10.0] * 3] * 3, True]
 
 
+@consenting
 @pytest.mark.costly
 async def test_a_latecomer_falls_into_step_with_a_program_that_has_two_kinds_of_calls():
     async def program(group, number):
@@ -194,6 +196,7 @@ async def adding(group, number):
     return outcomes
 
 
+@consenting
 @pytest.mark.costly(but=["MaskedSum-_mask-False-5-True"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("sliced", [False, True])
@@ -387,6 +390,7 @@ async def test_the_others_go_on_if_the_founder_leaves_at_once(fails):
     assert isinstance(outcomes.pop(0), InvalidTree if fails else type(None)) and outcomes == [3] * 3
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("seed", sweep(range(8), [1, 4]))
 async def test_random_deaths_and_returns_give_one_result_for_each_step(seed, tmp_path, monkeypatch):

@@ -130,6 +130,7 @@ async def test_a_restart_of_all_gives_no_duplicate_and_no_wrong_round(tmp_path, 
     assert len(lines) == len(stored(tmp_path / "0").results)
 
 
+@consenting
 @pytest.mark.costly
 async def test_a_member_that_was_away_has_a_gap_and_the_others_say_who_was_counted(tmp_path):
     hosts = Hosts(4, tmp_path)

@@ -124,6 +124,7 @@ async def test_a_restart_is_waited_out(tmp_path):
     assert not hosts.told(HostsUnverified)
 
 
+@consenting
 @pytest.mark.costly
 async def test_a_lost_host_is_given_up_after_ten_minutes_and_not_awaited_again_after_a_restart(tmp_path):
     hosts = Hosts(3, tmp_path)
@@ -191,6 +192,7 @@ async def test_sets_of_unlisted_members_give_only_two_blurs(monkeypatch):
     assert counts == [2] * 3
 
 
+@consenting
 @pytest.mark.costly(but=["hangs"])
 @pytest.mark.parametrize("reason", ["stays out", "has no weight", "hangs", "has no seat"])
 async def test_a_listed_host_that_answers_never_counts_as_lost(reason):

@@ -184,6 +184,7 @@ async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, o
 # -- sitting out -------------------------------------------------------------------------------------------------------
 
 
+@consenting
 @pytest.mark.costly(but=["masked-variance"])
 @pytest.mark.smoke
 @pytest.mark.parametrize(("way", "accident"), list(pairings(list(PARTS))))
@@ -211,6 +212,7 @@ async def test_with_overlap_the_outlier_adds_no_zeros_after_it_has_loaded_the_wh
     assert endings[2].counted[1:] == [True, False, False, True, True]
 
 
+@consenting
 @pytest.mark.costly(but=["whole"])
 @pytest.mark.parametrize("road", ["whole", "sliced", "spread"])
 async def test_the_leader_sits_out_without_a_pause_and_is_in_the_next_call(road, monkeypatch):
@@ -293,6 +295,7 @@ async def test_an_outlier_raises_if_the_member_that_could_replace_it_stays_away(
         await hosts.kill(number)
 
 
+@consenting
 @pytest.mark.costly
 async def test_nobody_falls_back_to_unlisted_members_because_a_known_host_sits_out():
     hosts = Hosts(3, patience=math.inf)

@@ -150,6 +150,7 @@ def test_break_leaves_all_with_the_fragments_that_have_arrived():
     assert [len(hosts.told(FragmentsDropped)) for hosts in (three, four)] == [3, 4]
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("victim", "seconds"), [("leader", 0.03), full("leader", 0.09), ("follower", 0.05), ("all", 0.09)]

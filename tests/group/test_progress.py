@@ -125,6 +125,7 @@ async def test_a_healthy_group_leaves_nobody_out_and_keeps_its_leader(count, sec
     assert not hosts.troubles
 
 
+@consenting
 @pytest.mark.costly
 async def test_a_member_that_has_become_much_slower_contributes_again():
     program = Counting(32, lambda group, number: 100.0 if number == 3 and group.step >= 2 else 5.0)
@@ -133,6 +134,7 @@ async def test_a_member_that_has_become_much_slower_contributes_again():
     assert program.totals[-3:] == [4] * 3
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("leads", [full(True), False])
 async def test_a_member_that_freezes_again_and_again_leaves_the_others_four_fifths_of_their_steps(leads, monkeypatch):

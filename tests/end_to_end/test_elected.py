@@ -79,6 +79,7 @@ class Sites:
 
     async def start(self, site: int, *options: str) -> Running:
         own = ("--name", f"site{site}", "--privacy-ledgers", str(self.home / f"{site}/ledgers"))
+        own += ("--may-be-left-out",)  # these tests go on without sites
         self.running[site] = await self._stack.enter_async_context(node(self.home / str(site), *options, *own))
         return self.running[site]
 
@@ -164,7 +165,7 @@ async def test_a_member_invites_after_the_author_has_died(sites: Sites) -> None:
     async with AsyncExitStack() as stack:
 
         async def start(site: int, *arguments: str) -> Running:
-            own = ("--run", "run", "--data", str(sites.home / f"site-{site}.csv"))
+            own = ("--run", "run", "--data", str(sites.home / f"site-{site}.csv"), "--may-be-left-out")
             (folder := sites.home / str(site)).mkdir(exist_ok=True)
             sites.running[site] = await stack.enter_async_context(in_folder(folder, *arguments, *own))
             return sites.running[site]

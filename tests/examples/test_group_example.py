@@ -38,7 +38,7 @@ import json, os, time, numpy as np, p2pfl
 
 number, hosts = int(sys.argv[1]), sys.argv[2:]
 is_first_start = not os.path.exists(f"state-{number}")
-with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}") as group:
+with p2pfl.Group(peers=hosts, listen=hosts[number], folder=f"state-{number}", may_be_left_out=True) as group:
     w = np.zeros(3)
     for round in group.rounds(w, 10**6):
         w += 1
@@ -57,7 +57,8 @@ LARGE = """
 import asyncio, hashlib, json, numpy as np, p2pfl
 
 async def main(number, hosts):
-    async with p2pfl.Group(peers=hosts[:3], listen=hosts[number], folder=f"state-{number}", masked=MASKED) as group:
+    place = {"peers": hosts[:3], "listen": hosts[number], "folder": f"state-{number}"}
+    async with p2pfl.Group(**place, masked=MASKED, may_be_left_out=number == 3) as group:
         tree = await group.start_from({"w": (np.arange(ENTRIES) % 7).astype(np.float32)})
         if number < 3:
             tree = await group.average({"w": tree["w"] + number})
@@ -111,11 +112,9 @@ async def last_words(hosts, *, has_latecomer=False):
         unusual = [line for line in errors.decode().splitlines() if not line.startswith(USUAL)]
         if has_latecomer:
             assert unusual.pop().startswith("WARNING: not every site was counted"), errors
-            absences = [line for line in unusual if "all-sites" in line]
-            assert len(absences) <= 1, errors
             lacking = [line for line in unusual if line.startswith("WARNING: the result of group.average lacks")]
             assert len(lacking) <= 1, errors
-            unusual = [line for line in unusual if line not in absences + lacking]
+            unusual = [line for line in unusual if line not in lacking]
         if has_latecomer and host is hosts[-1]:
             unusual = [line for line in unusual if not line.startswith("WARNING: the group computed")]
         assert not unusual, errors

@@ -54,8 +54,8 @@ def start() -> Iterator[Start]:
     """Starts Python with these arguments, and kills it after the test."""
     with ExitStack() as stack:
 
-        def started(*arguments: str) -> subprocess.Popen[str]:
-            process = subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE, text=True)
+        def started(*arguments: str, stderr: int | None = None) -> subprocess.Popen[str]:
+            process = subprocess.Popen([sys.executable, *arguments], stdout=subprocess.PIPE, stderr=stderr, text=True)
             stack.enter_context(process)
             stack.callback(process.kill)
             return process
@@ -113,7 +113,7 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
     Path("train.py").write_text(program.replace("ROUNDS = 100", "ROUNDS = 10**6").replace("    torch.save", ending))
     ports = {f":{7700 + number}": f":{free_port()}" for number in range(4)}
     lines = [[ports.get(word, word) for word in line] for line in command_lines(MODEL, "python -m p2pfl.node")[:4]]
-    peers = [start("-m", "p2pfl.node", *arguments) for arguments in lines]
+    peers = [start("-m", "p2pfl.node", *arguments, stderr=subprocess.PIPE) for arguments in lines]
 
     def round_with(count: int) -> int:
         assert peers[1].stdout is not None
@@ -122,9 +122,11 @@ def test_a_killed_peer_returns_and_all_print_one_hash(start: Start) -> None:
 
     round_with(4)
     peers[0].kill()
-    round_with(3)
+    assert peers[1].stderr is not None
+    awaited = next(line for line in peers[1].stderr if "p2pfl leave-out" in line)
     peers[0] = start("-m", "p2pfl.node", *lines[0])
-    round_with(4)
+    while round_with(4) <= int(re.findall(r"\d+", awaited)[0]):
+        pass
     Path("last").touch()
     ends = {peer.communicate()[0].splitlines()[-1] for peer in peers}
     assert [peer.returncode for peer in peers] == [0] * 4

@@ -27,6 +27,6 @@ def write_runs(root: Path) -> Path:
         return run
 
     for name, losses in (("<b>spoilt", SPOILT), ("good", [4.0, 1.0, 0.125])):
-        hosts = Hosts(4, root, run=name)
+        hosts = Hosts(4, root, run=name, may_be_left_out=True)
         assert run_virtual(hosts.run(program(losses))) == [None] * 4
     return root / "0"

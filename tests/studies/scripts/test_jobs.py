@@ -8,7 +8,7 @@ import pytest
 import p2pfl
 from p2pfl.errors import CourseError
 from tests.studies.kit import SITES
-from tests.studies.scripts.kit import ScriptSites, fedavg
+from tests.studies.scripts.kit import APPROVED, ScriptSites, fedavg, list_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 
@@ -91,6 +91,8 @@ def test_a_traceback_stays_at_its_site(sites):
 @pytest.mark.costly
 def test_a_break_ends_no_job_that_has_enough_sites_and_hangs_none(tmp_path):
     names = (*SITES, "west")
+    for name in names:
+        list_script(tmp_path / name, f"{APPROVED}\nmay_be_left_out = true")
     with ScriptSites(tmp_path, names) as sites:
 
         def submitted(*leavers):

@@ -108,6 +108,7 @@ async def test_the_ways_on_without_a_host(tmp_path, second_round, coordinator, w
             await hosts.start(seat, *["--may-be-left-out"] * (seat == VICTIM and way == "consent"))
         await second_round.wait()
         victim = hosts.nodes[VICTIM].id
+        assert all(victim in exchange_of(hosts.nodes[seat]).rule.stance.founders for seat in OTHERS)
         await hosts.stop(VICTIM)
         for seat in () if way == "consent" else OTHERS:
             await until(lambda seat=seat: exchange_of(hosts.nodes[seat]).awaited)

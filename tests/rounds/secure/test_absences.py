@@ -222,16 +222,35 @@ def test_metrics_wait_too(settings, stage, seconds, monkeypatch):
     assert not course.told(MetricsMissing)
 
 
-@pytest.mark.parametrize("privacy", PRIVACY[1:])
-def test_sites_refuse_a_server_that_leaves_one_out_of_a_later_sum(privacy, monkeypatch):
+def test_metrics_are_added_anew_if_a_restarted_site_has_forgotten_its_key(monkeypatch):
+    course, measure, is_due = ruled(**STAR, rounds=1, evaluate="clients"), HiddenScores.measure, asyncio.Event()
+
+    async def noting(self, *given):
+        key = await measure(self, *given)
+        if self._learner.seat == VICTIM:
+            is_due.set()
+        return key
+
+    async def story():
+        await is_due.wait()
+        await asyncio.sleep(0.011)  # its key has arrived, and the list has not
+        course.world.kill(VICTIM)
+        await course.world.restart(VICTIM)
+
+    monkeypatch.setattr(HiddenScores, "measure", noting)
+    assert "client_loss" in course.run(story()).told(RoundEnded)[0].metrics
+
+
+@pytest.mark.parametrize(("privacy", "evaluate"), [*((each, "none") for each in PRIVACY[1:]), ("secagg", "clients")])
+def test_sites_refuse_a_server_that_leaves_one_out_of_a_later_sum(privacy, evaluate, monkeypatch):
     async def choose(self, ready):
         return frozenset(ready) - ({id_of(VICTIM)} if self._round else set())
 
     monkeypatch.setattr(Founders, "choose", choose)
     monkeypatch.setattr("p2pfl.rounds.server.attempts._SIMULATED_RETRIES", 2)
-    course = ruled(**STAR | {"privacy": privacy, "rounds": 2, "evaluate": "clients"}).run()
+    course = ruled(**STAR | {"privacy": privacy, "rounds": 2, "evaluate": evaluate}).run()
     assert sizes(course) == [4, 0]
-    assert [each.round for each in course.told(MetricsMissing)] == [2]
+    assert [each.round for each in course.told(MetricsMissing)] == [2] * (evaluate == "clients")
 
 
 def test_a_sum_of_metrics_counts_among_the_sums_of_a_site(monkeypatch):

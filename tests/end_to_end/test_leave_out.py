@@ -6,13 +6,13 @@ import re
 import shlex
 import sys
 from asyncio.subprocess import PIPE, STDOUT
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
 from p2pfl import NetworkKey
 from p2pfl.app.commands.main import main
-from tests.end_to_end.process import free_port
+from tests.end_to_end.process import free_port, node
 
 pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets]
 NAMES = ("north", "east", "south", "west")
@@ -123,3 +123,28 @@ async def test_a_site_retires_by_its_own_consent(tmp_path, capsys):
         await sites.kill_west(2)
         await sites.assert_models(2 * 4 + 4 * 2)
         assert not any("waits for west," in line for name in OTHERS for line in sites.lines[name])
+
+
+async def test_the_hosts_of_a_course_name_a_site_and_leave_it_out(tmp_path, capsys):
+    (course := tmp_path / "course.toml").write_text(
+        '[course]\nname = "fedavg"\nrounds = 12\nround_seconds = 0.5\nprivacy = "secagg+consistency"\n'
+        '[topology]\nn = 5\n[model]\nname = "logistic"\n'
+    )
+    async with AsyncExitStack() as stack:
+        hub = await stack.enter_async_context(node(tmp_path / "hub", "--course", str(course), "--listen", ":0"))
+        options = ("--peers", await hub.address(), "--name")
+        sites = {name: await stack.enter_async_context(node(tmp_path / name, *options, name)) for name in NAMES}
+        await hub.row("round", round=2)
+        await sites.pop("west").stop()
+        for each in (hub, *sites.values()):
+            await each.row("event", "waits for west, since", event="SiteAwaited")
+        while "p2pfl leave-out" not in (status := capsys.readouterr().out):
+            assert await typed("status", tmp_path / "north/runs/run") == 0
+            await asyncio.sleep(0.5)
+        assert re.search(r"^Round \d+ waits for west$", status, re.MULTILINE)
+        assert await typed("leave-out", tmp_path / "hub/runs/run", "west") == 2
+        for name in sites:
+            assert await typed("leave-out", tmp_path / name / "runs/run", "west") == 0
+        await sites["north"].row("event", event="SiteWaitEnded")
+        assert (await hub.row("round", round=12))["participants"] == 3
+        assert [await each.end() for each in (hub, *sites.values())] == [0] * 4

@@ -32,7 +32,7 @@ SETUPS = {
 }
 
 
-def simulated(site, setup):
+def simulated(site, setup, **more):
     settings, require = SETUPS[setup]
 
     async def guarded():
@@ -42,7 +42,7 @@ def simulated(site, setup):
         except (P2pflError, TimeoutError):
             return None
 
-    return p2pfl.simulate(guarded, settings={"train_seconds": 1, **settings}).results
+    return p2pfl.simulate(guarded, settings={"train_seconds": 1, **settings, **more}).results
 
 
 async def train(group, rounds=1, after_mean=lambda: asyncio.sleep(0)):
@@ -117,7 +117,7 @@ def test_an_honest_server_adds_without_a_site_that_has_another_model():
             group._entry.program.received.model = GivenModel(1, lambda: asyncio.sleep(0, "another"))
         return await group.sum(1), group.counted
 
-    assert simulated(site, "star") == [(3, True), (3, True), (3, False), (3, True)]
+    assert simulated(site, "star", may_be_left_out=True) == [(3, True), (3, True), (3, False), (3, True)]
 
 
 @pytest.mark.slow

@@ -69,7 +69,8 @@ def test_a_masked_star_names_its_straggler(watch):
 def test_a_dead_straggler_is_missing_and_no_longer_late(watch):
     status = watch(STAR, straggler=2, killed=2)
     assert missing(status) == ["site-2"]
-    assert [row.kind for row in status.troubles] == ["missing"]
+    assert [row.kind for row in status.troubles] == ["missing"] * 2
+    assert status.troubles[0].title == "The run needs site-2" and "leave-out FOLDER" in status.troubles[0].command
 
 
 def test_a_ring_names_a_late_neighbour_and_a_distant_death(watch):

@@ -20,7 +20,7 @@ from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWasLeftO
 from p2pfl.sums.absences.stance import Plan
 from p2pfl.sums.masked.leader import MaskedSum
 from tests.app.script_courses import users_nodes
-from tests.app.script_courses.test_contract import Script, inside, rounds_in
+from tests.app.script_courses.test_contract import Script, cut_off, inside, rounds_in
 from tests.app.script_courses.test_events import Witness
 from tests.app.script_courses.test_policies import Tap
 from tests.app.script_courses.users_nodes import OnUsersNodes, host_index, new_group
@@ -126,6 +126,19 @@ def test_a_call_names_a_hung_site_but_not_a_slow_one(tmp_path):
     [(time, awaited), *_] = script.told(0, SiteAwaited)
     assert script.spans[2][0] + 60 < time < 1000 and awaited.step == "group.sum"
     assert script.pooled(2) == OTHERS and 1000 < script.spans[2][1] < 1005
+
+
+def test_sites_that_restart_do_not_pass_a_call_that_a_missing_one_may_still_make(tmp_path):
+    class CutOff(Slow):
+        async def call(self, group, key, number):
+            if (group.index, key) == (3, 0):
+                cut_off(group.node, seconds=200)
+            await super().call(group, key, number)
+
+    restarts = (f"{index},{change}" for change in ("50,0", "51,1") for index in OTHERS)
+    script = CutOff(tmp_path, rounds=2, **outage(tmp_path, *restarts))
+    script.run()
+    assert not script.errors and script.pooled(0) == script.sites
 
 
 def test_a_site_that_was_left_out_rejoins_and_is_told(tmp_path):

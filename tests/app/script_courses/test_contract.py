@@ -150,11 +150,12 @@ def test_a_call_that_loses_a_site_gives_the_true_result_of_the_others(topology, 
 
 @only("peers", "star", on_users_nodes("star"))
 @pytest.mark.parametrize("key", sweep(["before", 0, "after"], [0]))
-def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, tmp_path):
+def test_without_consent_a_death_within_a_call_only_costs_time(topology, key, tmp_path, caplog):
     for moment in moments_of(topology, key, 4):
         script = Script(topology, rounds=2, **outage(tmp_path, f"1,{moment},0", f"1,{moment + 300},1"))
         assert np.allclose(script.run()[0], 1 / 4, atol=1e-5)
         assert [script.pooled(each) for each in ("before", 0, 1, "after")] == [script.sites] * 4
+    assert "has left the secure aggregation" not in caplog.text  # as a site would that is asked to go on without it
 
 
 @only("peers", "star", on_users_nodes("star"))

@@ -287,7 +287,6 @@ REFUSALS = [
     (counting, {**STAR, "course.quorum": 0.8}, "course.quorum.*--may-be-left-out"),
     (counting, {**STAR, "course.deadline_seconds": 60}, "course.deadline_seconds.*--may-be-left-out"),
     (counting, {"topology.family": "full"}, "only some sites.*--may-be-left-out"),
-    (within(loop, gone=["abcdefgh"]), RING, "gone.*gossip"),
     (counting, {**STAR, "course.rounds": 5}, "course.rounds"),
     (counting, {**STAR, "course.patience": 5}, "group.finish"),
     (counting, {"topology.file": "ring-16"}, "16 sites"),

@@ -12,7 +12,7 @@ from p2pfl.consensus.founding import Founding
 from p2pfl.crypto.signing import IdentitySigner
 from p2pfl.errors import PeerUnreachable
 from p2pfl.node.events import Note
-from tests.group.members import Hosts
+from tests.group.members import Hosts, short_of_hosts
 from tests.node.kit import Log
 from tests.node.tunnelling import Tunnelled
 
@@ -117,6 +117,7 @@ async def test_one_closed_host_needs_no_ids_and_gets_no_warning_while_too_few_ar
     assert not hosts.told(PortsClosed)
 
 
+@short_of_hosts
 async def test_a_wait_names_the_missing_ids_and_not_the_address_of_a_linked_host(tmp_path):
     hosts = WalledHosts(tmp_path, (2, 3), "dial-only")
     hosts.allow()

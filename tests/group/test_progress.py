@@ -54,6 +54,7 @@ def is_odd(group, leads):
     return group.node.id == group.members[0 if leads else -1]
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("leads", [True, False])
 async def test_a_member_whose_program_hangs_is_left_out_and_gets_the_latest_result(leads):

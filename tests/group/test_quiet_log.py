@@ -164,6 +164,7 @@ async def test_a_terminal_names_a_slow_member_once_and_one_that_hangs_within_sec
     assert all("for c to call" in line or "for c, and so" in line for line in told[0] + told[3])
 
 
+@consenting
 @pytest.mark.slow
 async def test_outside_a_terminal_only_a_death_without_a_restart_is_told(caplog):
     network = MemoryNetwork()

@@ -60,6 +60,7 @@ async def lose(real):
     raise AggregationAborted("too many members have died")
 
 
+@consenting
 @pytest.mark.costly
 @STYLES
 async def test_a_late_member_gets_the_results_of_its_own_round(style):
@@ -71,6 +72,7 @@ async def test_a_late_member_gets_the_results_of_its_own_round(style):
     assert script.lost == []
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("style", ["lines", "helper", "one name", "names"])

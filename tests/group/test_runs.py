@@ -296,6 +296,7 @@ async def test_a_member_that_returns_over_a_half_open_link_hears_of_the_leader(v
 # -- the loss of a majority --------------------------------------------------------------------------------------------
 
 
+@consenting
 @pytest.mark.costly
 async def test_survivors_go_on_from_the_latest_state_and_never_follow_the_old_run_again(tmp_path):
     hosts = Hosts(7, tmp_path)

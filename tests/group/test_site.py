@@ -90,6 +90,7 @@ async def test_a_member_stays_out_of_sums_whose_threshold_is_too_low_for_it():
     assert await hosts.outcomes() == [11011] * 5
 
 
+@consenting
 @pytest.mark.costly
 async def test_sessions_per_hour_counts_over_restarts(tmp_path):
     async def program(group, number):

@@ -74,6 +74,7 @@ async def three_rounds(group, number):
         await round.average()
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.parametrize("is_leader", [full(False), True])
 def test_all_name_a_member_that_hangs_while_they_wait_and_afterwards(tmp_path, boards, is_leader):
@@ -138,6 +139,7 @@ async def other_tree(group, number):
     await group.average(np.ones(3))
 
 
+@consenting
 @pytest.mark.costly(but=["run-at the start"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("delay", [0, 20], ids=["at the start", "later"])
@@ -446,6 +448,7 @@ async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_pa
     assert saved["round"] > 20
 
 
+@consenting
 @pytest.mark.costly
 async def test_all_show_a_wait_for_listed_hosts_and_then_who_trusts_the_leader(tmp_path, boards):
     hosts = Hosts(3, tmp_path)

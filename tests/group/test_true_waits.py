@@ -16,7 +16,7 @@ from p2pfl.errors import JournalError
 from p2pfl.group.member import dialling
 from p2pfl.group.member.gone_hosts import GoneHosts
 from tests.group import members
-from tests.group.members import Hosts, short_of_hosts, until
+from tests.group.members import Hosts, consenting, short_of_hosts, until
 from tests.group.sites import Sites, now
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -178,6 +178,7 @@ async def test_new_hosts_found_no_run_with_an_unknown_host_in_gone():
     assert all(isinstance(error, ConfigError) for error in errors)
 
 
+@consenting
 @pytest.mark.costly
 async def test_masked_sums_do_not_wait_for_a_lost_host_and_count_its_replacement(tmp_path, monkeypatch):
     monkeypatch.setattr(dialling, "ABSENCE_SECONDS", 10)

@@ -38,6 +38,7 @@ async def test_a_member_that_is_always_slower_is_in_every_mean(way):
     assert not sites.hosts.troubles and not sites.hosts.told(MeansCounted)
 
 
+@consenting
 @pytest.mark.costly(but=["0-4-3600-rounds"])
 @pytest.mark.pairings
 @both_ways
@@ -54,6 +55,7 @@ async def test_a_hung_member_is_waited_for_once(way, round, usual, limit):
     assert sites.reasons == ["late"]
 
 
+@consenting
 @pytest.mark.costly
 @both_ways
 async def test_a_late_answer_becomes_the_pace(way):
@@ -157,6 +159,7 @@ async def test_too_few_wait_until_a_member_returns(way, tmp_path):
     assert sites.members[2] == [0, 1, 2]
 
 
+@consenting
 @pytest.mark.costly
 @both_ways
 async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
@@ -171,6 +174,7 @@ async def test_nothing_is_committed_until_a_majority_is_linked(way, tmp_path):
     assert sites.members[2] == [0, 1, 2, 3]
 
 
+@consenting
 @pytest.mark.costly
 @pytest.mark.pairings
 @pytest.mark.parametrize("training", [4, 0.1])

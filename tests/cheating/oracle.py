@@ -78,7 +78,7 @@ class Oracle:
     def breaches(self):
         """The parts of the promise that are broken."""
         sums = self.sums()
-        uses = Counter(value for values in sums for value in values)
+        uses = Counter(value for values in set(map(frozenset, sums)) for value in values)  # a sum may be made again
         found = {
             "two masks of a member may cancel": self._has_equal_masks,
             "one member is read": any(len({value.member for value in values}) < 2 for values in sums),

@@ -26,7 +26,7 @@ from p2pfl.sums.known_hosts import KnownHosts
 from tests.cheating.mock_leader import MockLeader
 from tests.cheating.oracle import Oracle, Value
 from tests.group.members import Hosts
-from tests.rounds.election.peers import peers
+from tests.rounds.secure.ruled import Rules, ruled
 
 ENTRIES = 256  # enough for each of eight members to add a slice
 
@@ -144,8 +144,13 @@ async def loop_of_rounds(group, train):
         await round.average(weight=10)
 
 
-def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, policy=None, folder=None):
-    """`policy`: that of the last listed host."""
+def in_group(
+    program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, consenting=None, **options
+):
+    """`consenting`: the hosts that may be left out; by default all, since a leader can then ask for the most.
+
+    `options`: those of `Hosts`.
+    """
     oracle = Oracle(monkeypatch)
     rng = np.random.default_rng(0)
     calls = count()
@@ -169,7 +174,7 @@ def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_
         await asyncio.Future()
 
     async def play():
-        hosts = Hosts(size, folder)
+        hosts = Hosts(size, **options)
         elected = asyncio.Future()
 
         async def hand_over(maker, step):
@@ -182,7 +187,10 @@ def in_group(program, script, size, is_sliced, monkeypatch, *, twins=0, has_two_
                 await make(maker, step)
 
         monkeypatch.setattr(StepMaker, "make", hand_over)
-        start = lambda number: hosts.start(number, member, policy=policy if number == size - 1 else None)  # noqa: E731
+
+        def start(number):
+            hosts.start(number, member, may_be_left_out=consenting is None or number in consenting)
+
         for number in range(size + twins):
             start(number)
         tasks = hosts.tasks.values()
@@ -253,7 +261,9 @@ class ScriptEnded(Exception):
     """Ends a course."""
 
 
-def in_course(privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, **course):
+def in_course(
+    privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two_models=False, consenting=None, **course
+):
     oracle = Oracle(monkeypatch)
     listed = [id_of(seat) for seat in range(size)]
     signers = [SimulatedSigner(id_of(size + each), "twin") for each in range(twins)]
@@ -273,7 +283,8 @@ def in_course(privacy, script, size, is_sliced, monkeypatch, *, twins=0, has_two
         monkeypatch.setattr(CourseHosts, "_listed", without_twins)
     monkeypatch.setattr(PeerMasks, "_session", hand_over)
     with pytest.raises(ScriptEnded):
-        peers(n=size + twins, privacy=privacy, rounds=10, **course).run()
+        rules = Rules(set(range(size + twins) if consenting is None else consenting))
+        ruled(rules, n=size + twins, privacy=privacy, rounds=10, **course).run()
     return oracle
 
 

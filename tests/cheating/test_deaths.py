@@ -1,4 +1,4 @@
-"""The guards against a leader that cheats cost no sum: four listed hosts survive any one death, at any message."""
+"""The guards against a leader that cheats cost no sum: four consenting hosts survive any one death, at any message."""
 
 import asyncio
 
@@ -36,7 +36,7 @@ async def sum_with_a_death(victim, fatal, *, silently=False):
         await asyncio.Future()  # a member that leaves would be a second loss
 
     results = {}
-    hosts = Hosts(4, latency=0.02, watch=watch)
+    hosts = Hosts(4, latency=0.02, watch=watch, may_be_left_out=True)
     tasks = [hosts.start(number, program) for number in range(4)]
     await until(lambda: all(number in results or task.done() for number, task in hosts.tasks.items()))
     survivors = list(hosts.tasks)

@@ -41,6 +41,14 @@ class _ToldStance:
     left_out: tuple[str, ...]
     is_strict: bool
 
+    @classmethod
+    def of(cls, stance: Stance) -> _ToldStance:
+        founders, steady, left_out = (tuple(sorted(ids)) for ids in (stance.founders, stance.steady, stance.left_out))
+        return cls(founders, steady, left_out, stance.is_strict)
+
+    def opened(self) -> Stance:
+        return Stance(frozenset(self.founders), frozenset(self.steady), frozenset(self.left_out), self.is_strict)
+
 
 @dataclass(frozen=True, slots=True)
 class _Renewal:
@@ -383,8 +391,7 @@ class ConsentExchange:
         news = replace(news, renewals=tuple(self._renewals.values()), is_transient=is_transient)
         stance = self.rule.stance
         if peer.id == leader and stance != Stance():
-            sets = (tuple(sorted(each)) for each in (stance.founders, stance.steady, stance.left_out))
-            return replace(news, stance=_ToldStance(*sets, is_strict=stance.is_strict))
+            return replace(news, stance=_ToldStance.of(stance))
         if leads:
             is_newcomer = peer.id in self._newcomers
             # A site that has just returned is on its way, and must not be asked to start itself.
@@ -423,9 +430,8 @@ class ConsentExchange:
         contact.held.update(news.consents.keys() & self.rule.consents.signatures.keys())
         for renewal in news.renewals:
             self._hear_renewal(renewal)
-        if (told := news.stance) is not None:
-            sets = map(frozenset, (told.founders, told.steady, told.left_out))
-            contact.stance = Stance(*sets, is_strict=told.is_strict)
+        if news.stance is not None:
+            contact.stance = news.stance.opened()
         if peer.id == self._place.leader():
             self._show(None if news.wait is None else news.wait.safe())
             self._warn_once(is_newcomer=news.is_newcomer, left_out_by=news.left_out_by[:20])

@@ -45,7 +45,8 @@ def stored_stance(journal: Journal) -> Stance:
     kept = journal.intact(JournalEntry.FOUNDERS)
     if kept is None:
         return Stance()
-    return Stance(*(frozenset(str(kept[name]).split()) for name in ("founders", "steady", "left_out")))
+    founders, steady, left_out = (frozenset(str(kept[name]).split()) for name in ("founders", "steady", "left_out"))
+    return Stance(founders, steady, left_out)
 
 
 class AbsenceRule:

@@ -157,7 +157,7 @@ async def test_a_group_writes_its_chain_only_at_changes_and_shows_it_when_the_fo
     real = Journal.keep
     written = []
     monkeypatch.setattr(Journal, "keep", keep)
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, may_be_left_out=True)
     for number in range(4):
         hosts.start(number, program)
     await asyncio.sleep(8)

@@ -21,6 +21,7 @@ import orjson
 import pytest
 
 from p2pfl.app.client.array_client import ArrayClient
+from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.host.options import host_command
 from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.errors import UserError
@@ -197,14 +198,15 @@ class Federation:
         """Run the hub and all sites to their end. `own_code`: the functions of a client in the last seat."""
         course = self.folder.parent / "course.json"
         course.write_bytes(orjson.dumps(tables))
-        hub = TrainerNode(*self.command(0, "--course", str(course), *hub_options))
+        consent = ["--may-be-left-out"] if CourseShape(tables).absence_cause else []
+        hub = TrainerNode(*self.command(0, "--course", str(course), *hub_options, *consent))
         self.seats[hub.node.id] = 0
         async with asyncio.timeout(180), asyncio.TaskGroup() as group:
             group.create_task(hub.run())
             while not hub.node.addresses:
                 await hub.node.change()
             for seat in range(1, tables["topology"]["n"]):
-                options, config, data = self.command(seat, "--peers", hub.node.addresses[0])
+                options, config, data = self.command(seat, "--peers", hub.node.addresses[0], *consent)
                 is_own = own_code and seat == tables["topology"]["n"] - 1
                 site = ArrayClient(options, *own_code) if is_own else TrainerNode(options, config, data)
                 self.seats[site.node.id] = seat

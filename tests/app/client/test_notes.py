@@ -19,10 +19,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
 COURSE = '[course]\nname = "fedavg"\nrounds = 2\n{course}\n[topology]\nn = 4\n[model]\nname = "logistic"\n{more}'
 
 
-async def play(home: Path, course: str, *fits: Callable[..., Any]) -> None:
+async def play(home: Path, course: str, *fits: Callable[..., Any], **options: Any) -> None:
     async with hub(home, course) as (address, run), asyncio.TaskGroup() as group:
         for seat, fit in enumerate(fits, 1):
-            group.create_task(client(home, seat, address, fit))
+            group.create_task(client(home, seat, address, fit, **options))
         await run
 
 
@@ -36,7 +36,7 @@ async def test_each_site_gets_the_notes_on_privacy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog, course: str, more: str
 ) -> None:
     caplog.set_level("INFO")
-    await play(tmp_path, COURSE.format(course=course, more=more), adding, adding, adding)
+    await play(tmp_path, COURSE.format(course=course, more=more), adding, adding, adding, may_be_left_out=bool(course))
     printed = capsys.readouterr().out.splitlines() + caplog.messages
     notes = privacy_notes(p2pfl.load_config(tmp_path / "course.toml"))
     assert notes

@@ -90,7 +90,7 @@ def test_a_score_of_a_changed_model_is_not_the_final_models(topology, changers, 
 def test_a_changed_model_without_a_weight_leaves_the_score_to_the_final_model(topology):
     def script():
         model = new_model()
-        with p2pfl.Group() as group:
+        with p2pfl.Group(may_be_left_out=True) as group:
             for round in group.rounds(model, 1):
                 train(model, group)
                 round.average()

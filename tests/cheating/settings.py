@@ -89,6 +89,11 @@ class GroupLeader(MockLeader):
         await self._maker.lose(LostSum("", None, "lost"))
         await asyncio.sleep(3)
 
+    async def give_up_call(self):
+        """Free the members whose values are bound to the members of a lost sum."""
+        await self._maker.lose(LostSum("", self._call.id, "lost", given_up_at=self._commits.state.version))
+        await asyncio.sleep(3)
+
     async def commit_another_start(self):
         start = self._commits.state.newest
         step = GroupStep(start.call, self._call.layout, {})
@@ -255,6 +260,9 @@ class CourseLeader(MockLeader):
         """Shift the model, as an honest leader does after a lost sum."""
         self._masks._spent_models += 1
         self._request = self._masks._shifted(self._request.round)
+
+    async def give_up_call(self):
+        """A course has no pooled calls."""
 
 
 class ScriptEnded(Exception):

@@ -45,7 +45,8 @@ def test_no_leader_gets_a_sum_without_a_founder(name, setting, monkeypatch):
 @scripts
 @pytest.mark.costly(but=["makes_short_lists-group"])
 def test_a_leader_that_chooses_the_founders_isolates_no_site(name, setting, monkeypatch):
-    assert not shown_sites(sums_of(name, setting, monkeypatch))
+    sums = [{"leader", *members} for members in sums_of(name, setting, monkeypatch)]
+    assert not shown_sites(sums, consented=["leader"])
 
 
 @scripts

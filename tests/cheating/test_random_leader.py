@@ -61,6 +61,7 @@ async def lead_at_random(rng, leader):
         if rng.random() < 0.5:
             await rng.choice([leader.claim_loss, leader.commit_loss])()
     await leader.commit_loss()
+    await leader.give_up_call()
     await leader.add(leader.honest)
 
 

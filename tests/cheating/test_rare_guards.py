@@ -35,7 +35,7 @@ async def test_only_one_of_two_runs_at_the_same_time_reveals_for_a_model():
 
 
 def join(member):
-    client = SimpleNamespace(session=SimpleNamespace(nonce="nonce"), hosts=None)
+    client = SimpleNamespace(session=SimpleNamespace(nonce="nonce"), hosts=None, roster=SimpleNamespace(peers=()))
     member._pledge = SessionPledge(client, None, "digest", "basis", "leader")
     return member._pledge
 

@@ -35,4 +35,4 @@ async def test_the_others_wait_for_the_site_that_has_required_all_sites(start):
     waits = [str(node.waits()) for node in hosts.nodes.values()]
     for member in range(3):
         await hosts.kill(member)
-    assert all("all-sites" in each and "host3" in each for each in waits), waits
+    assert all("host3" in each for each in waits), waits

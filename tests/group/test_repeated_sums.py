@@ -7,7 +7,7 @@ from collections import defaultdict
 import numpy as np
 import pytest
 
-from p2pfl.group.status.notices import MeanLost
+from p2pfl.group.status.notices import MeanLost, OldResult
 from p2pfl.sums.absences.notices import SiteAwaited
 from tests.group.members import Hosts, until
 
@@ -93,7 +93,9 @@ class Trial:
         for (round, _), (own_weights, loss) in self.results.items():
             assert own_weights == pytest.approx(weights[round], abs=1e-5)
             assert not self.pools or loss == pytest.approx(losses[round], abs=1e-4)
-        assert [each for each in hosts.troubles if not isinstance(each, MeanLost | SiteAwaited)] == []
+        # After a lost mean, the round's loss is that of the round before, until the round is repeated.
+        expected = MeanLost | OldResult | SiteAwaited if lost else SiteAwaited
+        assert [each for each in hosts.troubles if not isinstance(each, expected)] == []
         return [ms for round, ms in enumerate(self.moments, 1) if round in lost]
 
     async def reset(self, site):

@@ -1,6 +1,9 @@
 import pytest
 
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError
+from p2pfl.sim.register import id_of
+from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.minimums import SiteMinimums
 
 
@@ -25,10 +28,12 @@ def test_a_reader_is_subtracted_whoever_is_left_if_all_members_get_the_sum() -> 
     SiteMinimums(all_read=True).admit("abc")
 
 
-def test_with_all_sites_a_site_sends_no_update_of_the_weight_0() -> None:
-    strict = SiteMinimums(needs_all_sites=True)
-    strict.admit_weight(1e-9)
+def test_only_a_site_that_has_consented_sends_an_update_of_the_weight_0() -> None:
+    rule = AbsenceRule(SimulatedSigner(id_of(0)), "run", "", None, consents=False)
+    minimums = SiteMinimums(absences=rule)
+    minimums.admit_weight(1e-9)
     with pytest.raises(PolicyError) as refusal:
-        strict.admit_weight(0)
-    assert refusal.value.rules == ("require",)
-    SiteMinimums().admit_weight(0)
+        minimums.admit_weight(0)
+    assert refusal.value.rules == ("may_be_left_out",)
+    rule.consent()
+    minimums.admit_weight(0)

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from p2pfl.app.script_courses.attendance import Attendance
+from p2pfl.app.script_courses.attendance import StarAttendance
 from p2pfl.app.script_courses.call_sum import CallSum
 from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import (
@@ -36,7 +36,7 @@ from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
-from p2pfl.sums.absences.stance import Plan
+from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.sums.claims import are_consistent, subject_of
 from p2pfl.sums.trees.numbers import for_true_mean
 from p2pfl.text import plain, some
@@ -85,7 +85,7 @@ class ScriptAdder:
         places: Whereabouts,
         results: ScriptResults,
         referee: LoopReferee,
-        attendance: Attendance,
+        attendance: StarAttendance,
     ) -> None:
         self._meeting = meeting
         self._places = places
@@ -98,7 +98,7 @@ class ScriptAdder:
         # A site's report still has its call just after the answer, so the link and the ticket of that call are kept.
         self._answered: dict[Peer, tuple[Connection | None, int]] = {}
         self._awaited = ""  # These words tell the user for whom the earliest call waits.
-        self._held_up: tuple[Plan, str] | None = None  # The rule on absences holds up this sum, of this call.
+        self._held_up: tuple[MemberPlan, str] | None = None  # The rule on absences holds up this sum, of this call.
         self._looked = 0  # This is `Node.changes` at the last look, so that no change during a sum is missed.
 
     async def serve(self) -> None:

@@ -18,10 +18,10 @@ from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import Plan
+from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
-__all__ = ["Attendance", "place_in_run"]
+__all__ = ["StarAttendance", "place_in_run"]
 
 
 def place_in_run(meeting: ScriptMeeting, shown_folder: str) -> RunPlace:
@@ -47,7 +47,7 @@ def _name_of(meeting: ScriptMeeting, site: str) -> str:
     return peer.stable_name if has_own_name or seat is None else seat_called(seat, meeting.node.members)
 
 
-class Attendance:
+class StarAttendance:
     """Decides with which sites the adder may begin a run, and may make a sum. Its seats are in `places.present`."""
 
     def __init__(self, meeting: ScriptMeeting, places: Whereabouts) -> None:
@@ -106,10 +106,10 @@ class Attendance:
 
     # -- a sum -------------------------------------------------------------------------------------------------------
 
-    def plan(self, seats: Collection[int]) -> Plan:
+    def plan(self, seats: Collection[int]) -> MemberPlan:
         """The sum that these sites accept."""
         ids = frozenset(self._places.present[seat].peer.id for seat in seats)
-        return Plan(ids) if self.exchange is None else self.exchange.plan(ids)
+        return MemberPlan(ids) if self.exchange is None else self.exchange.plan(ids)
 
     def must_wait(self, seats: Collection[int]) -> bool:
         """Whether these sites make no sum without some other one."""
@@ -120,7 +120,7 @@ class Attendance:
         """The names for `must_wait`; None unless that holds."""
         return None if self.exchange is None else SiteWait.of(self.plan(seats), "", self.exchange.name_of)
 
-    def announce(self, plan: Plan | None, step: str, source: str) -> None:
+    def announce(self, plan: MemberPlan | None, step: str, source: str) -> None:
         """See `ConsentExchange.announce`."""
         if self.exchange is not None:
             self.exchange.announce(plan, step, source=source)

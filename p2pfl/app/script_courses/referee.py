@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from functools import cached_property
 
-from p2pfl.app.script_courses.attendance import Attendance
+from p2pfl.app.script_courses.attendance import StarAttendance
 from p2pfl.app.script_courses.means import MeanBook
 from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import LastingAbsence, LoopExit, LoopVerdict, ScriptPlace, ScriptStage, Verdict
@@ -26,7 +26,9 @@ _RETURN_SECONDS = 600.0
 class LoopReferee:
     """Decides from the scripts' reports alone, so that a restarted adder decides the same."""
 
-    def __init__(self, meeting: ScriptMeeting, places: Whereabouts, means: MeanBook, attendance: Attendance) -> None:
+    def __init__(
+        self, meeting: ScriptMeeting, places: Whereabouts, means: MeanBook, attendance: StarAttendance
+    ) -> None:
         self.absence: LastingAbsence | None = None
         """Set while the scripts are told that they wait in vain."""
         self.tell_own: Callable[[LoopVerdict], None] = lambda verdict: None

@@ -31,7 +31,7 @@ from p2pfl.app.host.trainer_node import TrainerNode
 from p2pfl.app.policy.rules import SiteFacts, consents
 from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.script_courses.adder import ScriptAdder
-from p2pfl.app.script_courses.attendance import Attendance, place_in_run
+from p2pfl.app.script_courses.attendance import StarAttendance, place_in_run
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.finished_runs import FinishedRuns
 from p2pfl.app.script_courses.means import MeanBook
@@ -136,7 +136,7 @@ class ScriptSeat:
         self.finished = FinishedRuns(self.node, course, self.home.path.parent.parent, options, self.meeting)
         self.meeting.seat_in_finished = self.finished.seat_for
         self.missed = EndWatch(self.meeting, self.places, self.results)
-        self.attendance = Attendance(self.meeting, self.places)
+        self.attendance = StarAttendance(self.meeting, self.places)
         self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance)
         self.referee.advice = self.advice
         self.steering = Steering(self.means.note)

@@ -54,7 +54,7 @@ class CallChoice:
     needs_all: bool = False
     """Whether the members that are ready have turned out to be too few."""
     accepted: Callable[[Collection[str]], Collection[str]] = frozenset
-    """Gives those of some ids that the rule on absences allows in one sum; see `Plan.members`."""
+    """Gives those of some ids that the rule on absences allows in one sum; see `MemberPlan.members`."""
 
     @cached_property
     def _callers(self) -> dict[CallId, dict[Peer, ReportStatus]]:

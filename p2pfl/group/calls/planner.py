@@ -15,7 +15,7 @@ from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import Objection, Plan, Stance, planned
+from p2pfl.sums.absences.stance import ListObjection, MemberPlan, SiteStance, planned
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
 __all__ = ["SumPlanner"]
@@ -44,7 +44,7 @@ class SumPlanner:
         self._departures = departures
 
     @property
-    def _stances(self) -> dict[str, Stance]:
+    def _stances(self) -> dict[str, SiteStance]:
         return {} if self.exchange is None else self.exchange.stances
 
     @property
@@ -71,10 +71,10 @@ class SumPlanner:
         """Whether this member's operator has said that the run goes on without a site."""
         return self.exchange is not None and site in self.exchange.rule.stance.left_out
 
-    def plan(self, present: Collection[str]) -> Plan:
+    def plan(self, present: Collection[str]) -> MemberPlan:
         """The next sum, if these members could add to it."""
         if self.exchange is None:
-            return Plan(frozenset(present))
+            return MemberPlan(frozenset(present))
         if not self._is_first:
             return self.exchange.plan(present)
         stances = self._stances
@@ -82,18 +82,18 @@ class SumPlanner:
         expected = self._expected() if self.is_gathering and len(present) < MOST_MEMBERS else set()
         listed = self.census.ids
 
-        def objection_of(site: str, members: frozenset[str]) -> Objection | None:
-            stance = stances.get(site, Stance())
+        def objection_of(site: str, members: frozenset[str]) -> ListObjection | None:
+            stance = stances.get(site, SiteStance())
             if stance.is_strict:
-                objection = Objection(missing=listed - members, newcomers=members - listed)
+                objection = ListObjection(missing=listed - members, newcomers=members - listed)
             else:
-                objection = Objection(missing=frozenset(expected - members - stance.excused(site, consented)))
-            return None if objection == Objection() else objection
+                objection = ListObjection(missing=frozenset(expected - members - stance.excused(site, consented)))
+            return None if objection == ListObjection() else objection
 
         return planned(present, objection_of)
 
     def accepted(self, present: Collection[str]) -> frozenset[str]:
-        """See `Plan.members`."""
+        """See `MemberPlan.members`."""
         return self.plan(present).members
 
     def _expected(self) -> set[str]:
@@ -150,6 +150,6 @@ class SumPlanner:
             self.exchange.announce(None if present is None else self.plan(present), step)
 
 
-def _depends_on(objection: Objection, absent: frozenset[str]) -> bool:
+def _depends_on(objection: ListObjection, absent: frozenset[str]) -> bool:
     """A site needs all that are missing. Of those that would hide it, some may be enough."""
     return not objection.missing.isdisjoint(absent) or (bool(objection.lacking) and objection.lacking <= absent)

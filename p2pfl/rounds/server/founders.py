@@ -18,7 +18,7 @@ from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import Plan
+from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.text import some
 
 __all__ = ["FounderWatch", "Founders"]
@@ -109,7 +109,7 @@ class Founders:
         """Whether a needed site has got another link since `linked` gave these. So a failed sum may succeed now."""
         return any(link is not before.get(site) and self.needs(site) for site, link in self.linked().items())
 
-    def _awaited(self, plan: Plan) -> str:
+    def _awaited(self, plan: MemberPlan) -> str:
         wait = SiteWait.of(plan, "", self.exchange.name_of)
         return "" if wait is None else some(sorted(wait.awaited.values()))
 
@@ -153,7 +153,7 @@ class Founders:
                 await self._node.change(looked)
 
 
-def _must_wait(plan: Plan) -> bool:
+def _must_wait(plan: MemberPlan) -> bool:
     """Whether the rule is what holds a sum up. Too few sites without any objection are the course's own matter."""
     return not plan.members and bool(plan.objections)
 

@@ -22,7 +22,7 @@ from p2pfl.node.waits.deadlines import change_by
 from p2pfl.sums.absences.left_out import OWN, read_left_out
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait, SiteWaitEnded, SiteWasLeftOut
 from p2pfl.sums.absences.rule import AbsenceRule
-from p2pfl.sums.absences.stance import Objection, Plan, Stance, planned
+from p2pfl.sums.absences.stance import ListObjection, MemberPlan, SiteStance, planned
 from p2pfl.text import joined, plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
@@ -42,12 +42,12 @@ class _ToldStance:
     is_strict: bool
 
     @classmethod
-    def of(cls, stance: Stance) -> _ToldStance:
+    def of(cls, stance: SiteStance) -> _ToldStance:
         founders, steady, left_out = (tuple(sorted(ids)) for ids in (stance.founders, stance.steady, stance.left_out))
         return cls(founders, steady, left_out, stance.is_strict)
 
-    def opened(self) -> Stance:
-        return Stance(frozenset(self.founders), frozenset(self.steady), frozenset(self.left_out), self.is_strict)
+    def opened(self) -> SiteStance:
+        return SiteStance(frozenset(self.founders), frozenset(self.steady), frozenset(self.left_out), self.is_strict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ class _Contact:
 
     link: object
     held: set[str] = field(default_factory=set)  # the consents that the peer has
-    stance: Stance | None = None
+    stance: SiteStance | None = None
     is_transient: bool = False
     offered: tuple[object, PassConsents] | None = None  # the state at the last look, and its news without consents
     sending: asyncio.Task[None] | None = None
@@ -125,7 +125,7 @@ class ConsentExchange:
         self._contacts: dict[str, _Contact] = {}
         self._renewals: dict[str, _Renewal] = {}  # by the old id
         self._heard = 0  # rises with all that may change a plan, besides the rule's own version
-        self._plan: tuple[object, Plan] | None = None
+        self._plan: tuple[object, MemberPlan] | None = None
         self._saved: object = None  # so each start saves, by which `p2pfl leave-out` finds the present run
         self._read_at = -math.inf
         self._announced: dict[str, SiteWait] = {}  # by source, the oldest first
@@ -155,7 +155,7 @@ class ConsentExchange:
 
     # -- for the leader ----------------------------------------------------------------------------------------------
 
-    def plan(self, present: Collection[str]) -> Plan:
+    def plan(self, present: Collection[str]) -> MemberPlan:
         """The list that these sites accept. `Node.notify_change` follows whatever changes it."""
         key = (frozenset(present), self.rule.version, self._heard)
         if self._plan is None or self._plan[0] != key:
@@ -163,7 +163,7 @@ class ConsentExchange:
         return self._plan[1]
 
     @property
-    def stances(self) -> dict[str, Stance]:
+    def stances(self) -> dict[str, SiteStance]:
         """This site's own, and those that others have told it, by id."""
         told = {site: each.stance for site, each in self._contacts.items() if each.stance is not None}
         return told | {self.rule.site: self.rule.stance}
@@ -177,7 +177,7 @@ class ConsentExchange:
         listed = set(members)
         return not all(self._stance_of(site).excused(site, self._held_by(site)) >= listed for site in members)
 
-    def announce(self, plan: Plan | None, step: str = "", *, source: str = "round") -> None:
+    def announce(self, plan: MemberPlan | None, step: str = "", *, source: str = "round") -> None:
         """Tell all sites if this plan has to wait, and its newcomers that they stay out. None: nothing waits.
 
         `step`: words such as "round 12". A wait is told only once it has lasted some seconds. `source`: keeps apart
@@ -197,18 +197,18 @@ class ConsentExchange:
         self._newcomers = newcomers
         self._node.notify_change()
 
-    def _objection_of(self, site: str, members: frozenset[str]) -> Objection | None:
+    def _objection_of(self, site: str, members: frozenset[str]) -> ListObjection | None:
         stance = self._stance_of(site)
         is_new = not stance.founders and self.rule.stance.founders
         if is_new and site not in self.rule.consents.signatures:  # it would take any list for its founders
-            return Objection(newcomers=frozenset({site}))
+            return ListObjection(newcomers=frozenset({site}))
         return stance.objection(site, members, self._held_by(site))
 
-    def _stance_of(self, site: str) -> Stance:
+    def _stance_of(self, site: str) -> SiteStance:
         """A founder that has not stored the first list, or not told it yet, is held to it all the same."""
         own = self.rule.stance
         contact = self._contacts.get(site)
-        told = own if site == self.rule.site else (contact and contact.stance) or Stance()
+        told = own if site == self.rule.site else (contact and contact.stance) or SiteStance()
         if told.founders or site not in own.founders:
             return told
         return replace(told, founders=own.founders, steady=own.steady)
@@ -390,7 +390,7 @@ class ConsentExchange:
         is_transient = self._place.is_transient and not self.rule.has_consented
         news = replace(news, renewals=tuple(self._renewals.values()), is_transient=is_transient)
         stance = self.rule.stance
-        if peer.id == leader and stance != Stance():
+        if peer.id == leader and stance != SiteStance():
             return replace(news, stance=_ToldStance.of(stance))
         if leads:
             is_newcomer = peer.id in self._newcomers

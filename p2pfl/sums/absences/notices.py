@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfl.node.events import Note, Trouble
-from p2pfl.sums.absences.stance import Plan
+from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.text import joined, plain
 
 __all__ = ["NewcomerWaits", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut", "leave_out_command"]
@@ -31,7 +31,7 @@ class SiteWait:
     """The names of the sites that too few others would hide, so that only their own consent helps."""
 
     @classmethod
-    def of(cls, plan: Plan, step: str, name_of: Callable[[str], str]) -> SiteWait | None:
+    def of(cls, plan: MemberPlan, step: str, name_of: Callable[[str], str]) -> SiteWait | None:
         """The wait of a plan; None if the rule does not hold it up."""
         objections = plan.objections
         if plan.members or not objections:

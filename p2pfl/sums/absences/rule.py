@@ -12,7 +12,7 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
-from p2pfl.sums.absences.stance import Objection, Stance
+from p2pfl.sums.absences.stance import ListObjection, SiteStance
 
 __all__ = ["AbsenceRule", "StoredConsents", "stored_consents", "stored_stance"]
 
@@ -40,13 +40,13 @@ def stored_consents(journal: Journal) -> StoredConsents:
     return StoredConsents() if kept is None else msgspec.json.decode(str(kept["consents"]), type=StoredConsents)
 
 
-def stored_stance(journal: Journal) -> Stance:
+def stored_stance(journal: Journal) -> SiteStance:
     """The stance in the folder of a run. Raises JournalError if it is damaged, since it is a promise to the others."""
     kept = journal.intact(JournalEntry.FOUNDERS)
     if kept is None:
-        return Stance()
+        return SiteStance()
     founders, steady, left_out = (frozenset(str(kept[name]).split()) for name in ("founders", "steady", "left_out"))
-    return Stance(founders, steady, left_out)
+    return SiteStance(founders, steady, left_out)
 
 
 class AbsenceRule:
@@ -64,7 +64,7 @@ class AbsenceRule:
         self.run = run
         self._statement = b"p2pfl consent v1\0" + msgspec.json.encode([name, run])
         self._journal = journal
-        self.stance = replace(Stance() if journal is None else stored_stance(journal), is_strict=is_strict)
+        self.stance = replace(SiteStance() if journal is None else stored_stance(journal), is_strict=is_strict)
         self._saved = self.stance
         self.consents = StoredConsents() if journal is None else stored_consents(journal)
         self.version = 0
@@ -83,8 +83,8 @@ class AbsenceRule:
         """Whether this site accepts that a sum shows that one."""
         return site in self.stance.excused(self.site, self.consents.signatures.keys())
 
-    def objection(self, members: Collection[str]) -> Objection | None:
-        """See `Stance.objection`."""
+    def objection(self, members: Collection[str]) -> ListObjection | None:
+        """See `SiteStance.objection`."""
         return self.stance.objection(self.site, members, self.consents.signatures.keys())
 
     def check(self, members: Collection[str]) -> None:
@@ -145,7 +145,7 @@ class AbsenceRule:
         if new == self.site and old in self.consents.signatures:
             self.consent()
 
-    def _adopt(self, stance: Stance) -> None:
+    def _adopt(self, stance: SiteStance) -> None:
         if stance != self.stance:
             self.stance = stance
             self.version += 1

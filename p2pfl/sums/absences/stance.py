@@ -18,11 +18,11 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
-__all__ = ["Objection", "Plan", "Stance", "planned"]
+__all__ = ["ListObjection", "MemberPlan", "SiteStance", "planned"]
 
 
 @dataclass(frozen=True, slots=True)
-class Objection:
+class ListObjection:
     """The reasons why a site refuses a list of members."""
 
     missing: frozenset[str] = frozenset()
@@ -34,7 +34,7 @@ class Objection:
 
 
 @dataclass(frozen=True, slots=True)
-class Stance:
+class SiteStance:
     """All that one site knows by itself. Nothing in it is another node's word."""
 
     founders: frozenset[str] = frozenset()
@@ -50,10 +50,10 @@ class Stance:
         """The sites that a sum may show. `site`: the owner of this stance; `consented`: those whose consent it has."""
         return self.left_out | (consented & {site} if self.is_strict else consented)
 
-    def objection(self, site: str, members: Collection[str], consented: AbstractSet[str]) -> Objection | None:
+    def objection(self, site: str, members: Collection[str], consented: AbstractSet[str]) -> ListObjection | None:
         """The reasons against a sum of these members; None if the site adds to it.
 
-        >>> stance = Stance(frozenset("abcd"), frozenset("abcd"))
+        >>> stance = SiteStance(frozenset("abcd"), frozenset("abcd"))
         >>> stance.objection("a", "abc", set()).missing, stance.objection("a", "abc", {"d"})
         (frozenset({'d'}), None)
         >>> stance.after("abc").objection("a", "abd", {"c", "d"}).lacking
@@ -63,44 +63,46 @@ class Stance:
             return None
         members, excused = frozenset(members), self.excused(site, consented)
         is_hidden = site in excused or len(self.steady & members) >= FEWEST_MASKED
-        objection = Objection(
+        objection = ListObjection(
             missing=self.founders - members - excused,
             newcomers=members - self.founders - excused,
             lacking=frozenset() if is_hidden else self.steady - members,
         )
-        return None if objection == Objection() else objection
+        return None if objection == ListObjection() else objection
 
-    def after(self, members: Collection[str]) -> Stance:
+    def after(self, members: Collection[str]) -> SiteStance:
         """The stance once the site has entered a sum of these members."""
         if not self.founders:
             return replace(self, founders=frozenset(members), steady=frozenset(members))
         return replace(self, steady=self.steady.intersection(members))
 
-    def renamed(self, old: str, new: str) -> Stance:
+    def renamed(self, old: str, new: str) -> SiteStance:
         """The stance after a site has renewed its key."""
 
         def with_new(ids: frozenset[str]) -> frozenset[str]:
             return ids - {old} | {new} if old in ids else ids
 
-        return Stance(with_new(self.founders), with_new(self.steady), with_new(self.left_out), self.is_strict)
+        return SiteStance(with_new(self.founders), with_new(self.steady), with_new(self.left_out), self.is_strict)
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class MemberPlan:
     """The next sum, as the node that leads it sees it."""
 
     members: frozenset[str]
     """The largest list that all on it accept. It is empty if the run has to wait."""
     newcomers: frozenset[str] = frozenset()
     """The sites that are left out because they have come late, and have not consented."""
-    objections: Mapping[str, Objection] = field(default_factory=dict)
+    objections: Mapping[str, ListObjection] = field(default_factory=dict)
     """The reasons of those that refuse the list of all others, by id."""
 
 
-def planned(present: Collection[str], objection_of: Callable[[str, frozenset[str]], Objection | None]) -> Plan:
+def planned(
+    present: Collection[str], objection_of: Callable[[str, frozenset[str]], ListObjection | None]
+) -> MemberPlan:
     """Leave sites out until the rest accept. `objection_of` gives the answer of a site to a list."""
 
-    def objections_to(members: frozenset[str]) -> dict[str, Objection]:
+    def objections_to(members: frozenset[str]) -> dict[str, ListObjection]:
         return {site: found for site in sorted(members) if (found := objection_of(site, members)) is not None}
 
     members = frozenset(present)
@@ -116,4 +118,4 @@ def planned(present: Collection[str], objection_of: Callable[[str, frozenset[str
         refusing = objections_to(members)
     if objections and len(members) < FEWEST_MASKED:
         members = frozenset()
-    return Plan(members, newcomers, objections)
+    return MemberPlan(members, newcomers, objections)

@@ -17,7 +17,7 @@ from p2pfl.errors import P2pflError, SumLost, TooFewMembers
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.left_out import OWN, store_left_out
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWasLeftOut
-from p2pfl.sums.absences.stance import Plan
+from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.sums.masked.leader import MaskedSum
 from tests.app.script_courses import users_nodes
 from tests.app.script_courses.test_contract import Script, cut_off, inside, rounds_in
@@ -317,7 +317,7 @@ def test_a_server_that_cheats_gets_no_sum_that_shows_a_site_without_consent(kind
 
     def plan(self, present):
         is_out = now() < 5 if is_new else now() > 5 and cheat == "leaves it out"
-        return Plan(frozenset(present) - ({IDS[3]} if is_out else set()))
+        return MemberPlan(frozenset(present) - ({IDS[3]} if is_out else set()))
 
     async def take_words(self, peer, masked, take=MaskedSum._take_words):
         if now() < 5 or peer.id != dead:

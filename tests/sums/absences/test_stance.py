@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pfl.sums.absences.stance import Stance, planned
+from p2pfl.sums.absences.stance import SiteStance, planned
 from tests.sums.absences.judge import shown_sites
 
 
@@ -15,11 +15,11 @@ def test_the_judge_sees_each_way_in_which_sums_show_a_site():
     assert shown_sites(["abcd", "abc", "abd"], "cd") == {"a", "b"}
 
 
-def proposed_sums(seed, stance_after=Stance.after):
+def proposed_sums(seed, stance_after=SiteStance.after):
     """A leader tries random lists, also as the first one of newcomers. Returns the sums, and who has consented."""
     rng = random.Random(seed)
     sites = [chr(ord("a") + number) for number in range(rng.randint(4, 8))]
-    stances, consented, sums = dict.fromkeys(sites, Stance()), set(), []
+    stances, consented, sums = dict.fromkeys(sites, SiteStance()), set(), []
     for _ in range(60):
         if rng.random() < 0.1:
             consented.add(rng.choice(sites))
@@ -48,7 +48,7 @@ def test_consent_alone_would_not_do():
     assert any(shown_sites(*proposed_sums(seed, forgetful)) for seed in range(300))
 
 
-FOUNDED = Stance().after("abcd")
+FOUNDED = SiteStance().after("abcd")
 
 
 def plan(present, consented="", **stances):
@@ -68,7 +68,7 @@ def test_a_plan_waits_until_each_operator_has_left_the_site_out():
 
 
 def test_newcomers_stay_out_until_they_consent_however_many_they_are():
-    new = dict.fromkeys("vwxyz", Stance())
+    new = dict.fromkeys("vwxyz", SiteStance())
     assert (plan("abcdvwxyz", **new).members, plan("abcdvwxyz", **new).newcomers) == (set("abcd"), set("vwxyz"))
     assert plan("abcdvwxyz", "v", **new).members == set("abcdv")
 

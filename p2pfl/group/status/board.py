@@ -192,7 +192,10 @@ class GroupBoard(Bystander, Observer):
         group.counted = counted.counts
         if not counted.is_complete:
             title = "Not every site was counted each time"
-            advice = "Each site's log says why. Group(patience=SECONDS) makes the others wait longer."
+            advice = (
+                "Each site's log says why. Masked sums show a site that was left out. For a site that has consented, "
+                "or without masks, Group(patience=SECONDS) makes the others wait longer."
+            )
             meaning = as_sentence(counted.sentence)
             status.troubles.append(
                 TroubleRow(key="counted", kind="warning", title=title, meaning=meaning, advice=advice)

@@ -15,7 +15,7 @@ from p2pfl.sums.cover import NEARLY_ALL, most_share_beside
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 if TYPE_CHECKING:
-    from p2pfl.sums.absences.rule import AbsenceRule
+    from p2pfl.sums.absence_rule import AbsenceRule
     from p2pfl.sums.known_hosts import KnownHosts
     from p2pfl.sums.secagg import SessionRoster
     from p2pfl.sums.sum_record import SumRecord

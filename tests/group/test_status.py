@@ -128,7 +128,10 @@ def test_the_rest_name_a_dead_member_without_which_they_cannot_go_on(tmp_path, b
         await asyncio.sleep(20)
         for status in statuses(boards, but="host2"):
             assert (status.state, status.group.waits_for, status.peers.may_fail) == ("waiting", ["host2"], -1)
-            assert [row.kind for row in status.troubles if "host2" in row.title] == ["missing"]
+            assert [row.title for row in status.troubles if row.kind == "missing"] == [
+                "The run needs host2",
+                "host2 is gone",
+            ]
         await stop(hosts)
 
     run_virtual(scenario())
@@ -156,7 +159,7 @@ async def other_tree(group, number):
 )
 def test_the_others_name_a_listed_host_that_is_left_out(tmp_path, boards, program, options, reason, delay):
     async def scenario():
-        hosts = Hosts(4, tmp_path, run="first")
+        hosts = Hosts(4, tmp_path, run="first", patience=1)  # or the first result would wait for all
         for number in range(3):
             hosts.start(number, for_ever)
         await asyncio.sleep(delay)
@@ -481,10 +484,10 @@ async def test_the_margin_counts_the_members_that_the_policy_needs(tmp_path, boa
     await stop(hosts)
 
 
-async def test_a_member_shows_that_it_requires_all_sites(tmp_path, boards):
+async def test_a_member_shows_that_it_has_consented(tmp_path, boards):
     hosts = Hosts(4, tmp_path)
     for number in range(4):
-        hosts.start(number, for_ever, policy=Policy(require=None if number else "all-sites"))
+        hosts.start(number, for_ever, may_be_left_out=number == 0)
     await asyncio.sleep(20)
-    assert ["all-sites" in status.privacy.readers.detail for status in statuses(boards)] == [True] + [False] * 3
+    assert ["has consented" in status.privacy.readers.detail for status in statuses(boards)] == [True] + [False] * 3
     await stop(hosts)

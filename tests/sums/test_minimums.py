@@ -3,7 +3,7 @@ import pytest
 from p2pfl.errors import AggregationAborted, ConfigError, PolicyError
 from p2pfl.sim.register import id_of
 from p2pfl.sim.signer import SimulatedSigner
-from p2pfl.sums.absences.rule import AbsenceRule
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.minimums import SiteMinimums
 
 

@@ -13,8 +13,8 @@ from p2pfl.app.terminal.exit_codes import Exit
 from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, CourseError, require
+from p2pfl.sums.absence_rule import StoredConsents
 from p2pfl.sums.absences.left_out import OWN, store_left_out
-from p2pfl.sums.absences.rule import StoredConsents
 from p2pfl.text import one_line
 
 __all__ = ["leave_out_command"]

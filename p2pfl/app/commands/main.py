@@ -30,7 +30,6 @@ _GROUPS = {
         "view [RUN ...]": "show or compare stored runs in the browser",
         "report RUN ...": "compare runs in a table, or with charts",
         "status [ADDRESS | RUN] [--watch]": "show how a run stands, and who is missing",
-        "leave-out FOLDER [SITE ...]": "let a masked run go on without a site, which exposes it",
         "export RUN": "write a run's model for other programs",
     },
     "p2pfl trains for you, from a course file": {
@@ -56,6 +55,7 @@ _GROUPS = {
         "invite [--name SITE]": "print an invitation: for anyone, or for one site",
         "invite --list": "list the invitations and removals",
         "remove SITE": "put a site out of the course, at all nodes",
+        "leave-out FOLDER [SITE ...]": "let a masked run go on without a site, which exposes it",
         "relay KEY": "connect nodes that are behind routers, without joining them",
         "doctor --peers ADDRESS ...": "test the links to other nodes, and explain problems",
         "node [OPTIONS]": "run a node of a course (as python -m p2pfl.node)",

@@ -14,8 +14,8 @@ from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.node.naming import short_address
 from p2pfl.node.node import Node
 from p2pfl.rounds.steering import steering_of
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.masked.member import signer_of
 
 __all__ = ["exchanging_consents"]

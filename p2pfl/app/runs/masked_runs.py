@@ -11,7 +11,7 @@ from p2pfl.group.member.runs import home_in
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
-from p2pfl.sums.absences.rule import StoredConsents, stored_consents, stored_stance
+from p2pfl.sums.absence_rule import StoredConsents, stored_consents, stored_stance
 from p2pfl.text import joined
 
 __all__ = ["MaskedRun", "masked_runs"]

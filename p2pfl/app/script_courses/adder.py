@@ -36,8 +36,8 @@ from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
-from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.sums.claims import are_consistent, subject_of
+from p2pfl.sums.stance import MemberPlan
 from p2pfl.sums.trees.numbers import for_true_mean
 from p2pfl.text import plain, some
 

@@ -18,7 +18,7 @@ from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import MemberPlan
+from p2pfl.sums.stance import MemberPlan
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["StarAttendance", "place_in_run"]

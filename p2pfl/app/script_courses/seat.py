@@ -55,8 +55,8 @@ from p2pfl.node.waits.deadlines import wait_while
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.rounds.durable import NotDurable
 from p2pfl.rounds.steering import Steering
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined

@@ -82,7 +82,7 @@ class MissWatch:
         """Warn if a new state was made without this member. `call`: its open one."""
         state = self._commits.state
         reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
-        self._is_told |= self._is_newcomer
+        self._is_told |= self._is_newcomer and reason != "policy"
         if reason in ("cut off", "late"):
             self._setback = reason
         if self._tally is not None:

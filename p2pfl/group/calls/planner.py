@@ -1,4 +1,4 @@
-"""Applies the rule on absences to the sums of a group; sums/absences/stance.py has that rule.
+"""Applies the rule on absences to the sums of a group; sums/stance.py has that rule.
 
 The rule begins with a run's first list. Until that is stored, the listed hosts stand in for the founders, since one
 that missed the first sum would be a newcomer for the rest of the run.
@@ -15,7 +15,7 @@ from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import ListObjection, MemberPlan, SiteStance, planned
+from p2pfl.sums.stance import ListObjection, MemberPlan, SiteStance, planned
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
 __all__ = ["SumPlanner"]
@@ -79,7 +79,9 @@ class SumPlanner:
             return self.exchange.plan(present)
         stances = self._stances
         consented = self.exchange.rule.consents.signatures.keys()
-        expected = self._expected() if self.is_gathering and len(present) < MOST_MEMBERS else set()
+        # In a run of an earlier release, a missing host has been in sums already, so no patience ends the wait.
+        expects_all = self.is_gathering or self._commits.state.sums > 0
+        expected = self._expected() if expects_all and len(present) < MOST_MEMBERS else set()
         listed = self.census.ids
 
         def objection_of(site: str, members: frozenset[str]) -> ListObjection | None:
@@ -147,7 +149,9 @@ class SumPlanner:
     def announce(self, present: Collection[str] | None, step: str) -> None:
         """Tell all members if these would have to wait. None: no sum is due."""
         if self.exchange is not None:
-            self.exchange.announce(None if present is None else self.plan(present), step)
+            # A member that its own policy keeps out must not be told that its consent would help.
+            willing = None if present is None else [site for site in present if not self.stays_out(site)]
+            self.exchange.announce(None if willing is None else self.plan(willing), step)
 
 
 def _depends_on(objection: ListObjection, absent: frozenset[str]) -> bool:

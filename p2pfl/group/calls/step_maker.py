@@ -85,7 +85,6 @@ __all__ = ["GroupStep", "StepFailed", "StepMaker", "StepRetried"]
 
 ReplyT = TypeVar("ReplyT", bound=Message)
 _MAX_PAUSE_SECONDS = 8.0  # between two attempts; no less, or `Retries.is_lasting` would never lead to a warning
-_REPORT_AGAIN = EndCall("", "passed")  # it names no call, and so ends none
 _PATIENT_ATTEMPTS = 3  # so a member that crashes in every sum cannot stretch a limited patience for ever
 
 
@@ -329,7 +328,7 @@ class StepMaker:
             return
         self._unfinished = self._commits.state.sums
         # Only new reports name the revealed session. Without them, the next pass would begin another one.
-        await self.dismiss(dict.fromkeys(step.calls, _REPORT_AGAIN))
+        await self.dismiss(dict.fromkeys(step.calls, _report_again()))
 
     async def lose(self, loss: LostSum) -> None:
         """Commit a sum without a result. Raises Deposed and JournalError."""
@@ -700,8 +699,13 @@ async def _ask_for_report(member: Peer) -> None:
     wait for the other. This request names no call, since the leader must decide anew when the member is back.
     """
     with suppress(P2pflError):  # a new link or a new leader gets a new report anyway
-        await member.ask(_REPORT_AGAIN)
+        await member.ask(_report_again())
 
 
 async def _ignore(peer: Peer, version: StateVersion) -> None:
     """Take a reply that only confirms its request."""
+
+
+def _report_again() -> EndCall:
+    """Makes a member send its report. It names no call, and so ends none."""
+    return EndCall("", "passed")

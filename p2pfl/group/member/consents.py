@@ -6,8 +6,8 @@ from p2pfl.consensus.driver import ConsensusDriver
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.member.site import GroupSite
 from p2pfl.node.naming import known_name
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.text import plain
 

@@ -11,7 +11,7 @@ from p2pfl.errors import JournalError
 from p2pfl.group.member.gone_hosts import SHORT_ID
 from p2pfl.group.member.site import GroupSite
 from p2pfl.node.naming import short_address
-from p2pfl.sums.absences.rule import AbsenceRule
+from p2pfl.sums.absence_rule import AbsenceRule
 
 __all__ = ["ReturnedHosts"]
 

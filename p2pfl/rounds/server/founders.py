@@ -18,7 +18,7 @@ from p2pfl.node.waits.pace import Pace
 from p2pfl.node.waits.stragglers import StragglerWatch
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.notices import SiteWait
-from p2pfl.sums.absences.stance import MemberPlan
+from p2pfl.sums.stance import MemberPlan
 from p2pfl.text import some
 
 __all__ = ["FounderWatch", "Founders"]

@@ -1,1 +1,1 @@
-"""Keeps the masked sums of a run from showing a site that is missing from some of them; stance.py has the rule."""
+"""Passes on the consents to being left out, and tells of waits; sums/stance.py has the rule on absences."""

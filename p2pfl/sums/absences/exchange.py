@@ -19,10 +19,10 @@ from p2pfl.errors import LinkClosed, LinkError, RemoteError
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.left_out import OWN, read_left_out
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait, SiteWaitEnded, SiteWasLeftOut
-from p2pfl.sums.absences.rule import AbsenceRule
-from p2pfl.sums.absences.stance import ListObjection, MemberPlan, SiteStance, planned
+from p2pfl.sums.stance import ListObjection, MemberPlan, SiteStance, planned
 from p2pfl.text import joined, plain
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals

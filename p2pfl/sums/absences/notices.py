@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfl.node.events import Note, Trouble
-from p2pfl.sums.absences.stance import MemberPlan
+from p2pfl.sums.stance import MemberPlan
 from p2pfl.text import joined, plain
 
 __all__ = ["NewcomerWaits", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut", "leave_out_command"]

@@ -16,8 +16,8 @@ from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.studies.training.plan import CHILD
+from p2pfl.sums.absence_rule import StoredConsents
 from p2pfl.sums.absences.left_out import OWN, read_left_out
-from p2pfl.sums.absences.rule import StoredConsents
 
 NORTH, EAST, WEST = "aaaa1111bbbb", "aaaa2222cccc", "dddd3333eeee"
 NAMES = {NORTH: "north", EAST: "east", WEST: "west"}

@@ -17,8 +17,8 @@ from p2pfl.errors import P2pflError, SumLost, TooFewMembers
 from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.absences.left_out import OWN, store_left_out
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWasLeftOut
-from p2pfl.sums.absences.stance import MemberPlan
 from p2pfl.sums.masked.leader import MaskedSum
+from p2pfl.sums.stance import MemberPlan
 from tests.app.script_courses import users_nodes
 from tests.app.script_courses.test_contract import Script, cut_off, inside, rounds_in
 from tests.app.script_courses.test_events import Witness
@@ -109,9 +109,9 @@ def test_the_others_name_a_dead_site_and_go_on_once_all_have_left_it_out(death, 
     assert rounds_in(script.run()[0]) == 2
     assert script.pooled("after") == OTHERS and script.spans["after"][1] > 400
     for index in OTHERS:
-        (time, first), *_, (_, last) = script.told(index, SiteAwaited)
+        ((time, first),) = script.told(index, SiteAwaited)
         assert death < time < death + 10 and first.sites == ("site-3",)
-        assert last.words.endswith(f"run at site-2: p2pfl leave-out {script.state(index)} site-3")
+        assert first.words.endswith(f"run at site-0, site-1 and site-2: p2pfl leave-out {script.state(index)} site-3")
     assert set(script.starts.values()) == {1}
 
 

@@ -10,8 +10,8 @@ from p2pfl.journal.journal import Journal
 from p2pfl.sim.disk import SimulatedDisk
 from p2pfl.sim.register import id_of
 from p2pfl.sim.signer import SimulatedSigner
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.minimums import SiteMinimums
 from tests.rounds.election.peers import peers
 

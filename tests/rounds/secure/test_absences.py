@@ -16,8 +16,8 @@ from p2pfl.rounds.secure_settings import PRIVACY
 from p2pfl.rounds.server.exclusion import ClientExcluded
 from p2pfl.rounds.server.founders import Founders
 from p2pfl.sim.register import id_of, name_of
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.protocols.enlisting import ListedClient
 from p2pfl.sums.protocols.secagg_client import Client

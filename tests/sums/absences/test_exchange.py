@@ -4,10 +4,10 @@ import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from p2pfl import MemoryNetwork, Node
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
 from p2pfl.sums.absences.left_out import OWN, store_left_out
 from p2pfl.sums.absences.notices import NewcomerWaits, SiteAwaited, SiteWait
-from p2pfl.sums.absences.rule import AbsenceRule
 
 SITES = ("north", "east", "south", "west")
 

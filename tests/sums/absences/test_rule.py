@@ -5,8 +5,8 @@ import pytest
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
+from p2pfl.sums.absence_rule import AbsenceRule
 from p2pfl.sums.absences.left_out import read_left_out, store_left_out
-from p2pfl.sums.absences.rule import AbsenceRule
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from tests.sums.session import play, signer

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pfl.sums.absences.stance import SiteStance, planned
+from p2pfl.sums.stance import SiteStance, planned
 from tests.sums.absences.judge import shown_sites
 
 

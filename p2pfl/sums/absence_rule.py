@@ -12,7 +12,7 @@ from p2pfl.crypto.signing import Signer
 from p2pfl.errors import AggregationAborted, JournalError
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
-from p2pfl.sums.absences.stance import ListObjection, SiteStance
+from p2pfl.sums.stance import ListObjection, SiteStance
 
 __all__ = ["AbsenceRule", "StoredConsents", "stored_consents", "stored_stance"]
 

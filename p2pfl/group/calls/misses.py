@@ -82,13 +82,13 @@ class MissWatch:
         """Warn if a new state was made without this member. `call`: its open one."""
         state = self._commits.state
         reason = None if standing == "staying out" or self._is_spectator else self._reason(standing, call)
-        self._is_told |= self._is_newcomer and reason != "policy"
         if reason in ("cut off", "late"):
             self._setback = reason
         if self._tally is not None:
             missed = self._count_misses(self._tally, state.tally)
             if call is not None and call.is_watching:  # that explains one miss
                 missed -= 1
+            self._is_told |= missed > 0 and self._is_newcomer and reason != "policy"
             if missed > 0 and reason is not None and not self._is_told:
                 self._is_told = True
                 self._node.emit(MeanMissed(_latest(state, state.tally.stage, missed), reason))

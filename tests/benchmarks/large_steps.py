@@ -17,11 +17,12 @@ from p2pfl.crypto import identity
 from p2pfl.link.base import Link
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced.messages import MaskedSlice
+from p2pfl.wire.message import wire_tag_of
 from p2pfl.wire.packet import Packet
 from tests.group.members import Hosts
 
 NUMBERS = 1 << 18
-_SLICE = f'"{MaskedSlice.tag}"'.encode()
+_SLICE = f'"{wire_tag_of(MaskedSlice)}"'.encode()
 _TAG_BYTES = 64  # at the start of a packet's head
 
 

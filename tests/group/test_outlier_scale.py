@@ -25,6 +25,7 @@ def converging(count, outliers):
     return program
 
 
+@consenting
 @pytest.mark.costly(but=["warn-False"])
 @pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])

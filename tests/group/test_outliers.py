@@ -155,6 +155,7 @@ def fitted(model, number, round, _):
     model["w"] += rate * np.random.default_rng([number, round]).standard_normal(model["w"].shape)
 
 
+@consenting
 @pytest.mark.costly(but=["True-sparse-weights0-options0"])
 @pytest.mark.pairings
 @pytest.mark.parametrize(

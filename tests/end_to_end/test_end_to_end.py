@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 
-from p2pfl import Identity, LinkError, Message, NetworkKey, Node, Peer, Request, Tensors, TensorSpec, WebSocketTransport
+from p2pfl import Identity, LinkError, NetworkKey, Node, Peer, Tensors, TensorSpec, WebSocketTransport
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import Config, course_hash, from_mapping
@@ -33,6 +33,7 @@ from p2pfl.learn.params import model_hash
 from p2pfl.link.encrypted.handshake import offered_subprotocols
 from p2pfl.link.trust import Open
 from p2pfl.rounds.algorithm import HoldsModel
+from p2pfl.rounds.messages import Finish, Finished, Train, Update
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sim.world import World
 from p2pfl.wire.packet import Packet
@@ -229,29 +230,6 @@ async def started(home: Path) -> None:
     log = home / "runs" / "run" / "log.txt"
     while "started" not in await asyncio.to_thread(log.read_text):  # noqa: ASYNC110 - of another process
         await asyncio.sleep(0.05)
-
-
-class Update(Message):
-    """As in courses.messages, but it takes anything."""
-
-    round: int
-    params: Tensors
-    num_examples: int
-    loss: float | None
-
-
-class Train(Request[Update]):
-    round: int
-    params: Tensors
-
-
-class Finished(Message):
-    pass
-
-
-class Finish(Request[Finished]):
-    rounds: int
-    params: Tensors
 
 
 @dataclass

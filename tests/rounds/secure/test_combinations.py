@@ -277,6 +277,7 @@ async def test_hosts_send_only_masked_updates_and_metrics(
         for seat in range(nodes):
             joins = ["--peers", hub, "--seat", str(seat), "--listen", f"127.0.0.1:{free_port()}"]
             options = joins if seat else ["--course", str(file), "--listen", hub]
+            options += ["--may-be-left-out"] * ("hierarchical" in course)
             group.create_task(TrainerNode(*host_command([*options, *places(tmp_path / str(seat))])).run())
     assert any("client_accuracy" in (tmp_path / f"{at}/runs/run/metrics.jsonl").read_text() for at in range(nodes))
     sent = {item.what for seat in range(nodes - 3, nodes) for item in read_sent(tmp_path / f"{seat}/runs/run")}

@@ -88,12 +88,15 @@ def test_a_traceback_stays_at_its_site(sites):
     assert "patient 17" in sites["north"].job(job).objections[0]
 
 
+class ConsentingSites(ScriptSites):
+    def prepare(self, folder):
+        list_script(folder, f"{APPROVED}\nmay_be_left_out = true")
+
+
 @pytest.mark.costly
 def test_a_break_ends_no_job_that_has_enough_sites_and_hangs_none(tmp_path):
     names = (*SITES, "west")
-    for name in names:
-        list_script(tmp_path / name, f"{APPROVED}\nmay_be_left_out = true")
-    with ScriptSites(tmp_path, names) as sites:
+    with ConsentingSites(tmp_path, names) as sites:
 
         def submitted(*leavers):
             for name in names:

@@ -1,4 +1,4 @@
-"""What the product needs of the libraries that write its TOML and its tables."""
+"""Checks the libraries that write the product's TOML and its tables."""
 
 import tomllib
 

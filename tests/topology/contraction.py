@@ -1,4 +1,4 @@
-"""How much one round of a schedule brings independent values together, which is the figure that papers report."""
+"""Measures the contraction of independent values in one round of a schedule, which papers report."""
 
 import numpy as np
 

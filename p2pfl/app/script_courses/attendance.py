@@ -82,7 +82,7 @@ class StarAttendance:
             self._meeting.node.notify_change()  # The first round of the course waits for this.
 
     def _are_founders_here(self) -> bool:
-        """Whoever comes later is a newcomer, so the others get at least their time to mend a link."""
+        """A site that comes later is a newcomer, so each absent one first gets its time to mend a link."""
         present = self._places.present
         members = self._meeting.node.members
         expected = [seat for seat in self._course.sites if seat in present or not members.given_up(seat)]

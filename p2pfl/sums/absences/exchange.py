@@ -104,7 +104,7 @@ class RunPlace:
 
 @dataclass(slots=True)
 class _Contact:
-    """What has passed over one link."""
+    """The news that has passed over one link."""
 
     link: object
     held: set[str] = field(default_factory=set)  # the consents that the peer has

@@ -1,4 +1,4 @@
-"""What the sites of a star must agree on in their models, and which buffers leave with the first weights."""
+"""The sites of a star must agree on their models, and only some buffers leave with the first weights."""
 
 from types import SimpleNamespace
 

@@ -4,7 +4,7 @@ from fractions import Fraction
 
 
 def _reduced(row, basis):
-    """What is left of a vector beside the span of a basis in echelon form."""
+    """The rest of a vector beside the span of a basis in echelon form."""
     for pivot, known in basis.items():
         if factor := row.get(pivot):
             row = {site: row.get(site, 0) - factor * known.get(site, 0) for site in row.keys() | known.keys()}

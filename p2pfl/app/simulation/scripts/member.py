@@ -205,7 +205,7 @@ class ScriptStart:
         return self.plan.group.folder / node_name(self.plan.index) / "privacy", self._noise_source
 
     def waits(self) -> list[NodeWait]:
-        """What its latest node waits for. A named run is on a guest of that node."""
+        """The waits of its latest node. A named run is on a guest of that node."""
         host = self._node
         nodes = [] if host is None or not host.is_running else [host, *host.runs.guests]
         found = []

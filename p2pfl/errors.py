@@ -4,7 +4,7 @@ P2pflError
 ├── UserError                 a mistake of the user; the message names the field and the fix
 │   ├── ConfigError           a course file, a topology file, an option
 │   │   ├── LabelsNotClasses  the task needs classes, but the labels look like quantities
-│   │   └── PolicyError       a course breaks the policy of this site
+│   │   └── PolicyError       a course or a script breaks the policy of this site
 │   ├── IdentityError         a key file that is missing, readable by others, or damaged
 │   ├── InvalidTree           a value that a group cannot add; the message names the tensor
 │   └── MissingPackage        an optional package; the message contains the install command
@@ -118,7 +118,7 @@ class LabelsNotClasses(ConfigError):
 
 
 class PolicyError(ConfigError):
-    """A course breaks the policy of this site. `rules` names the broken rules."""
+    """A course or a script breaks the policy of this site. `rules` names the broken rules, or the word of a stop."""
 
     def __init__(self, sentences: str, rules: tuple[str, ...] = (), *, remedy: str = "") -> None:
         super().__init__(sentences, remedy=remedy)

@@ -35,6 +35,7 @@ from p2pfl.node.peer import Peer
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining, checked_noise
+from p2pfl.privacy.words import checked_words
 
 __all__ = ["BlockingGroup", "Group"]
 
@@ -85,6 +86,7 @@ class Group:
         masked: bool = True,
         policy: Policy | str | Path | None = None,
         may_be_left_out: bool = False,
+        accept: str | Sequence[str] = (),
         run: str = "",
         gone: str | Sequence[str] = (),
         patience: float = 0,
@@ -128,6 +130,9 @@ class Group:
 
         `may_be_left_out`: adds this consent to the policy. Without it, a masked run waits while this site is missing,
         since the sums with and without the site would show the others its update and its weight.
+
+        `accept`: adds these words to the policy. A site raises PolicyError before it sends a value that would spoil the
+        result or reveal its data. The error names the cause, the cure, and the word that accepts the harm.
 
         `run`: the name of the run. Members meet only within one run, and a folder keeps several. `gone`: hosts of
         `peers` that are lost for good, so that the run has no majority. All others then go on with its latest state,
@@ -173,6 +178,7 @@ class Group:
             masked=masked,
             policy=policy,
             may_be_left_out=may_be_left_out,
+            accept=checked_words(accept),
             run=checked_name("run", run),
             gone=address_tuple("gone", gone),
             patience=checked_patience(patience),

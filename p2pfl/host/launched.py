@@ -29,6 +29,7 @@ class Launched:
     settings: dict[str, Any] = field(default_factory=dict)  # of the course, from options
     unmasked: bool = False
     may_be_left_out: bool = False
+    accept: tuple[str, ...] = ()
 
     @classmethod
     def here(cls) -> Launched | None:

@@ -7,6 +7,7 @@ from typing import Literal
 
 from p2pfl.errors import require
 from p2pfl.privacy.spec import DELTA
+from p2pfl.privacy.words import SWITCHES, checked_words
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import name_key
 
@@ -37,6 +38,8 @@ class Policy:
     may_be_left_out: bool = field(default=False, metadata={"example": True})
     """Let a masked run go on while this site is missing, and let this site join one late. The sums with and without
     it then show the others its update and its weight. Without this consent, the run waits for it."""
+    accept: tuple[str, ...] = field(default=(), metadata={"example": ("unequal_sums",)})
+    """Harms that this site accepts. It stops before a wrong result or a leak, and that message names the word."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
     data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
@@ -87,6 +90,9 @@ class Policy:
     """The delta at which both limits hold, whatever delta the course has."""
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "accept", checked_words(self.accept))
+        for name in set(self.accept) & set(SWITCHES):
+            object.__setattr__(self, name, True)
         _ = self.floors  # checks their values
         require(self.rows >= 1, f"min_rows is {self.min_rows}; it must be at least 1")
         for value in self.values:
@@ -94,6 +100,11 @@ class Policy:
         for name in _LIMITS:
             require(getattr(self, name) >= 0, f"{name} is {getattr(self, name)}; it must not be negative")
         require(0 < self.epsilon_delta < 1, f"epsilon_delta is {self.epsilon_delta}; it must be between 0 and 1")
+
+    @property
+    def accepted(self) -> frozenset[str]:
+        """The words of `accept`, and those that are set as rules of their own."""
+        return frozenset(self.accept) | {name for name in SWITCHES if getattr(self, name)}
 
     @property
     def rows(self) -> int:

@@ -26,6 +26,7 @@ from p2pfl.errors import CourseError, require
 from p2pfl.forks import handle_signals
 from p2pfl.group.places.variables import COURSE_TABLES, TopologyChoice
 from p2pfl.host.launched import Launched
+from p2pfl.privacy.words import checked_words
 from p2pfl.script_loop import loop_environment
 
 __all__ = ["launch_command"]
@@ -75,6 +76,7 @@ def launch_command(arguments: list[str]) -> int:
         course = str(options.course.absolute() if options.course and options.course.exists() else options.course or "")
         first = Launched(0, len(hosts), hosts[0], course, hosts, str(folder.absolute()), str(key))
         first = replace(first, settings=settings, unmasked=options.unmasked, may_be_left_out=options.may_be_left_out)
+        first = replace(first, accept=checked_words(options.accept))
         places = [replace(first, rank=rank) for rank in range(options.nodes)]
         try:
             asyncio.run(_launch(places, [*script, *own_arguments], loop))

@@ -29,6 +29,7 @@ from p2pfl.host.own_port import announce_as_listed
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.sums.narrow import WIDE_BITS
 
@@ -215,6 +216,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             node=seat.node,
             # A course with noise of its own keeps the policy's rules about noise itself; see `_open_site`.
             policy=self._policy if self._course.shape.noise.plain else Policy(),
+            gate=Gate(self._policy, seat.home.path),
             run=seat.home.facts.run,
             home=seat.home.path,
             seat_in_trial=lambda: None if Launched.here() is None else self.index,

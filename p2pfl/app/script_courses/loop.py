@@ -78,6 +78,7 @@ class CourseLoop:
 
     def __init__(self, program: CourseProgram, settings: LoopSettings) -> None:
         self.node = program.seat.node
+        self.gate = program.noise.gate
         self.noise = program.noise
         self._program = program
         self._report = program.report

@@ -14,6 +14,7 @@ from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
 from p2pfl.sums.trees.values import TreeAddend
@@ -44,6 +45,7 @@ class LoopBackend(Protocol):
     """One loop of one site."""
 
     node: Node
+    gate: Gate
     noise: GroupNoise
     form: FlatTree[Any]
     """The containers and types of the model, once the loop is open."""

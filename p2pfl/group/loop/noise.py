@@ -22,6 +22,7 @@ from p2pfl.host.status.status import PrivacyAnswer, PrivacyStatus
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.record_guard import NoisyTraining, RecordGuard
 from p2pfl.sums.trees.walk import walk
@@ -49,6 +50,7 @@ class NoiseSite(NamedTuple):
 
     node: Node
     policy: Policy
+    gate: Gate
     run: str
     home: Path | None
     seat_in_trial: Callable[[], int | None]
@@ -63,6 +65,7 @@ class GroupNoise:
     """Each method comes before something leaves, or is stored. All raise UserError and JournalError."""
 
     def __init__(self, site: NoiseSite) -> None:
+        self.gate = site.gate
         self._site = site
         self._warnings: deque[str] = deque()  # from other threads, too
         self._guard = RecordGuard(site.policy, self._warnings.append)

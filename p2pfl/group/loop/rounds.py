@@ -237,7 +237,7 @@ class GroupRounds(Generic[ModelT]):
             await asyncio.to_thread(self._script.note_frozen)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
-            self._checks = TrainingChecks(backend.node, form.layout)
+            self._checks = TrainingChecks(backend.node, backend.gate, form.layout)
             await backend.open(form, addend, terms, self._checks)
         self._taken = backend.common
         self._enter(LoopEntered())

@@ -18,6 +18,7 @@ from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.notices import WeightsDiscarded, ZeroUpdate
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
+from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.trees.values import TreeAddend
@@ -29,8 +30,9 @@ __all__ = ["TrainingChecks"]
 class TrainingChecks:
     """Warns of the mistakes in one loop that no other site could see. Rounds count from 0."""
 
-    def __init__(self, node: Node, layout: TreeLayout) -> None:
+    def __init__(self, node: Node, gate: Gate, layout: TreeLayout) -> None:
         self._node = node
+        self._gate = gate
         self._layout = layout
         self._has_told_of_zero = False
         self._disclosures = DisclosureWatch()

@@ -17,13 +17,14 @@ from p2pfl.group.places.variables import USUAL_FOLDER, HostSettings, TopologyCho
 from p2pfl.host.launched import Launched, site_name
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.link.address import is_loopback, parse_address
+from p2pfl.privacy.words import checked_words
 from p2pfl.sums.trees.digits import MOST_MEMBERS
 
 __all__ = ["check_size", "chosen", "is_same_setting", "on_trial", "placed", "stand_in", "unplaced", "with_consent"]
 
 _ARGUMENTS = {"relay": "relays", "allow_file": "allow"}  # of `Group`, where the setting has another name
 _SECURING = ("network_key", "allow", "tls_cert", "tls_key", "tls_ca")
-_OF_CHOICE = ("course", "course_settings", "unmasked", "may_be_left_out")
+_OF_CHOICE = ("course", "course_settings", "unmasked", "may_be_left_out", "accept")
 _OF_HOSTS = (*_OF_CHOICE, "track")  # a trial replaces the variables that are neither here nor in the next line
 _ALSO_ON_TRIAL = ("run", "policy")
 _PLAIN_NAME = re.compile(r"\w[\w.-]{0,99}")
@@ -35,10 +36,12 @@ def placed(options: GroupOptions) -> GroupOptions:
 
 
 def with_consent(options: GroupOptions) -> GroupOptions:
-    """The options with `may_be_left_out` in their policy. Call it last, since a place may name the policy."""
-    if not options.may_be_left_out:
+    """The options with `may_be_left_out` and `accept` in their policy. Call it last: a place may name the policy."""
+    if not (options.may_be_left_out or options.accept):
         return options
-    return replace(options, policy=replace(given_policy(options.policy), may_be_left_out=True))
+    policy = given_policy(options.policy)
+    consents = policy.may_be_left_out or options.may_be_left_out
+    return replace(options, policy=replace(policy, may_be_left_out=consents, accept=(*policy.accept, *options.accept)))
 
 
 def _in_place(options: GroupOptions) -> GroupOptions:
@@ -54,6 +57,7 @@ def _in_place(options: GroupOptions) -> GroupOptions:
         course_settings=launched.settings,
         unmasked=launched.unmasked,
         may_be_left_out=launched.may_be_left_out,
+        accept=launched.accept,
     )
     options = chosen(options, choice)
     if options.node is not None:
@@ -70,6 +74,7 @@ def chosen(options: GroupOptions, choice: TopologyChoice) -> GroupOptions:
     """The options with the topology of a command, which replaces the script's. Its other settings join the script's."""
     options = replace(options, masked=options.masked and not choice.unmasked)
     options = replace(options, may_be_left_out=options.may_be_left_out or choice.may_be_left_out)
+    options = replace(options, accept=(*options.accept, *checked_words(choice.accept)))
     names_topology = choice.course is not None or choice.course_settings.keys() & {"topology.family", "topology.file"}
     if options.is_course_own and not names_topology:
         return replace(options, course_settings={**options.course_settings, **choice.course_settings})

@@ -39,6 +39,9 @@ class TopologyChoice:
     may_be_left_out: bool = False
     """Let a masked run go on while this site is missing; with launch and simulate, any site. The sums with and without
     a site show the others its update and its weight. Without this consent, the run waits for the site."""
+    accept: tuple[str, ...] = ()
+    """Harms that this site accepts; with launch and simulate, every site. A site stops before a wrong result or a leak,
+    and that message names the word."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

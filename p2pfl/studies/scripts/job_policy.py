@@ -54,6 +54,7 @@ _STRICTER: dict[str, Callable[[Any, Any], Any]] = {
     "example_epsilon_max": _lower_limit,
     "epsilon_delta": min,
     "unequal_sums": min,
+    "accept": lambda of_file, of_table: (*of_file, *of_table),  # a word is no limit, and each must take effect
 }
 """Combines the values of the file and of the table. A group refuses any other rule, or never does what it allows."""
 

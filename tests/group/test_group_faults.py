@@ -18,7 +18,7 @@ from p2pfl.group.calls.call import CallVector
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status.absences import HostLeftOut
-from p2pfl.group.status.notices import RunJoined
+from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.masked.messages import Reveal
 from p2pfl.sums.sliced import slicing
@@ -66,7 +66,7 @@ async def test_a_dead_member_is_outlived_and_taken_back(victim, keeps_folder, tm
     sizes = {step: size for _, step, size in seen}
     assert (sizes[2], sizes[8], sizes[13]) == (5, 4, 5)
     assert (hosts.nodes[dead].id == before) == keeps_folder
-    assert [type(event) for event in hosts.troubles] == ([MeanMissed] if keeps_folder else [RunJoined])
+    assert [type(event) for event in hosts.troubles] == ([MeanMissed] if keeps_folder else [Note])
 
 
 async def test_a_member_that_skips_the_start_does_not_add_its_random_model():

@@ -27,8 +27,6 @@ from p2pfl.group.status.notices import (
     MeanLost,
     OldResult,
     RoundsAbandoned,
-    RunFinished,
-    RunJoined,
     WeightsDiscarded,
 )
 from p2pfl.node.events import Note
@@ -375,7 +373,7 @@ async def test_a_finished_run_says_where_the_model_is_if_the_tree_cannot_be_load
     hosts = Hosts(1, tmp_path, masked=False)
     for _ in range(2):
         await hosts.run(program)
-    assert kinds(hosts) == [RunFinished] and "rounds.state" in str(hosts.troubles[0])
+    assert kinds(hosts) == [Note] and "rounds.state" in str(hosts.troubles[0])
 
 
 @consenting
@@ -473,9 +471,9 @@ async def test_one_member_finishes_the_run_for_all(early, tmp_path):
     count = 5
     assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == ([] if early else [OldResult] * 3)
     hosts.events.clear()
-    assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == [RunFinished] * 4
+    assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == [Note] * 4
     hosts.events.clear()
-    assert await hosts.start(0, program) == (3, 4) and kinds(hosts) == [RunFinished, OldResult]
+    assert await hosts.start(0, program) == (3, 4) and kinds(hosts) == [Note, OldResult]
     assert "3 of 5 rounds" in str(hosts.troubles[0])
     count = 6
     assert await hosts.run(program) == [(6, 4)] * 4
@@ -489,7 +487,7 @@ async def test_a_finished_run_loads_its_model_and_a_larger_count_continues_it(st
     assert await hosts.run(Counting(count, stop)) == [2] * 3
     assert await hosts.run(again := Counting(count, stop)) == [2] * 3
     assert await hosts.start(1, again) == 2
-    assert again.log == [] and kinds(hosts) == [RunFinished if stop else Note] * 4
+    assert again.log == [] and kinds(hosts) == [Note] * 4
     assert f"count above {count}" in str(hosts.troubles[0])
     assert await hosts.run(Counting(4)) == [4] * 3
 
@@ -499,7 +497,7 @@ async def test_a_member_that_has_left_alone_can_come_back(tmp_path):
     started(hosts, Counting(3, {2: 1}))
     assert await hosts.tasks[2] == 1
     hosts.start(2, Counting(3))
-    assert await hosts.outcomes() == [3] * 3 and kinds(hosts) == [LoopLeftAlone, RunJoined]
+    assert await hosts.outcomes() == [3] * 3 and kinds(hosts) == [LoopLeftAlone, Note]
 
 
 @pytest.mark.parametrize("leavers", [2, 3])
@@ -551,7 +549,7 @@ async def test_a_latecomer_trains_no_round_after_the_others_have_stopped():
     hosts.start(0, program)
     await asyncio.sleep(50)
     hosts.start(1, program)
-    assert await hosts.outcomes() == [2, 2] and kinds(hosts) == [RunFinished]
+    assert await hosts.outcomes() == [2, 2] and kinds(hosts) == [Note]
 
 
 async def test_a_new_member_is_told_that_the_run_is_under_way():
@@ -559,7 +557,7 @@ async def test_a_new_member_is_told_that_the_run_is_under_way():
     program = started(hosts, Counting(4))
     await program.reaches(2, "begun")
     hosts.start(1, program)
-    assert await hosts.outcomes() == [4, 4] and kinds(hosts) == [RunJoined] and "round 3" in str(hosts.troubles[0])
+    assert await hosts.outcomes() == [4, 4] and kinds(hosts) == [Note] and "round 3" in str(hosts.troubles[0])
 
 
 async def test_two_loops_of_one_shape_follow_each_other(tmp_path):

@@ -10,7 +10,8 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserError
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
-from p2pfl.group.status.notices import ResultsForgotten, RunJoined, StartReplaced
+from p2pfl.group.status.notices import ResultsForgotten, StartReplaced
+from p2pfl.node.events import Note
 from tests.group.members import Hosts, all_of, consenting, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
@@ -224,7 +225,7 @@ async def test_a_member_that_enters_the_run_before_is_warned():
     await hosts.tasks[3]
     assert await hosts.start(3, counting(3, by=100)) == 3
     await hosts.outcomes()
-    assert [type(event) for event in hosts.troubles] == [RunJoined] and "run=" in str(hosts.troubles[0])
+    assert [type(event) for event in hosts.troubles] == [Note] and "--run" in str(hosts.troubles[0])
 
 
 @pytest.mark.smoke

@@ -205,8 +205,8 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
         raise ConfigError(refusal)
     readers = "the server" if shape.flow == "server" else "the neighbours"
     raise ConfigError(
-        f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked, "
-        "pass masked=False, or set course.privacy to 'plain'"
+        f"this run cannot have secure aggregation ({reason}). To let {readers} see each site's update, add --unmasked "
+        "or pass masked=False at each site; for `p2pfl check`, set course.privacy to 'plain'"
     )
 
 

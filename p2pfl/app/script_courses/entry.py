@@ -18,7 +18,7 @@ from p2pfl.app.script_courses.place import CoursePlace, launched_links
 from p2pfl.app.script_courses.program import CourseProgram
 from p2pfl.app.script_courses.record import upgrade_runs
 from p2pfl.app.script_courses.seat import ScriptSeat, at_home
-from p2pfl.errors import ConfigError, UserError, require
+from p2pfl.errors import ConfigError, PolicyError, UserError, require
 from p2pfl.group.loop.noise import GroupNoise, NoiseSite
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.stay import ProcessEntry
@@ -63,6 +63,8 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             not options.patience or self._course.can_be_patient,
             "patience is given, but this course waits for nobody, by its algorithm, deadline or quorum; leave it out",
         )
+        if options.masked and not self._course.is_masked:
+            self._refuse_plain_updates()
         if self._course.shape.noise.plain:  # With the course's own noise, only `ScriptSeat.running` checks the policy.
             checked_policy(self._policy, is_masked=self._course.is_masked, has_folder=options.folder is not None)
         self._seat: ScriptSeat  # `_open_site` makes it, and the next.
@@ -126,7 +128,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         self._refuse(bits=bits != WIDE_BITS)
         return WIDE_BITS
 
-    async def backend(self, settings: LoopSettings) -> CourseLoop:
+    async def _new_backend(self, settings: LoopSettings) -> CourseLoop:
         self._refuse(momentum=settings.momentum, overlap=settings.overlap, outliers=settings.outliers != "warn")
         shape = self._course.shape
         require(
@@ -156,16 +158,15 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         # Unless the course adds noise, `GroupNoise` keeps the policy's rules about noise, as among peers.
         self._seat.policy.has_own_noise = self._course.shape.noise.plain
         await self._stack.enter_async_context(self._seat.running(trains=True))
-        if self._options.masked and not self._course.is_masked:
-            self._warn_of_plain_updates()
         self._start_coordinators()
 
-    def _warn_of_plain_updates(self) -> None:
-        """Warn that the course turns masks off. Somebody else may have written it, and this user expects masks."""
-        readers = "the server sees" if self._course.has_server else "the other sites see"
-        self._seat.policy.warn(
-            f'course.privacy = "plain" turns masks off, so {readers} this site\'s updates and pooled numbers; to '
-            "accept that, add --unmasked, or else remove that setting from the course at all nodes"
+    def _refuse_plain_updates(self) -> None:
+        """Refuse a course that turns masks off. Somebody else may have written it, and this user expects masks."""
+        readers = "the server" if self._course.has_server else "the other sites"
+        raise PolicyError(
+            f'course.privacy = "plain" turns masks off, so {readers} would see this site\'s updates and pooled '
+            "numbers; remove that setting from the course at all nodes, or accept it with --unmasked or masked=False",
+            ("unmasked",),
         )
 
     def _start_coordinators(self) -> None:
@@ -199,6 +200,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
                 # `Node.linked_to` ends this wait, and so do the hub's news and the records of other nodes.
                 await seat.until(lambda: not self._neighbours.dial_missing())
         self.program = CourseProgram(seat, GroupNoise(self._noise_site()))
+        await self._compare_start(seat.home.facts.run, seat.home.path, self.program.noise.gate, can_grow=False)
         await self.program.noise.adopt(self._options.noise)
         self._track(seat.home.path, lambda: seat.home.facts.has_left)
         return self.program
@@ -223,6 +225,10 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             is_simulated=self._options.is_simulated,
             show_budget=partial(setattr, seat.process.board, "record_budget"),
         )
+
+    @property
+    def _is_run_finished(self) -> bool:
+        return self._seat.home.facts.has_left
 
     async def _leave(self, program: CourseProgram, error: type[BaseException] | None) -> None:
         if error is not None:  # A failed script says no goodbye, so the others expect it back as after a crash.

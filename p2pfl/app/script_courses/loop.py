@@ -48,7 +48,8 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.counts import MeansCounted
-from p2pfl.group.status.notices import MeanLost, RoundsAbandoned, RunFinished
+from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
+from p2pfl.group.status.run_notes import finished_note
 from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
@@ -519,5 +520,5 @@ class CourseLoop:
     def tell_if_finished(self, *, is_in_place: bool) -> None:
         if self._program.shortage is not None:  # The run is unfinished, and `close` has said so.
             return
-        finished = RunFinished("the run", self._final.rounds, self._settings.count, is_in_place, is_final=True)
-        self.node.emit(finished.as_told())
+        count = self._settings.count
+        self.node.emit(finished_note("the run", self._final.rounds, count, is_in_place=is_in_place, can_grow=False))

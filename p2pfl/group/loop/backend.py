@@ -88,7 +88,7 @@ class LoopBackend(Protocol):
         """The number of this loop's means that each site was in; None if that is not known."""
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
-        """Say why the loop has had no round; see RunFinished."""
+        """Say why the loop has had no round."""
 
 
 def require_same_layout(present: TreeLayout, first: TreeLayout) -> None:

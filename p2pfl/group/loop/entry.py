@@ -72,7 +72,7 @@ class GroupEntry(ProcessEntry[Program]):
     def checked_bits(self, bits: int) -> int:
         return checked_bits(bits, self._options)
 
-    async def backend(self, settings: LoopSettings) -> LoopCalls:
+    async def _new_backend(self, settings: LoopSettings) -> LoopCalls:
         return LoopCalls(await self.admitted(), settings)
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -92,6 +92,7 @@ class GroupEntry(ProcessEntry[Program]):
         site.is_member = True
         self.program = Program(member)
         self._stack.callback(self.program.recorder.close)
+        await self._compare_start(member.node.members.own.run, site.run.home, site.gate, can_grow=True)
         await self.program.noise.adopt(self._options.noise)
         self._track(site.run.home, lambda: member.script.has_left)
         return self.program
@@ -101,6 +102,14 @@ class GroupEntry(ProcessEntry[Program]):
         await member.until(lambda: not member.caller.steps.awaited_hosts())
         # The commit that gives a newcomer its index ends this wait.
         await wait_while(self.node, lambda: None in map(self.node.members.index_of, member.ids), _INDEX_SECONDS)
+
+    @property
+    def _is_run_finished(self) -> bool:
+        assert self.member is not None, "it has left"
+        ending = self.member.script.ending
+        if ending is None:  # a program that has only sent messages of its own has no results to return
+            return self.last is not None
+        return ending in ("count", "finish", "break")
 
     async def _leave(self, program: Program, error: type[BaseException] | None) -> None:
         await program.await_background()  # the end of its loop has cancelled it

@@ -9,7 +9,6 @@ from unittest.mock import patch
 
 import p2pfl
 from p2pfl.consensus.objections import LeaderRefused, StateDiffers
-from p2pfl.group.status.notices import RunFinished
 from p2pfl.node.events import Note
 from p2pfl.sums.sliced import slicing
 from p2pfl.sums.sliced.events import SliceWrong
@@ -129,7 +128,7 @@ class Trial:
             if task.done():
                 task.result()
             if task.done() and member not in self.orders.leaving:  # alone, it takes the run that it left for finished
-                assert member in self.have_left and self.hosts.told(RunFinished | Note), f"member {member} has ended"
+                assert member in self.have_left and self.hosts.told(Note), f"member {member} has ended"
                 self.start(member)
         assert not self.hosts.told(ACCUSATIONS), self.hosts.told(ACCUSATIONS)
 

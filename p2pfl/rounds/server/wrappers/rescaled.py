@@ -6,7 +6,6 @@ wrong model. Momentum and other state must stay as they are, so a trial on spare
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -15,12 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pfl.errors import ConfigError
 from p2pfl.rounds.algorithm import RoleState
 from p2pfl.rounds.server.strategy import Accumulates, Averaging, Seatwise, WrappedAveraging
 
 __all__ = ["with_rescale"]
 
-log = logging.getLogger("p2pfl.rounds")
 _SHARE = 0.25  # a power of two, so that doubling it changes no rounding
 _TOLERANCE = 1e-5  # above the rounding of singles, and far below the decay of any momentum
 
@@ -64,10 +63,12 @@ class _Rescaling(WrappedAveraging):
         after = partial(self._state_after, params, mean)
         try:
             once, doubled, twice = after(_SHARE), after(2 * _SHARE), after(_SHARE, _SHARE)
-        except Exception as error:  # noqa: BLE001 - a right half may rely on `before_training`, which a spare one lacks
-            doubt = f"p2pfl cannot tell whether {type(self._inner).__name__} keeps a sum by share ({error!r})"
-            log.warning("%s; give it a method rescale(factor) that multiplies such a sum, or does nothing", doubt)
-            return set()
+        except Exception as error:  # a half may rely on `before_training`, which a spare one lacks
+            # Going on could settle at a wrong model. The round is not committed, so the mended run resumes.
+            raise ConfigError(
+                f"p2pfl cannot tell whether {type(self._inner).__name__} keeps a sum by share ({error!r}); give it a "
+                "method rescale(factor) that multiplies such a sum, or does nothing"
+            ) from error
         return {name for name in once if all(_is_double(each.get(name), once[name]) for each in (doubled, twice))}
 
     def _state_after(self, params: Tensor, mean: Tensor, *shares: float) -> RoleState:

@@ -1,8 +1,10 @@
 """A user's server half without `rescale` gets its sums by share corrected, and nothing else."""
 
 import numpy as np
+import pytest
 import torch
 
+from p2pfl.errors import ConfigError
 from p2pfl.rounds.server.strategy import Averaging, rescale
 from p2pfl.rounds.server.wrappers.rescaled import with_rescale
 
@@ -54,12 +56,12 @@ def test_an_own_rescale_and_a_half_without_a_spare_are_left_alone():
         np.testing.assert_allclose(after_rounds(with_rescale(make))["control"], SHARES @ MEANS, rtol=1e-6)
 
 
-def test_a_half_that_fails_the_trial_goes_on_with_a_warning(caplog):
+def test_a_half_that_fails_the_trial_stops_the_server():
     class Asking(Mixed):
         def absorb(self, params, mean, share, round):
             return self.reply * super().absorb(params, mean, share, round)
 
     half = with_rescale(Asking)
     half._inner.reply = 1
-    assert after_rounds(half)["rounds"] == 3
-    assert len(caplog.records) == 1 and "rescale" in caplog.text
+    with pytest.raises(ConfigError, match=r"Asking.*rescale"):
+        after_rounds(half)

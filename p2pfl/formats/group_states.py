@@ -72,5 +72,8 @@ def as_proposed(honest: _State, base: _State, proposed: _State) -> _State:
 
 
 def upgraded_local_facts(about: Mapping[str, Any]) -> dict[str, Any]:
-    """The facts about a site's local state. Format 7 has neither counted the rounds that it saw, nor noted devices."""
-    return {"seen": about["rounds"], "devices": [], **about}
+    """The facts about a site's local state. Format 7 has neither counted the rounds that it saw, nor noted devices.
+
+    Up to format 10, optimizers were saved only if the script named them.
+    """
+    return {"seen": about["rounds"], "devices": [], "found": {}, **about}

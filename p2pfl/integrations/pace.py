@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
-__all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "keeping_rates", "step_scheduler"]
+__all__ = ["PlannedRound", "StepPlanner", "TrainerLength", "keeping_rates"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +128,7 @@ class StepPlanner:
 def keeping_rates(schedulers: Sequence[Any]) -> Iterator[None]:
     """Undo a change of the learning rates in the block, unless it has moved their scheduler too.
 
-    `local` may restore an optimizer without its scheduler. One that multiplies the present rate would then decay twice.
+    An older save may lack the optimizer's scheduler. One that multiplies the present rate would then decay twice.
     """
     before = [
         (each, each.last_epoch, [copy(group["lr"]) for group in each.optimizer.param_groups])
@@ -142,11 +141,3 @@ def keeping_rates(schedulers: Sequence[Any]) -> Iterator[None]:
             for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
                 if group["lr"] != rate:
                     group["lr"] = rate
-
-
-def step_scheduler(scheduler: object, known: int, target: int, step: Callable[[], object]) -> None:
-    """Call `step` until a scheduler has made `target` steps. `known`: those so far, if it does not count them."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", r".*`lr_scheduler\.step\(\)`", UserWarning)  # of steps without the optimizer
-        for _ in range(getattr(scheduler, "last_epoch", known), target):
-            step()

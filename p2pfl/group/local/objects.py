@@ -1,12 +1,13 @@
-"""The objects that a script names in `local=`."""
+"""The objects that a script names in `local=`, and the optimizers that are found beside them."""
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from functools import partial
 from itertools import cycle
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,6 +17,9 @@ from p2pfl.journal.state import Pieces, dump
 from p2pfl.modules.stateful import access_to, default_generators
 from p2pfl.text import joined
 from p2pfl.wire.arrays import is_array, is_torch
+
+if TYPE_CHECKING:
+    from p2pfl.modules.optimizers import FoundOptimizers
 
 __all__ = ["LocalObjects"]
 
@@ -31,15 +35,30 @@ class LocalObjects:
                 f"local[{number}] is a {type(each).__name__}, which cannot be restored in place; pass an object with "
                 "state_dict and load_state_dict, or keep the value in a dict",
             )
-        self._objects = objects
-        self._kinds = [type(each).__name__ for each in objects]
+        self.found: FoundOptimizers | None = None
+        self._named = objects
+        self._objects = objects  # without those that are found
+        self.waiting: dict[str, Callable[[Any], None]] = {}  # each loads a saved optimizer that is not built yet
         self._devices: list[str] = []
 
     def __bool__(self) -> bool:
-        return bool(self._objects)
+        return bool(self.objects())
 
     def __str__(self) -> str:
-        return joined(self._kinds)
+        return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])
+
+    def find(self, name_of: Callable[[Any], str]) -> None:
+        """Add the torch optimizers of the model; see `FoundOptimizers`."""
+        from p2pfl.modules.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
+
+        self.found = FoundOptimizers(name_of, list(_members(self._named, set())))
+        self._objects = [each for each in self._named if not self.found.covers(each)]
+
+    def objects(self) -> tuple[Any, ...]:
+        return *self._named, *self._kept().values()
+
+    def _kept(self) -> dict[str, Any]:
+        return {} if self.found is None else self.found.kept()
 
     def personal(self) -> list[Any]:
         """The modules, tensors and arrays among them, also within dicts and lists. None of these may be sent."""
@@ -50,7 +69,7 @@ class LocalObjects:
 
     def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """The parameter groups of the optimizers among them, each with the name of its class."""
-        optimizers = (each for each in _members(self._objects, set()) if hasattr(each, "param_groups"))
+        optimizers = (each for each in _members(self._named, set()) if hasattr(each, "param_groups"))
         return ((type(each).__name__, group) for each in optimizers for group in each.param_groups)
 
     def note_devices(self, tensors: Iterable[Any]) -> None:
@@ -70,36 +89,85 @@ class LocalObjects:
 
     def file(self, about: Mapping[str, Any]) -> Pieces:
         """The content of a file with their present state. Raises ConfigError."""
-        packer = Packer()
+        packer = Packer() if self.found is None else Packer(self.found.covers)
         objects = [packer.pack(each, f"local[{number}]") for number, each in enumerate(self._objects)]
         generators = {name: packer.pack(each, name) for name, each in default_generators().items()}
-        facts = {"kinds": self._kinds, "objects": objects, "generators": generators, "devices": self._devices}
-        return dump(packer.arrays, {**about, **facts})
+        facts = {"kinds": _kinds(self._objects), "objects": objects, "generators": generators, "devices": self._devices}
+        return dump(packer.arrays, {**about, **facts, "found": self.pack_found(packer)})
+
+    def pack_found(self, packer: Packer) -> dict[str, Any]:
+        """One that cannot be saved is left out, and becomes `found.problem`."""
+        packed = {}
+        for key, each in self._kept().items():
+            assert self.found is not None, "it has found them"
+            try:
+                state = packer.pack(each.state_dict(), "its state")
+            except Exception as error:  # noqa: BLE001 - the class may be the user's own
+                cause = f"the {key.split()[0]} cannot be saved ({str(error).partition(', which')[0]})"
+                self.found.problem = cause, "give it a state_dict with only tensors, numbers and texts"
+            else:
+                packed[key] = {"state": ["object", state], "has_stepped": self.found.has_stepped(each)}
+        return packed
 
     def load(self, arrays: Mapping[str, Any], about: Mapping[str, Any], tensors: Iterable[Any], cure: str) -> None:
         """Restore them from a parsed `file`. Raises ConfigError, which ends with `cure`. `tensors`: the model's."""
-        if about["kinds"] != self._kinds:
-            raise ConfigError(
-                f"local has {self}, but the saved state has {joined(about['kinds'])}; pass the same objects in the "
-                f"same order, or {cure}"
-            )
         present = self._devices or ["cpu"]
         moves = dict(zip(about["devices"], cycle(present)))
         unpacker = Unpacker(arrays, tensors, moves, present[0])
-        for number, (packed, each) in enumerate(zip(about["objects"], self._objects, strict=True)):
-            try:
-                unpacker.load(packed, each)
-            except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+        given = self.settings()  # only a found optimizer can take a changed one
+        for number, (packed, each) in enumerate(zip(about["objects"], self._matching(about, cure), strict=False)):
+            _load(unpacker, packed, f"local[{number}], a {type(each).__name__},", cure, each)
+        for name, restored in self.settings().items():
+            first = about.get("settings", {}).get(name)
+            if first is not None and given.get(name, first) not in (first, restored):
                 raise ConfigError(
-                    f"local[{number}], a {self._kinds[number]}, does not fit its saved state "
-                    f"({' '.join(str(error).split()):.300}); build it before the loop as it was when it was saved, "
-                    f"with all its layers or parameter groups, or {cure}"
-                ) from error
+                    f"the script now sets {name} to {given[name]:g}, which the saved {restored:g} would replace; set "
+                    f"it within the loop, in param_groups, or {cure}"
+                )
+        kept = self._kept()
+        for key, entry in about["found"].items():
+            loading = partial(_load, unpacker, entry["state"], f"the {key.split()[0]}", cure)
+            if key in kept:
+                loading(kept[key])
+            elif entry["has_stepped"]:  # and is no leftover of an earlier loop
+                self.waiting[key] = loading
         saved = about["generators"]
         moved = {new: saved[old] for old, new in moves.items() if old in saved}
         for name, generator in default_generators().items():
             if packed := moved.get(name, saved.get(name)):
                 unpacker.load(packed, generator)
+
+    def _matching(self, about: Mapping[str, Any], cure: str) -> list[Any]:
+        """The object for each one in a save, which may have optimizers and schedulers that are now found instead."""
+        parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
+        unique = [each for each in parts if _kinds(parts).count(type(each).__name__) == 1]
+        for objects in (self._objects, self._named):
+            if _kinds(objects) == about["kinds"]:
+                return list(objects)
+        by_kind = dict(zip(_kinds(unique), unique, strict=True))
+        if _kinds(self._objects) == [kind for kind in about["kinds"] if kind not in by_kind]:
+            rest = iter(self._objects)
+            return [by_kind[kind] if kind in by_kind else next(rest) for kind in about["kinds"]]
+        require(
+            not (self._objects and about["kinds"]),  # a script may begin or cease to have `local`
+            f"local has {joined(_kinds(self._objects))}, but the saved state has {joined(about['kinds'])}; pass the "
+            f"same objects in the same order, or {cure}",
+        )
+        return []
+
+
+def _load(unpacker: Unpacker, packed: Any, name: str, cure: str, target: Any) -> None:
+    try:
+        unpacker.load(packed, target)
+    except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
+        raise ConfigError(
+            f"{name} does not fit its saved state ({' '.join(str(error).split()):.300}); build it before the loop as "
+            f"it was when it was saved, with all its layers or parameter groups, or {cure}"
+        ) from error
+
+
+def _kinds(objects: Iterable[Any]) -> list[str]:
+    return [type(each).__name__ for each in objects]
 
 
 def _members(value: Any, seen: set[int]) -> Iterator[Any]:

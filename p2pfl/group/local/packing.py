@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from inspect import isroutine, unwrap
 from typing import Any
 
@@ -32,7 +32,9 @@ _COLLECTIONS: dict[str, Any] = {"list": list, "tuple": tuple, "set": set, "froze
 class Packer:
     """Collects the arrays of one file. They are views, so the objects must not change until it is written."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_elsewhere: Callable[[Any], bool] = lambda value: False) -> None:
+        """`is_elsewhere`: whether another part of the file has an object's state."""
+        self._is_elsewhere = is_elsewhere
         self.arrays: dict[str, Vector] = {}
         self._depth = 0
 
@@ -52,7 +54,7 @@ class Packer:
         if value is None or type(value) in (bool, int, float, str):
             return value
         if (access := access_to(value)) is not None:
-            return ["object", self.pack(access.read(), name)]
+            return ["code"] if self._is_elsewhere(value) else ["object", self.pack(access.read(), name)]
         if isinstance(value, Mapping):
             items = [[self.pack(key, name), self.pack(child, f"{name}[{key!r}]")] for key, child in value.items()]
             versions = self.pack(getattr(value, "_metadata", None), name)  # a module reads them when it loads

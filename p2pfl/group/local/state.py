@@ -14,9 +14,11 @@ from p2pfl.errors import ConfigError
 from p2pfl.formats.group_states import upgraded_local_facts
 from p2pfl.group.local.files import LocalFiles, SavedState, SiteRanks
 from p2pfl.group.local.objects import LocalObjects
-from p2pfl.node.events import Trouble
+from p2pfl.group.local.packing import Packer
+from p2pfl.node.events import Event, Note, Trouble
+from p2pfl.privacy.gate import Gate
 
-__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace", "SettingReplaced"]
+__all__ = ["LocalState", "LocalStateBehind", "LocalStateDamaged", "LocalStateUnsaved", "LoopPlace"]
 
 _SLOW_SECONDS = 2.0  # a shorter save is always made
 _PAUSE = 9  # times the duration of a slow save, so that saving takes a tenth of the time
@@ -24,20 +26,16 @@ _SCHEDULE = "a scheduler in the local state is off by the same number of rounds,
 
 
 @dataclass(frozen=True, slots=True)
-class LocalStateBehind(Trouble):
-    """The objects in `local` have seen fewer rounds than the global model, or more."""
+class LocalStateBehind(Note):
+    """The local state has seen fewer rounds than the global model, or more, as that of a newcomer has."""
 
     rounds: int
     """Those that they lack; negative if they are ahead."""
-    sentence: str
-
-    def __str__(self) -> str:
-        return f"WARNING: {self.sentence}"
 
 
 @dataclass(frozen=True, slots=True)
 class LocalStateUnsaved(Trouble):
-    """The objects in `local` are not saved after each round."""
+    """The local state cannot be saved."""
 
     sentence: str
 
@@ -53,21 +51,6 @@ class LocalStateDamaged(Trouble):
 
     def __str__(self) -> str:
         return f"WARNING: {self.problem}; the save before it is loaded"
-
-
-@dataclass(frozen=True, slots=True)
-class SettingReplaced(Trouble):
-    """The script gives an optimizer another setting than at its first start, and the saved one replaces that."""
-
-    name: str
-    given: float
-    restored: float
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: the script now sets {self.name} to {self.given:g}, but the saved local state has restored "
-            f"{self.restored:g}. To change it, set it within the loop in param_groups, and in a scheduler's base_lrs"
-        )
 
 
 class LoopPlace(NamedTuple):
@@ -86,7 +69,7 @@ class LoopPlace(NamedTuple):
 class LocalState:
     """That of one loop on one rank. All methods block, and all ranks call them together, except for `leave`."""
 
-    def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Trouble], object]) -> None:
+    def __init__(self, objects: LocalObjects, ranks: SiteRanks, tell: Callable[[Event], object]) -> None:
         self.is_round_in_vain = False
         """Whether the present round must leave no trace in the objects. `undo_round` then ends it."""
         self._objects = objects
@@ -96,6 +79,7 @@ class LocalState:
         self._rounds = 0  # after which the objects have their present state
         self._seen = 0  # the rounds that they have taken part in
         self._first_settings: dict[str, float] = {}  # as the script has given them at its first start
+        self._pace = 1.0  # the rounds of the group for each of those, when they were loaded
         self._is_saved = True
         self._last_save_ended = 0.0
         self._last_save_seconds = 0.0
@@ -116,10 +100,11 @@ class LocalState:
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
         if place.home is None:
-            self._tell(LocalStateUnsaved("the local state is not saved, since this Group has no folder; pass folder="))
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
-        self._first_settings = given = self._objects.settings()
+        self._first_settings = self._objects.settings()
+        if self._objects.found is not None:
+            self._objects.found.restore = self._restore_at_step
         tensors = list(tensors)
         self._objects.note_devices(tensors)
 
@@ -132,20 +117,19 @@ class LocalState:
             self._tell(LocalStateDamaged(problem))
         if saved is None:
             self._objects.file({})  # what cannot be saved is refused before any training
-            if rounds and not place.skips_rounds:
+            if rounds and self._objects and not place.skips_rounds:
                 self._tell_of_missing(files, rounds)
             return False
         saved = saved._replace(about=upgraded_local_facts(saved.about))
         self._load(files, saved, tensors)
         self._first_settings = saved.about["settings"]
-        if goes_on:
-            self._tell_of_replaced(given)
         self._seen = saved.about["seen"]
         # A replay is needless if the site has died just after the save at the end of that round.
         self.is_round_in_vain = is_in_vain or (place.is_replay and saved.about["rounds"] > rounds)
         if self.is_round_in_vain:
             rounds += 1
             self._rounds = rounds
+        self._pace = rounds / max(self._seen, 1)
         lacking = rounds - saved.about["rounds"]
         if (lacking > 0 or (lacking and goes_on)) and not place.skips_rounds:
             self._tell_of_distance(rounds)
@@ -153,11 +137,32 @@ class LocalState:
             self._tell_of_cut(rounds)
         return True
 
+    def _restore_at_step(self, key: str, state: Any) -> bool:
+        """Load an optimizer that the script has built or completed only within the loop."""
+        loading = self._objects.waiting.pop(key, None)
+        if loading is not None:
+            loading(state)
+        state.undo_catching_up(self._pace)
+        return loading is not None
+
+    def check_saved(self, gate: Gate) -> None:
+        """Raises PolicyError if a restart would lose an optimizer or a schedule. Without a folder, nothing resumes."""
+        found = self._objects.found
+        if found is None or self._files is None:
+            return
+        if self._last_save_ended == 0:  # from then on, each save finds out
+            self._objects.pack_found(Packer())
+        if found.problem is not None:
+            cause, cure = found.problem
+            gate.stop("unsaved_state", f"{cause}, so a restart would lose its state", cure)
+
     def begin_round(self, number: int) -> None:
         """Note that the global model has got so many rounds."""
+        if self._objects.found is not None:
+            self._objects.found.round += 1
         if self.is_round_in_vain:
             return
-        if number > self._rounds and not self._skips_rounds:
+        if number > self._rounds and self._files is not None and self._objects and not self._skips_rounds:
             self._tell_of_distance(number)
         self._rounds = number
 
@@ -170,14 +175,20 @@ class LocalState:
 
     def _load(self, files: LocalFiles, saved: SavedState, tensors: Iterable[Any]) -> None:
         cure = f"delete {files.pattern} to begin the local state anew"
-        self._objects.load(saved.arrays, upgraded_local_facts(saved.about), tensors, cure)
+        about = upgraded_local_facts(saved.about)
+        if about["rounds"] < self._rounds and not about["kinds"]:
+            about["generators"] = {}  # an update that has left since may have their next numbers as its noise
+        self._objects.load(saved.arrays, about, tensors, cure)
 
     def end_round(self, *, is_last: bool) -> None:
         """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
         with self._turn:
             self._rounds += 1
             self._seen += 1
-            if (files := self._files) is None:
+            while self._objects.waiting:
+                kind = self._objects.waiting.popitem()[0].split()[0]
+                self._tell(Note(f"the script no longer has the {kind} of its last start, so that state is dropped"))
+            if (files := self._files) is None or not self._objects:
                 return
             began = monotonic()
             is_slow = self._last_save_seconds > _SLOW_SECONDS
@@ -195,7 +206,7 @@ class LocalState:
 
         It waits for no other rank, since that may be stuck in a collective after an error.
         """
-        if self._files is None or os.getpid() != self._process:  # a forked child may drop its copy of the loop
+        if self._files is None or not self._objects or os.getpid() != self._process:  # a forked child drops its copy
             return
         with self._turn:
             if self.is_round_in_vain or (self._is_saved and not has_averaged):
@@ -226,28 +237,21 @@ class LocalState:
             return
         distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
         sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"
-        self._tell(LocalStateBehind(lacking, f"{sentence}, and is used as it is; {_SCHEDULE}"))
+        self._tell(LocalStateBehind(f"{sentence}, and is used as it is; {_SCHEDULE}", lacking))
 
     def _tell_of_missing(self, files: LocalFiles, rounds: int) -> None:
         sentence = (
             f"the local state ({self._objects}) begins anew, {_rounds(rounds)} behind the global model, since there "
             f"is no file {files.pattern}; if this site had one, restore it from a backup and start again; {_SCHEDULE}"
         )
-        self._tell(LocalStateBehind(rounds, sentence))
-
-    def _tell_of_replaced(self, given: dict[str, float]) -> None:
-        restored = self._objects.settings()
-        for name, value in given.items():
-            if value not in (self._first_settings.get(name, value), restored.get(name, value)):
-                self._tell(SettingReplaced(name, value, restored[name]))
-                return
+        self._tell(LocalStateBehind(sentence, rounds))
 
     def _tell_of_cut(self, number: int) -> None:
         sentence = (
             f"the script has left round {number} after its mean, by break or an error, so the local state "
             f"({self._objects}) lacks the rest of that round, such as the step of a scheduler"
         )
-        self._tell(LocalStateBehind(0, sentence))
+        self._tell(LocalStateBehind(sentence, 0))
 
     def _tell_of_slowness(self) -> None:
         if not self._has_told_of_slowness:
@@ -257,7 +261,7 @@ class LocalState:
                 f"saving the local state takes {seconds:.0f} s, so it is saved only at the end and about every "
                 f"{(_PAUSE + 1) * seconds:.0f} s. To save it after each round, use a faster disk or longer rounds"
             )
-            self._tell(LocalStateUnsaved(sentence))
+            self._tell(Note(sentence))
 
 
 def _rounds(count: int) -> str:

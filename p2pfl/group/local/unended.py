@@ -37,7 +37,7 @@ class StartFile:
         self._layout = layout
 
     async def keep(self, start: RoundStart) -> None:
-        """Call it before the update leaves. A full disk ends no round: a restart warns of the lacking one."""
+        """Call it before the update leaves. A full disk ends no round: a restart tells of the lacking one."""
         pieces = (each.data for each in self._layout.pieces(start.content))
         with suppress(JournalError):
             await self._disk.write(self._name, self._head(start.rounds), *pieces)

@@ -136,6 +136,7 @@ class GroupRounds(Generic[ModelT]):
         """Begin the next round; None if the loop has ended."""
         # The round before ends only now, since the script may have changed its local state after the mean.
         await self._end_round()
+        self._script.find_optimizers()
         round = await self._next_round()
         # The saved state belongs to one loop and one round, so it can be found only once the loop is open.
         if self._script.needs_restoring:
@@ -156,7 +157,7 @@ class GroupRounds(Generic[ModelT]):
 
         The local state is saved only after a mean, so only steps since that mean can be uncharged.
         """
-        is_kept = self._settings.local or self._settings.overlap
+        is_kept = self._script.local or self._settings.overlap
         if self._noise is not None and is_kept and not isinstance(self._phase, RoundTraining):
             self._noise.before_save()
 
@@ -182,6 +183,7 @@ class GroupRounds(Generic[ModelT]):
             if self._round is None:  # the script has had no round at all, which its user may not expect
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
+        self._script.check_saved(self._backend.gate)  # a scheduler may have stepped after the mean
         self._backend.note_training(is_first=self._round is None)
         self._enter(training)
         self._round = GroupRound(self, training.number)
@@ -222,7 +224,7 @@ class GroupRounds(Generic[ModelT]):
 
     async def _open(self) -> None:
         """Read and check the model, offer it as the first weights, and get the global model."""
-        backend = await self._begin(self, self._settings)
+        backend = await self._begin(self, replace(self._settings, local=self._script.local.objects()))
         async with backend.opening(self._model):
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
             self._backend = backend
@@ -308,6 +310,7 @@ class GroupRounds(Generic[ModelT]):
         warning = self._model.watch.warning(is_sent=weight > 0)
         if warning:
             self._emit(MeanUndone(warning))
+        self._script.check_saved(self._backend.gate)
         # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
         weight = await self._backend.noise.before_mean(weight)
         number = training.number

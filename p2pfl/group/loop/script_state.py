@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -12,12 +13,15 @@ from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalState, LoopPlace
 from p2pfl.group.loop.change_watch import ChangeDropped, ChangeWatch, OtherModelScored
-from p2pfl.group.loop.models import shared_model
+from p2pfl.group.loop.models import memory_of, shared_model
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import Event
 from p2pfl.offload import offload
+from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
+from p2pfl.sums.trees.walk import walk
+from p2pfl.wire.arrays import is_torch
 
 __all__ = ["ScriptState"]
 
@@ -34,13 +38,14 @@ class _OpenRound(NamedTuple):
 class ScriptState:
     """Saves and restores `local`, and warns of changes that the global model replaces."""
 
-    def __init__(self, model: Any, settings: LoopSettings, ranks: SiteRanks, emit: Callable[[Trouble], object]) -> None:
+    def __init__(self, model: Any, settings: LoopSettings, ranks: SiteRanks, emit: Callable[[Event], object]) -> None:
         """`emit`: is called on the event loop. Raises UserError."""
         objects = LocalObjects(settings.local)
         self.model = shared_model(model, objects.personal())
-        self.needs_restoring = bool(objects)
-        self._notices: deque[Trouble] = deque()  # from other threads, too
-        self._local = LocalState(objects, ranks, self._notices.append) if objects else None
+        self.local = objects
+        self.needs_restoring = bool(objects) or any(map(is_torch, self.model.tensors()))
+        self._notices: deque[Event] = deque()  # from other threads, too
+        self._local = LocalState(objects, ranks, self._notices.append) if self.needs_restoring else None
         has_node = ranks.rank == 0  # through which it can warn
         self._changes = ChangeWatch(self.model, is_active=has_node, has_overlap=settings.overlap)
         self._count = settings.count
@@ -48,6 +53,24 @@ class ScriptState:
         self._round: _OpenRound | None = None
         self._dropped: ChangeDropped | None = None  # when the loop was left
         self._has_told_of_score = False
+
+    def find_optimizers(self) -> None:
+        """Call it before the loop opens, since the back end keeps the start of a round only for a local state."""
+        if self.local.found is not None or self._local is None or "torch.optim" not in sys.modules:
+            return
+        from p2pfl.modules.personal import personal_tensors  # noqa: PLC0415 - needs torch
+
+        leaves = walk([self.model.shared(), personal_tensors(self.local.personal())])[0]
+        if self.model.module is None:  # a state dict has other objects for the same memory
+            places = {memory_of(leaf): name for name, leaf in leaves}
+            self.local.find(lambda tensor: "" if hasattr(tensor, "materialize") else places.get(memory_of(tensor), ""))
+        else:
+            names = {id(leaf): name for name, leaf in leaves}
+            self.local.find(lambda tensor: names.get(id(tensor), ""))
+
+    def check_saved(self, gate: Gate) -> None:
+        if self._local is not None:
+            self._local.check_saved(gate)
 
     def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         """Give the model these numbers."""
@@ -101,6 +124,8 @@ class ScriptState:
     def leave(self) -> None:
         """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
         self._changes.forget_finding()  # the script may have run since, as after an error
+        if self.local.found is not None:
+            self.local.found.close()
         left = self._round
         self._round = None
         if left is not None:

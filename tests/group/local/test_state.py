@@ -262,14 +262,14 @@ async def test_a_slow_disk_gets_fewer_saves_and_the_last_one(tmp_path, monkeypat
     monkeypatch.setattr(state, "monotonic", lambda: now[0])
     hosts = alone(tmp_path)
     assert await hosts.run(program) == [None]
-    assert saved == [1, 4, 7, 8] and "takes 3 s" in str(*hosts.told(LocalStateUnsaved))
+    assert saved == [1, 4, 7, 8] and sum("takes 3 s" in str(each) for each in hosts.troubles) == 1
 
 
 @pytest.mark.smoke
-async def test_without_a_folder_the_member_says_that_nothing_is_saved():
+async def test_without_a_folder_nothing_is_saved_or_said():
     hosts = alone(None)
     assert await hosts.run(counting(2)) == [[0, 1]]
-    assert "folder=" in str(*hosts.told(LocalStateUnsaved))
+    assert not hosts.troubles
 
 
 async def test_a_local_object_that_holds_the_model_does_not_bring_old_weights_back(tmp_path):
@@ -333,25 +333,7 @@ def test_a_forked_child_that_drops_its_copy_of_the_loop_saves_nothing(tmp_path, 
     assert len(list(tmp_path.iterdir())) == 1
 
 
-async def test_a_learning_rate_that_the_script_has_changed_is_not_replaced_in_silence(tmp_path):
-    def script(count, rate, within=None):
-        async def program(group, number):
-            model = nn.Linear(1, 1)
-            optimizer = torch.optim.SGD(model.parameters(), rate)
-            async for each in group.rounds(model, count, local={"optimizer": optimizer}):
-                settings = optimizer.param_groups[0]
-                settings["lr"] = within or settings["lr"] / 2
-                await each.average()
-
-        return program
-
-    hosts = alone(tmp_path)
-    for program in (script(1, 8.0), script(2, 8.0), script(3, 0.5, within=0.5), script(4, 0.5)):
-        assert await hosts.run(program) == [None]
-    assert hosts.told(state.SettingReplaced) == [state.SettingReplaced("lr of SGD's parameter group 0", 0.5, 2.0)]
-
-
-def test_each_warning_gives_the_whole_lag_also_after_a_restart(tmp_path):
+def test_each_note_gives_the_whole_lag_also_after_a_restart(tmp_path):
     told = []
     for numbers in ([0, 3, 5], [6], [9, 9, 12]):  # by process; a lost mean repeats a round
         local = state.LocalState(LocalObjects([{}]), SiteRanks(), told.append)

@@ -1,0 +1,123 @@
+"""The state of a torch optimizer and its schedulers. A setting that the script has changed overrides the saved one."""
+
+from __future__ import annotations
+
+import re
+import warnings
+import weakref
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from itertools import zip_longest
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR, ReduceLROnPlateau
+
+__all__ = ["OptimizerState", "step_scheduler", "text_of"]
+
+
+class OptimizerState:
+    """It holds the optimizer weakly, since one that the script drops has not outlived its round."""
+
+    def __init__(self, optimizer: Optimizer, schedulers: Sequence[Any] = ()) -> None:
+        self.optimizer: Callable[[], Any] = weakref.ref(optimizer)
+        self.schedulers: list[Callable[[], Any]] = [weakref.ref(each) for each in schedulers]
+        self.given = [_texts(each) for each in (*optimizer.param_groups, *map(vars, schedulers))]
+        """The settings of each parameter group and each scheduler, as the script has built them."""
+        self._rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        self._loaded: list[tuple[Any, dict[str, Any], list[Any]]] = []  # each scheduler, its state, and the rates
+        # ZeroRedundancyOptimizer would need all ranks. Its state is in an inner optimizer, which is found too.
+        self._class = Optimizer if hasattr(optimizer, "consolidate_state_dict") else type(optimizer)
+
+    @property
+    def param_groups(self) -> Any:
+        return self.optimizer().param_groups
+
+    def parts(self) -> list[Any]:
+        """The optimizer and its schedulers, as far as the script still has them."""
+        return [part for each in (self.optimizer, *self.schedulers) if (part := each()) is not None]
+
+    def state_dict(self) -> dict[str, Any]:
+        optimizer, *schedulers = self.parts()
+        schedule = [[self._without_constants(each.state_dict()), _steps_of(each)] for each in schedulers]
+        state = self._class.state_dict(optimizer)
+        return {"optimizer": state, "schedule": schedule, "given": self.given, "rates": self._rates}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        optimizer, *schedulers = self.parts()
+        groups = optimizer.param_groups
+        own = [dict(group) for group in groups]
+        # A decay by a metric or by hand cannot be made again, so a new rate gets the same factor.
+        is_scaled = not optimizer.state and all(isinstance(each, ReduceLROnPlateau) for each in schedulers)
+        self._class.load_state_dict(optimizer, saved["optimizer"])
+        for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+            group.update(loaded)
+        optimizer.param_groups = groups  # torch has made new ones, but a wrapper such as SAM shares these
+
+        pairs = zip(self.given, saved["given"], strict=False)
+        changed = {key for given, first in pairs for key in given if first.get(key, given[key]) != given[key]}
+        schedule = [(each, *state) for each, state in zip(schedulers, saved["schedule"], strict=True)]
+        is_changed = bool(changed) or any(_has_other_function(each, state) for each, state, _ in schedule)
+        for group, given, first in zip_longest(groups, own, saved["rates"]):  # a script may have added groups
+            group.update({key: given[key] for key in given.keys() & changed - {"lr"}})
+            if is_changed and given.get("lr") is not None:
+                group["lr"] = given["lr"] * (group["lr"] / first if first and is_scaled else 1)
+        for scheduler, state, steps in sorted(schedule, key=lambda each: each[2]):  # a warm-up comes first
+            if is_changed and not isinstance(scheduler, ReduceLROnPlateau):
+                step_scheduler(scheduler, 0, steps, scheduler.step)
+            else:
+                scheduler.load_state_dict(scheduler.state_dict() | {key: state[key] for key in state.keys() - changed})
+        self._loaded = [(each, each.state_dict(), [deepcopy(group["lr"]) for group in groups]) for each in schedulers]
+
+    def undo_catching_up(self, pace: float) -> None:
+        """Take back the steps by which a script has moved a loaded schedule to its round, as if that were new.
+
+        Call it at the first step. `pace`: the rounds of the group for each one that the loaded state has seen.
+        """
+        for scheduler, state, rates in self._loaded:
+            made = _steps_of(scheduler) - state.get("last_epoch", 0)
+            if made >= round(state.get("last_epoch", 0) * pace) > 1:  # a single step may be that of this round
+                scheduler.load_state_dict(state)
+                for group, rate in zip(self.param_groups, rates, strict=False):
+                    group["lr"] = rate
+                step_scheduler(scheduler, 0, made, scheduler.step)
+        self._loaded = []
+
+    def _without_constants(self, state: dict[str, Any]) -> dict[str, Any]:
+        """A scheduler may hold an object that no file takes, such as the script's arguments, and never change it."""
+        texts = _texts({key: each for key, each in state.items() if getattr(each, "__dict__", None)})
+        constants = {key for key, _ in texts.items() & {item for given in self.given for item in given.items()}}
+        return {key: each for key, each in state.items() if key not in constants or hasattr(each, "state_dict")}
+
+
+def step_scheduler(scheduler: object, known: int, target: int, step: Callable[[], object]) -> None:
+    """Call `step` until a scheduler has made `target` steps. `known`: those so far, if it does not count them."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", r".*`lr_scheduler\.step\(\)`", UserWarning)  # of steps without the optimizer
+        for _ in range(_steps_of(scheduler, known), target):
+            step()
+
+
+def text_of(value: Any) -> str:
+    """A text that is the same in each process, so it has no addresses."""
+    if isinstance(value, list | tuple):
+        return str([text_of(each) for each in value])
+    fields = {key: each for key, each in getattr(value, "__dict__", {}).items() if key != "optimizer"}
+    return re.sub(r" at 0x\w+", "", repr(fields or value))
+
+
+def _texts(settings: dict[str, Any]) -> dict[str, str]:
+    return {key: text_of(value) for key, value in settings.items() if key not in ("params", "optimizer")}
+
+
+def _steps_of(scheduler: Any, known: int = 0) -> int:
+    first_part = getattr(scheduler, "_schedulers", [None])[0]  # ChainedScheduler has no count of its own
+    return getattr(scheduler, "last_epoch", getattr(first_part, "last_epoch", known))
+
+
+def _has_other_function(scheduler: Any, state: dict[str, Any]) -> bool:
+    """Whether a LambdaLR would now give another rate at the saved step, as when it decays over a higher count."""
+    if not isinstance(scheduler, LambdaLR) or any(state["lr_lambdas"]):  # an object's fields are settings
+        return False
+    pairs = zip(state["base_lrs"], scheduler.lr_lambdas, strict=False)
+    return bool(state["_last_lr"] != [rate * factor(state["last_epoch"]) for rate, factor in pairs])

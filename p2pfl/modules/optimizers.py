@@ -40,6 +40,10 @@ class FoundOptimizers:
             self._search()
         _listening[weakref.ref(self, lambda dead: _listening.pop(dead, None))] = None
 
+    def __bool__(self) -> bool:
+        """It stays true when they die, so that a further save replaces the last one with their state."""
+        return bool(self._kept)
+
     def close(self) -> None:
         _listening.pop(weakref.ref(self), None)
 

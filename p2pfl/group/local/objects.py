@@ -42,7 +42,7 @@ class LocalObjects:
         self._devices: list[str] = []
 
     def __bool__(self) -> bool:
-        return bool(self.objects())
+        return bool(self._named or self.found)
 
     def __str__(self) -> str:
         return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])

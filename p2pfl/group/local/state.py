@@ -162,7 +162,7 @@ class LocalState:
             self._objects.found.round += 1
         if self.is_round_in_vain:
             return
-        if number > self._rounds and self._files is not None and self._objects and not self._skips_rounds:
+        if number > self._rounds and self._files is not None and not self._skips_rounds:
             self._tell_of_distance(number)
         self._rounds = number
 
@@ -233,7 +233,7 @@ class LocalState:
 
     def _tell_of_distance(self, rounds: int) -> None:
         lacking = rounds - self._seen
-        if not lacking:  # a repeated round has made up for a missed one
+        if not lacking or not str(self._objects):  # a repeated round has made up for a missed one
             return
         distance = f"{_rounds(abs(lacking))} {'older' if lacking > 0 else 'newer'}"
         sentence = f"the local state ({self._objects}) is {distance} than the global model after {_rounds(rounds)}"

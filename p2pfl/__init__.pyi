@@ -37,6 +37,7 @@ from .errors import PolicyError as PolicyError
 from .errors import RankLost as RankLost
 from .errors import RemoteError as RemoteError
 from .errors import RemoteProtocolError as RemoteProtocolError
+from .errors import RoundsAbandoned as RoundsAbandoned
 from .errors import SumLost as SumLost
 from .errors import TooFewMembers as TooFewMembers
 from .errors import UnknownRequest as UnknownRequest
@@ -51,7 +52,6 @@ from .group.status.counts import MeansCounted as MeansCounted
 from .group.status.notices import LoopLeftAlone as LoopLeftAlone
 from .group.status.notices import ResultIncomplete as ResultIncomplete
 from .group.status.notices import RoundAveraged as RoundAveraged
-from .group.status.notices import RoundsAbandoned as RoundsAbandoned
 from .learn.noise.records import RecordNoise as RecordNoise
 from .link.memory.network import MemoryNetwork as MemoryNetwork
 from .link.web.websocket import WebSocketTransport as WebSocketTransport

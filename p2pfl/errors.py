@@ -39,6 +39,8 @@ P2pflError
 │   │   └── SessionsExceeded  the site's policy allows no further sum within this hour
 │   ├── MethodFailed      the code of a method on tables has raised an exception; no site is blamed
 │   ├── SumLost               a group's sum failed while its masks came off
+│   ├── TooFewMembers         too few sites are left for a call
+│   │   └── RoundsAbandoned   a loop of rounds ends without the run's final model
 │   └── PrivacySpent          the privacy budget is spent
 ├── RankLost                  another process of this site has ended or failed
 ├── CallCancelled             another process of this site has cancelled the call; a TimeoutError
@@ -311,6 +313,10 @@ class SumLost(CourseError):
 
 class TooFewMembers(CourseError):
     """So many members have left a group in order that a call can no longer be made."""
+
+
+class RoundsAbandoned(TooFewMembers):
+    """A loop of rounds ends without the run's final model, because other sites have left or were out of reach."""
 
 
 class SessionOutdated(AggregationAborted, RequestOutdated):

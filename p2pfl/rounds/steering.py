@@ -68,6 +68,8 @@ class Steering:
         """Ends the script with this error: the site's policy keeps an update out of a sum, or the algorithm asks for
         what a script cannot do.
         """
+        self.minority = 0
+        """The sites in the mean with which this site of gossip has ended, if they are too few for a final model."""
         self.why_no_hooks = ""
         """Continues a sentence about the optimizer's steps. Empty if p2pfl can hook into them."""
         self.watched = WatchedSteps()

@@ -9,11 +9,11 @@ from torch import nn
 from torch.nn.utils import prune
 
 from p2pfl import InvalidTree
+from p2pfl.errors import PolicyError
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.group.status.notices import LaterLoopBegun
 from p2pfl.modules.checksums import FrozenChecksums
 from p2pfl.modules.meanings import meanings_of
 from p2pfl.node.events import Note
@@ -123,7 +123,11 @@ async def test_a_restart_passes_finished_loops_and_warns_if_it_lengthens_one(tmp
     assert await hosts.run(script(1, 1)) == [2]
     assert await hosts.run(script(1, 2)) == [3] and hosts.troubles == []
     assert await hosts.run(script(1, 2)) == [3] and str(*hosts.told(Note)).startswith("note: loop 2 of")
-    assert await hosts.run(script(2, 2)) == [3] and hosts.told(LaterLoopBegun) == [LaterLoopBegun(1)]
+    [stop] = await hosts.run(script(2, 2))
+    assert isinstance(stop, PolicyError) and stop.rules == ("changed_run",) and "later loop" in str(stop)
+    assert await hosts.run(script(1, 2)) == [3]
+    hosts.options["accept"] = ["changed_run"]
+    assert await hosts.run(script(2, 2)) == [3]
 
 
 @pytest.mark.parametrize("cure", [None, "state_dict", "local"])

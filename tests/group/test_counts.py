@@ -10,9 +10,10 @@ import pytest
 
 from p2pfl import Policy
 from p2pfl.app.status.stored_group import group_status
+from p2pfl.errors import RoundsAbandoned
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.status.counts import MeansCounted
-from p2pfl.group.status.notices import LoopLeftAlone, RoundsAbandoned
+from p2pfl.group.status.notices import LoopLeftAlone
 from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status import saving
 from tests.group.members import Hosts, consenting, short_of_hosts
@@ -109,9 +110,9 @@ async def test_a_host_without_data_waits_for_sites_that_have_not_come(listed):
 async def test_policies_that_leave_too_few_end_the_rounds_with_that_reason():
     sites = Sites(Hosts(4, policy=Policy(require="secure-sum")), 4)
     sites.breaks = {3: 2}
-    await sites.hosts.outcomes()
-    assert sites.hosts.troubles == [LoopLeftAlone(), *[RoundsAbandoned(2, 4)] * 3]
-    assert all("policies" in str(each) for each in sites.hosts.told(RoundsAbandoned))
+    *stayers, leaver = await sites.hosts.outcomes()
+    assert leaver is None and sites.hosts.troubles == [LoopLeftAlone()]
+    assert all(isinstance(each, RoundsAbandoned) and "policies" in str(each) for each in stayers)
 
 
 @pytest.mark.smoke

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 
 import numpy as np
 import pytest
 
-from p2pfl import InvalidTree
-from p2pfl.group.calls.comparison import CallsDiffer
-from tests.group.members import Hosts, consenting, until
+from p2pfl import InvalidTree, P2pflError
+from p2pfl.group.calls.round_calls import calling_line
+from tests.group.members import Hosts, consenting
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 HALF = np.float32(0.5)
@@ -40,7 +39,7 @@ async def test_single_numbers_are_pooled_whatever_their_types(masked):
 
     hosts = Hosts(4, masked=masked)
     assert await hosts.run(script) == [None] * 4
-    assert not hosts.told(CallsDiffer)
+    assert not hosts.troubles
 
 
 @consenting
@@ -87,117 +86,76 @@ async def test_a_call_after_a_cancelled_one_is_not_taken_for_that_with_other_typ
     assert (await Hosts(4).run(script))[1:] == [3] * 3
 
 
-async def run_calls(count, calls_of, overlap=False, **options):
-    """Gives the hosts, and the results by member and value. Every member must be in every mean of the model."""
-    found = defaultdict(list)
-
+@pytest.mark.parametrize("count", [2, 4])
+@pytest.mark.parametrize("overlap", [False, True])
+async def test_without_masks_a_further_call_raises_too(count, overlap):
     async def script(group, number):
-        model = {"w": np.zeros(16)}
-        async for each in group.rounds(model, 4, overlap=overlap):
-            await asyncio.sleep(5)
-            model["w"] += 1
-            for call in calls_of(number, each.number):
-                if call is MEAN:
-                    await each.average()
-                else:
-                    found[number, call[0]].append(await group.average(call[0], name=call[1]))
-        return [each["value"] for each in group.history if each["name"] == "round.average"]
-
-    hosts = Hosts(count, **options)
-    assert await hosts.run(script) == [[count] * 4] * count
-    return hosts, found
-
-
-@consenting
-@pytest.mark.costly(but=["usual1-edited1-3-options1"])
-@pytest.mark.pairings
-@pytest.mark.parametrize(("count", "options"), [(4, {}), (3, {}), (2, {"masked": False})])
-@pytest.mark.parametrize(
-    ("usual", "edited"),
-    [
-        ([MEAN, LOSS], [MEAN, ACCURACY, LOSS]),
-        ([LOSS, MEAN], [ACCURACY, LOSS, MEAN]),
-        ([MEAN, ACCURACY, LOSS], [MEAN, LOSS]),
-        ([MEAN, LOSS], [ACCURACY, MEAN, LOSS]),
-    ],
-)
-async def test_all_are_told_of_different_calls_which_then_stay_apart(count, options, usual, edited):
-    hosts, found = await run_calls(count, lambda number, _: edited if number == 1 else usual, **options)
-    assert all(results[1:] == [value] * 3 for (_, value), results in found.items()), found
-    assert [each.verdict for each in hosts.told(CallsDiffer)].count("others") == count
-
-
-async def test_a_further_call_with_a_name_leaves_the_other_calls_complete():
-    hosts, found = await run_calls(4, lambda number, _: [MEAN, NAMED, (6.0, "")] if number == 1 else [MEAN, LOSS])
-    assert found[0, 2.0] == found[1, 6.0] == [3.0] * 4 and found[1, 0.5] == [0.5] * 4
-    assert ["accuracy" in each.call for each in hosts.told(CallsDiffer) if each.verdict == "own"] == [True]
-
-
-@consenting
-async def test_a_member_counts_again_once_its_calls_agree():
-    _, found = await run_calls(
-        4, lambda number, round: [MEAN, LOSS] if number else [MEAN, (6.0, ""), LOSS][: 3 - bool(round)]
-    )
-    assert found[1, 2.0] == [3, 2, 3, 3]
-
-
-@consenting
-@pytest.mark.costly
-@pytest.mark.parametrize("adds_a_call", [True, False])
-async def test_another_script_adds_to_unnamed_calls_only_after_a_round_with_the_same_calls(adds_a_call, tmp_path):
-    async def first(group, number):
-        async for each in group.rounds(np.zeros(2), 6):
-            await asyncio.sleep(5)
+        async for each in group.rounds({"w": np.zeros(16)}, 3, overlap=overlap):
             await each.average()
-            losses[number].append(await group.average(2.0))
+            await group.average(2.0)
+            if number == 0:
+                with pytest.raises(P2pflError, match="same calls"):
+                    await group.average(0.5)
+        await group.sum(1)
 
-    async def edited(group, number):
-        async for each in group.rounds(np.zeros(2), 6):
-            await asyncio.sleep(5)
+    assert await Hosts(count, masked=False).run(script) == [None] * count
+
+
+@consenting
+async def test_a_site_that_has_left_out_one_of_a_list_of_metrics_raises_in_the_next_round():
+    async def script(group, number):
+        async for each in group.rounds(np.zeros(2), 3):
             await each.average()
-            assert each.counted
-            if adds_a_call:
-                await group.average(0.5)
-            await group.average(6.0)
+            for metric in [2.0] if number == 1 else [2.0, 0.5]:
+                assert await group.average(metric) == metric
 
-    losses = defaultdict(list)
+    outcomes = await Hosts(5).run(script)
+    assert isinstance(outcomes.pop(1), InvalidTree) and outcomes == [None] * 4
+
+
+@consenting
+async def test_a_site_may_skip_all_calls_of_a_round():
+    async def script(group, number):
+        async for each in group.rounds(np.zeros(2), 3):
+            await each.average()
+            if (number, each.number) != (1, 0):
+                assert await group.average(2.0) == 2
+
+    assert await Hosts(4).run(script) == [None] * 4
+
+
+async def test_the_others_wait_for_a_site_with_swapped_calls_until_it_is_mended(tmp_path):
+    async def usual(group, number):
+        loss, accuracy, pooled = 2.0, 0.5, []
+        async for each in group.rounds(np.zeros(2), 2):
+            await each.average()
+            pooled.append((await group.average(loss), await group.average(accuracy)))
+        return pooled
+
+    async def swapped(group, number):
+        loss, accuracy = 2.0, 0.5
+        async for each in group.rounds(np.zeros(2), 2):
+            await each.average()
+            await group.average(accuracy)
+            await group.average(loss)
+
     hosts = Hosts(4, tmp_path)
-    for number in range(4):
-        hosts.start(number, first)
-    await until(lambda: len(losses[3]) == 2)
-    await hosts.kill(3)
-    hosts.start(3, edited)
-    assert await hosts.outcomes() == [None] * 4
-    assert losses[0] == [2] * 3 + [2 if adds_a_call else 3] * 3
+    for number in range(3):
+        hosts.start(number, usual)
+    with pytest.raises(InvalidTree, match="another order"):
+        await hosts.start(3, swapped)
+    await asyncio.sleep(300)
+    hosts.start(3, usual)
+    assert await hosts.outcomes() == [[(2, 0.5)] * 2] * 4
 
 
-@consenting
-async def test_an_edited_site_adds_at_once_if_the_others_have_too_few_known_hosts(tmp_path):
-    async def first(group, number):
-        async for each in group.rounds(np.zeros(2), 5):
-            await asyncio.sleep(5)
-            await each.average()
-            losses[number].append(await group.average(2.0))
+def test_the_marks_of_a_call_do_not_depend_on_its_numbers():
+    def pool(_):
+        return calling_line().marks.own[0]
 
-    async def edited(group, number):
-        async for each in group.rounds(np.zeros(2), 5):
-            await each.average()
-            await group.average(6.0)
-
-    losses = defaultdict(list)
-    hosts = Hosts(3, tmp_path)
-    for number in range(4):  # the last one is not listed
-        hosts.start(number, first)
-    await until(lambda: len(losses[2]) == 2)
-    await hosts.kill(2)
-    hosts.start(2, edited)
-    assert await hosts.outcomes() == [None] * 4
-    assert losses[0] == [2, 2, 3, 3, 3]
-
-
-async def test_a_further_call_does_not_part_the_means_that_overlap():
-    _, found = await run_calls(4, lambda number, _: [MEAN, LOSS] if number else [MEAN, LOSS, NAMED], overlap=True)
-    assert found[1, 2.0] == [2] * 4
+    rows = 1
+    assert pool(412) == pool(7)
+    assert pool(rows + 412) == pool(rows + 7) != pool(7)
 
 
 @consenting

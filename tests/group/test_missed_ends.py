@@ -14,11 +14,11 @@ from p2pfl import ConfigError, Group, RemoteError, load_run
 from p2pfl.consensus.archive import FetchLastRound, FetchLastVoters, committed_in
 from p2pfl.consensus.voter import VOTE, Voter
 from p2pfl.crypto.signing import IdentitySigner
+from p2pfl.errors import RoundsAbandoned
 from p2pfl.group.member.archive import AskEnd, EndShown
 from p2pfl.group.member.missed_end import EndNotTaken
 from p2pfl.group.member.runs import KeptRun, home_in
 from p2pfl.group.status.absences import HostLeftOut
-from p2pfl.group.status.notices import RoundsAbandoned
 from p2pfl.node.events import HandlerFailed, Note, PeerMisbehaved
 from tests.group.members import BRIEF, Hosts, until
 from tests.group.sites import now
@@ -54,6 +54,7 @@ class Folds:
         self.pause = {}  # seconds before each further fold, by site
         self.breaks = {}  # the round of the first fold after whose mean a site leaves its loop
         self.results = {}  # by site and name
+        self.abandoned = []  # the sites whose loops have raised RoundsAbandoned
         self.places = {}  # the name and the round that each site has reached
 
     def start(self, *numbers, names=None, **options):
@@ -73,14 +74,19 @@ class Folds:
     async def _fold(self, group, number, name):
         model = {"w": np.zeros(len(self.hosts.addresses), np.float32)}
         trained = []
-        async for each in group.rounds(model, self.rounds):
-            self.places[number] = name, each.number
-            await asyncio.sleep(TRAINING)
-            model["w"][number] += 1
-            trained.append(each.number)
-            await each.average()
-            if name == self.names[0] and self.breaks.get(number) == each.number:
-                break
+        try:
+            async for each in group.rounds(model, self.rounds):
+                self.places[number] = name, each.number
+                await asyncio.sleep(TRAINING)
+                model["w"][number] += 1
+                trained.append(each.number)
+                await each.average()
+                if name == self.names[0] and self.breaks.get(number) == each.number:
+                    break
+        except RoundsAbandoned:
+            if not self.breaks:
+                raise
+            self.abandoned.append(number)
         is_pooled = not self.breaks or name != self.names[0]
         total = await group.sum(1, name="sites") if is_pooled else 0
         # A mean of n sites adds 1/n to their entries, and all means of these tests have three sites or more.
@@ -143,7 +149,7 @@ async def test_a_site_that_restarts_after_the_end_gets_it_and_joins_the_next_run
     assert folds.results[LATE, names[0]].total == 3
     assert folds.results[LATE, names[1]].total == 4
     assert folds.results[LATE, names[1]].trained
-    assert not folds.hosts.told(RoundsAbandoned | EndNotTaken)
+    assert not folds.abandoned and not folds.hosts.told(EndNotTaken)
     assert not [event for event in folds.hosts.told(HostLeftOut) if "host3" not in str(event)]
 
 
@@ -332,7 +338,7 @@ async def test_a_run_goes_on_with_more_rounds_after_a_site_has_caught_up(missed,
     await folds.end()
     folds.assert_same()
     assert folds.results[LATE, "a"].trained == [3, 4, 5]
-    assert not folds.hosts.told(RoundsAbandoned)
+    assert not folds.abandoned
 
 
 @pytest.mark.costly
@@ -428,7 +434,7 @@ async def test_a_loop_that_has_ended_for_too_few_sites_ends_so_at_a_late_site_to
     await asyncio.sleep(30)
     folds.start(first, names=["b"])
     await folds.end()
-    assert len(hosts.told(RoundsAbandoned)) == 2
+    assert sorted(folds.abandoned) == sorted([second, late])
     assert folds.results[late, "a"].counts == folds.results[second, "a"].counts
     assert folds.results[late, "b"].counts == [60] * 3
 

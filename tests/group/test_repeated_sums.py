@@ -7,7 +7,8 @@ from collections import defaultdict
 import numpy as np
 import pytest
 
-from p2pfl.group.status.notices import MeanLost, OldResult
+from p2pfl.group.status.notices import MeanLost
+from p2pfl.node.events import Note
 from p2pfl.sums.absences.notices import SiteAwaited
 from tests.group.members import Hosts, until
 
@@ -94,7 +95,7 @@ class Trial:
             assert own_weights == pytest.approx(weights[round], abs=1e-5)
             assert not self.pools or loss == pytest.approx(losses[round], abs=1e-4)
         # After a lost mean, the round's loss is that of the round before, until the round is repeated.
-        expected = MeanLost | OldResult | SiteAwaited if lost else SiteAwaited
+        expected = MeanLost | Note if lost else SiteAwaited
         assert [each for each in hosts.troubles if not isinstance(each, expected)] == []
         return [ms for round, ms in enumerate(self.moments, 1) if round in lost]
 

@@ -17,18 +17,13 @@ import torch
 from p2pfl import ConfigError, InvalidTree, TooFewMembers, UserError
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.consensus.objections import LeaderRefused
+from p2pfl.errors import RoundsAbandoned
 from p2pfl.group.calls.commits import Commits
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.status.notices import (
-    LoopLeftAlone,
-    MeanLost,
-    OldResult,
-    RoundsAbandoned,
-    WeightsDiscarded,
-)
+from p2pfl.group.status.notices import LoopLeftAlone, MeanLost, WeightsDiscarded
 from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
@@ -225,8 +220,7 @@ async def test_a_member_with_the_weight_0_adds_nothing_and_does_not_count():
     assert await hosts.run(program) == [(5, False), *[(5, True)] * 3]
     assert hosts.troubles == []
     hosts = Hosts(3)
-    assert await hosts.run(program) == [(0, False)] * 3
-    assert hosts.troubles == [RoundsAbandoned(0, 5)] * 3
+    assert all(isinstance(each, RoundsAbandoned) and "0 of 5" in str(each) for each in await hosts.run(program))
 
 
 # -- members that return -----------------------------------------------------------------------------------------------
@@ -469,11 +463,11 @@ async def test_one_member_finishes_the_run_for_all(early, tmp_path):
 
     hosts = Hosts(4, tmp_path)
     count = 5
-    assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == ([] if early else [OldResult] * 3)
+    assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == ([] if early else [Note] * 3)
     hosts.events.clear()
     assert await hosts.run(program) == [(3, 4)] * 4 and kinds(hosts) == [Note] * 4
     hosts.events.clear()
-    assert await hosts.start(0, program) == (3, 4) and kinds(hosts) == [Note, OldResult]
+    assert await hosts.start(0, program) == (3, 4) and kinds(hosts) == [Note, Note]
     assert "3 of 5 rounds" in str(hosts.troubles[0])
     count = 6
     assert await hosts.run(program) == [(6, 4)] * 4
@@ -501,16 +495,23 @@ async def test_a_member_that_has_left_alone_can_come_back(tmp_path):
 
 
 @pytest.mark.parametrize("leavers", [2, 3])
-async def test_the_rounds_end_with_a_warning_once_too_many_have_left(leavers):
-    async def program(group, number):
-        model = {"w": 0.0}
+async def test_the_rounds_end_with_an_error_once_too_many_have_left(leavers):
+    async def train(group, number, model):
         async for each in group.rounds(model, 9):
             model["w"] += 1
-            await each.average()
+            with pytest.raises(RoundsAbandoned) if each.number == 2 else nullcontext():
+                await each.average()
             with pytest.raises(TooFewMembers) if each.number == 2 else nullcontext():
                 await group.sum(1)
             if number < leavers and each.number == 1:
-                return None
+                return
+
+    async def program(group, number):
+        model = {"w": 0.0}
+        if number < leavers:
+            return await train(group, number, model)
+        with pytest.raises(RoundsAbandoned, match=r"2 of 9 rounds.*to resume"):  # although it has caught the first one
+            await train(group, number, model)
         waited = now() - began
         with pytest.raises(TooFewMembers):
             await group.sum(1)
@@ -519,12 +520,12 @@ async def test_the_rounds_end_with_a_warning_once_too_many_have_left(leavers):
     began = now()
     hosts = Hosts(4)
     assert (await hosts.run(program))[leavers:] == [(2, True)] * (4 - leavers)
-    assert hosts.troubles == [LoopLeftAlone()] * leavers + [RoundsAbandoned(2, 9)] * (4 - leavers)
+    assert hosts.troubles == [LoopLeftAlone()] * leavers
 
 
 @consenting
-@pytest.mark.parametrize(("early", "rounds"), [(1, 4), (2, 2)])
-async def test_members_that_have_left_the_loop_meet_the_others_after_it(early, rounds):
+@pytest.mark.parametrize("early", [1, 2])
+async def test_members_that_have_left_the_loop_meet_the_others_after_it(early):
     async def program(group, number):
         async for each in group.rounds({"w": 0.0}, 4):
             await asyncio.sleep(1)
@@ -534,7 +535,11 @@ async def test_members_that_have_left_the_loop_meet_the_others_after_it(early, r
         return await group.sum(1), group.step, now() - began < 20
 
     began = now()
-    assert await Hosts(4).run(program) == [(4, rounds + 1, True)] * 4
+    outcomes = await Hosts(4).run(program)
+    if early == 1:
+        assert outcomes == [(4, 5, True)] * 4
+    else:  # no score of an unfinished model is pooled
+        assert [*map(type, outcomes)] == [TooFewMembers] * 2 + [RoundsAbandoned] * 2
 
 
 @pytest.mark.smoke
@@ -598,8 +603,9 @@ async def test_a_member_that_makes_another_call_in_a_round_is_told():
         return total, each.counted
 
     hosts = Hosts(4)
-    assert await hosts.run(program) == [(1, True)] + [(3, True)] * 3
-    assert any("name='accuracy'" in str(each) and "name='loss'" in str(each) for each in hosts.troubles)
+    error, *others = await hosts.run(program)
+    assert isinstance(error, InvalidTree) and "name='accuracy'" in str(error) and "name='loss'" in str(error)
+    assert others == [(3, True)] * 3
 
 
 @pytest.mark.smoke

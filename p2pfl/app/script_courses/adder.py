@@ -32,6 +32,7 @@ from p2pfl.app.script_courses.referee import LoopReferee
 from p2pfl.app.script_courses.results import ScriptResults, packed, unpacked
 from p2pfl.app.script_courses.whereabouts import HeardPlace, Whereabouts
 from p2pfl.errors import AggregationAborted, RemoteProtocolError, SumOverflow
+from p2pfl.group.calls.comparison import out_of_order
 from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.node.connection import Connection
 from p2pfl.node.peer import Peer
@@ -141,7 +142,7 @@ class ScriptAdder:
     def _unanswered(self) -> dict[ScriptPlace, dict[int, HeardPlace]]:
         """The sites that wait in a call, by place and seat."""
         waiting: dict[ScriptPlace, dict[int, HeardPlace]] = {}
-        for seat, heard in self._places.present.items():
+        for seat, heard in sorted(self._places.present.items()):  # In a tie, the lowest seat has the usual call.
             if heard.told.call is not None and self._answered.get(heard.peer) != (heard.link, heard.told.ticket):
                 callers = waiting.setdefault(heard.told.place, {})
                 callers[seat] = heard
@@ -172,6 +173,10 @@ class ScriptAdder:
             return False
         if is_waiting:
             await self._answer(blank.place, replace(blank, absence=self._referee.absence), plan.callers)
+            return True
+        # Only now is it known what most sites call. The rest are refused alone, so the others can wait for a repair.
+        if odd := _odd_callers(plan, self._others(plan)):
+            await self._answer(blank.place, replace(blank, cause="calls differ"), odd)
             return True
         accepted = self._attendance.plan(plan.adding)
         adding = {seat: each for seat, each in plan.adding.items() if each.peer.id in accepted.members}
@@ -273,6 +278,9 @@ class ScriptAdder:
         can_return = self._course.is_in_step or not plan.blank.place.is_in_round
         return can_return and len(plan.adding) < plan.needed <= len(plan.adding) + len(coming)
 
+    def _others(self, plan: _PlannedCall) -> list[PlaceTold]:
+        return [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
+
     def _shortage(self, plan: _PlannedCall) -> CallOutcome | None:
         """The failure of a call that too few sites can make, or None while that may still change."""
         place = plan.blank.place
@@ -280,11 +288,11 @@ class ScriptAdder:
         if not are_consistent(each.told.model for each in plan.callers.values()):
             needed += " and the same global model"
         failed = replace(plan.blank, failure=f"it needs {needed}, and has {len(plan.adding)}")
-        others = [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
+        others = self._others(plan)
         wait = self._attendance.wait_of(plan.adding) if len(plan.adding) >= plan.needed else None
         if wait is not None:
             failed = replace(failed, absence=LastingAbsence(wait))
-        elif _do_scripts_differ(plan, others):  # No wait would mend that.
+        elif _is_skipped(plan, others):  # No wait would mend that.
             return replace(failed, cause="calls differ")
         # A script that has passed this place may be on its way out with an error, and come back. A consent may be on
         # its way too.
@@ -372,15 +380,21 @@ def _usual_call(place: ScriptPlace, callers: Callers) -> tuple[CallOutcome, Call
     idle = tuple(seat for seat in seats if not callers[seat].told.adds)
     is_changed = any(callers[seat].told.is_of_changed_model for seat in seats)
     blank = CallOutcome(place, call, idle=idle, is_provisional=is_provisional, is_of_changed_model=is_changed)
-    adding = _with_usual_model({seat: callers[seat] for seat in seats if callers[seat].told.adds})
-    # Calls without a name are matched by their order alone. If a site has made another number of them in the round
-    # before, its value may be another quantity, so it stays out; see group/calls/comparison.py.
-    counts = Counter(each.told.unnamed_before for each in callers.values() if each.told.unnamed_before is not None)
-    if len(counts) < 2 or call.name:
-        return blank, adding
-    [(count, _)] = counts.most_common(1)
-    adding = {seat: each for seat, each in adding.items() if each.told.unnamed_before == count}
-    return replace(blank, unnamed_before=count), adding
+    return blank, _with_usual_model({seat: callers[seat] for seat in seats if callers[seat].told.adds})
+
+
+def _odd_callers(plan: _PlannedCall, others: list[PlaceTold]) -> Callers:
+    """The sites that make another call than most, or mean another one; see group/calls/comparison.py."""
+    place = plan.blank.place
+    has_passed = not place.is_in_round and any(told.place.stage > place.stage and not told.exit for told in others)
+    # Without masks, a call that no other script makes would have a result: the caller's own value.
+    if len(plan.callers) == 1 >= plan.needed and (has_passed or _is_skipped(plan, others)):
+        return plan.callers
+    usual = plan.blank.call.widened
+    odd = [seat for seat, each in plan.callers.items() if each.told.call and each.told.call.widened != usual]
+    if not (odd or usual.name):
+        odd = out_of_order({seat: (each.told.marks, each.told.unnamed_before) for seat, each in plan.callers.items()})
+    return {seat: plan.callers[seat] for seat in odd}
 
 
 def _with_usual_model(adding: Callers) -> Callers:
@@ -406,9 +420,8 @@ def _held_sum(adding: Callers) -> RevealedSum | None:
     return next((each.told.held for each in adding.values() if each.told.held), None)
 
 
-def _do_scripts_differ(plan: _PlannedCall, others: list[PlaceTold]) -> bool:
-    """Whether a call lacks sites because their scripts skip it, or make other calls at its place."""
+def _is_skipped(plan: _PlannedCall, others: list[PlaceTold]) -> bool:
+    """Whether a call lacks sites because their scripts skip it."""
     place = plan.blank.place
     skippers = sum(any(end <= place < end.beyond for end in told.ends) for told in others)
-    calls = {each.told.call.widened for each in plan.callers.values() if each.told.call}
-    return skippers >= len(plan.callers) or len(calls) > 1 or plan.blank.unnamed_before is not None
+    return skippers >= len(plan.callers)

@@ -1,4 +1,4 @@
-"""The model with which a site's course has ended, and the messages for a user whose site lacks the common one."""
+"""The model with which a site's course has ended, and the error of a site that lacks the common one."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from p2pfl.app.inference.group_model import agreed_members
 from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.script_courses.program import CourseProgram
 from p2pfl.app.script_courses.trainings import SiteModel, Trainings
+from p2pfl.errors import RoundsAbandoned
 from p2pfl.learn.arrays import ArrayLayout, Floats
-from p2pfl.rounds.finish.events import EndedInMinority, is_final
+from p2pfl.rounds.finish.events import is_final
 
 __all__ = ["FinalWeights"]
 
@@ -28,6 +29,7 @@ class FinalWeights:
         self._layout = layout
         self._count = count
         self._concluded: Floats | None = None
+        self._lack = ""  # This says why `model` is not the final model of the run.
 
     @property
     def rounds(self) -> int:
@@ -52,22 +54,26 @@ class FinalWeights:
         self.model = await self._trainings.site_model(weights, self.rounds)
         shape = self._course.shape
         if self._seat.home.facts.lacks_final_model:
-            self._program.warn(
-                "the run has finished without this site, which keeps its own model and lacks a final model, since no "
-                "site may hand out its own; get one with `p2pfl export` at another site"
-            )
+            self._lack = "the run has finished without this site, and no site may hand out its own model"
         elif not (self._course.has_server or shape.settings.finish == "agree" or shape.ends_with_own_models):
             self._tell_of_own_model()
-        elif self._seat.was_finished:
-            await self._tell_of_minority()
+        elif not self._course.has_server:
+            members = self._seat.steering.minority
+            if self._seat.was_finished:  # Each later start loads the same model.
+                members = await asyncio.to_thread(agreed_members, self._seat.home.path / COURSE_RUN)
+            if members and not is_final(members, shape.seats):
+                self._lack = f"only {members} of {shape.seats} sites agreed on its model; the others were out of reach"
         return self.model
 
-    async def _tell_of_minority(self) -> None:
-        """Repeat the warning of the start that has finished the run. Each later start loads the same model."""
-        members = await asyncio.to_thread(agreed_members, self._seat.home.path / COURSE_RUN)
-        seats = self._course.shape.seats
-        if members and not is_final(members, seats):
-            self._seat.node.emit(EndedInMinority(members, seats))
+    def raise_if_lacking(self) -> None:
+        """Raise RoundsAbandoned, but only once: a script that has caught it goes on with the model that it has."""
+        lack = self._lack
+        self._lack = ""
+        if lack:
+            raise RoundsAbandoned(
+                f"this site lacks a final model, since {lack}; get one with `p2pfl export` at a site that has ended "
+                "without this error, or begin a new run with another name in run="
+            )
 
     def corrected(self, model: SiteModel, made_rounds: int) -> SiteModel:
         """The same model, unless it is the final one and the server has ended the course by itself before `rounds`.
@@ -82,10 +88,7 @@ class FinalWeights:
     def _tell_of_own_model(self) -> None:
         made_rounds = self._seat.means.rounds  # It is 0 if the algorithm keeps no record.
         if 0 < made_rounds < self.rounds and not self._course.is_asynchronous:
-            self._program.warn(
-                f"this site lacks a final model, since it has missed all rounds after round {made_rounds} and the "
-                "sites agree on no model; get one with `p2pfl export` at another site"
-            )
+            self._lack = f"it has missed all rounds after round {made_rounds}, and the sites agree on no model"
             return
         cause = "course.finish is 'own'"
         if self._course.is_masked:

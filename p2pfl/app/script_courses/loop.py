@@ -35,7 +35,7 @@ from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, Sit
 from p2pfl.app.script_courses.updates import SentUpdate, TrainedRound, UpdateSender
 from p2pfl.app.script_courses.vector import CourseVector
 from p2pfl.errors import TooFewMembers, require
-from p2pfl.group.calls.history import SHORTAGE_WORDS
+from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.local.state import LoopPlace
@@ -48,7 +48,7 @@ from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.counts import MeansCounted
-from p2pfl.group.status.notices import MeanLost, RoundsAbandoned
+from p2pfl.group.status.notices import MeanLost
 from p2pfl.group.status.run_notes import finished_note
 from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
@@ -112,6 +112,7 @@ class CourseLoop:
 
         # A lost mean.
         self._trained: SiteModel | None = None  # The script trains that round further from these weights of its own.
+        self._is_first_mean_lost = False  # It was lost before a restart, and the others wait in a call after it.
 
         self._mixed: MadeMean | None = None  # In gossip, this is the last mean that this site has made.
         self._has_finished = False  # This script has called `group.finish`.
@@ -149,10 +150,7 @@ class CourseLoop:
         await self._agree_on_rounds(own_rounds)
         self._start_course()
         if self._course.ignores_weights and not self._course.scales_changes:
-            self._program.warn(
-                "this course cannot weight its sites, so it ignores the weight in round.average. To accept that, set "
-                "course.weights to 'equal'"
-            )
+            self._program.note("this course cannot weight its sites, so it ignores the weight in round.average")
 
     async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
         layout = self.form.layout
@@ -224,7 +222,14 @@ class CourseLoop:
             number = await self._enter_loop(number)
         if number is not None:
             self._begin_round(number)
+        else:
+            self._raise_if_short()
+            self._final.raise_if_lacking()
         return number
+
+    def _raise_if_short(self) -> None:
+        if self._program.shortage is not None and not self.noise.is_spent:
+            raise abandoned(self.common.rounds, self._settings.count, self._program.shortage)
 
     def _forget_unended(self) -> None:
         """The local state has just been told that the round has ended, unless the script has left before its mean."""
@@ -265,12 +270,14 @@ class CourseLoop:
             self.common = unended
             self._asks = self._unended.asks_of(unended.rounds) or self._asks
             return unended.rounds
-        # No call waits for this site before the first mean, or after the run. In a sampled round, it has lost its turn.
-        if not self.common.rounds or not self._course.is_in_step or self._home.facts.has_left:
+        # No call waits for this site in a new run, or after the run. In a sampled round, it has lost its turn.
+        has_begun = self.common.rounds > 0 or self._program.lost_round == 0
+        if not has_begun or not self._course.is_in_step or self._home.facts.has_left:
             return None
-        last = self.common.rounds - 1
+        last = self.common.rounds - 1  # The calls after a lost first mean have the round -1.
         is_needed = await ask_if_needed(self._program, last)
-        return last if is_needed else None
+        self._is_first_mean_lost = is_needed and last < 0
+        return max(last, 0) if is_needed else None
 
     def _begin_round(self, number: int) -> None:
         self._round = number
@@ -377,6 +384,7 @@ class CourseLoop:
         self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
         await self._check_for_outlier(before, record, sent.sample if is_counted else None)
         await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
+        self._raise_if_short()
         return RoundMean(self.common, is_counted)
 
     async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
@@ -391,7 +399,8 @@ class CourseLoop:
         """The model comes before the record, because a later model shows that the round is committed."""
         model = await self._model_after(sent)
         is_lost = self._program.lost_round == self._round == model.rounds and model is not self._final.model
-        is_void = is_lost or self._seat.meeting.is_cut(self._round)
+        is_void = is_lost or self._is_first_mean_lost or self._seat.meeting.is_cut(self._round)
+        self._is_first_mean_lost = False
         record = MeanRecord()
         if not (is_void or self._program.shortage):
             record = await self._updates.fetch_record(self._round, sent)
@@ -487,38 +496,34 @@ class CourseLoop:
         return self._misses.counts()
 
     def _tell_if_cut_short(self) -> None:
-        """Warn of a final model with fewer rounds than the loop has, unless this script has asked for that."""
+        """Tell of a final model with fewer rounds than the loop has, unless this script has asked for that."""
         rounds = self.common.rounds
         count = self._settings.count
         if rounds < count and not self._has_finished:
             cause = "the course has ended" if self._home.facts.end is None else "other sites have ended the run"
-            self._program.warn(f"this site stops after {rounds} of {count} rounds, as {cause}")
+            self._program.note(f"this site stops after {rounds} of {count} rounds, as {cause}")
 
     def _leave_early(self) -> LoopExit:
-        """Make the report of an exit without the final model, and warn if a shortage has forced it."""
+        """Make the report of an exit without the final model."""
         rounds = self.common.rounds
         leaving = LoopExit(self._report.place, rounds, company_of_exit(self._program, self._seats_in_mean))
-        shortage = self._program.shortage
-        if shortage is not None:
-            self.node.emit(RoundsAbandoned(rounds, self._settings.count, *SHORTAGE_WORDS[shortage]))
-        elif not self._is_abandoned:
+        if self._program.shortage is None and not self._is_abandoned:
             return leaving
         # All scripts leave in a shortage. Their exits are settled, or the adder would take them for the end of the run.
         return replace(leaving, is_settled=True, is_forced=True)
 
     async def tell_if_behind(self) -> None:
-        """Warn if the script lacks the final model, for which `break` could not wait. Call it after the course."""
+        """Say so if the script lacks the final model, for which `break` could not wait. Call it after the course."""
         if self._report.has_left_alone:  # `OwnReport` has warned already.
             return
         final = await self._final.load()
+        self._final.raise_if_lacking()
         if not self.form.layout.are_equal(final.content, self.common.content):
-            self._program.warn(
+            self._program.note(
                 "the script has left its loop without the run's final model; call group.finish() in place of break, "
                 "or load that model with p2pfl.load_run"
             )
 
     def tell_if_finished(self, *, is_in_place: bool) -> None:
-        if self._program.shortage is not None:  # The run is unfinished, and `close` has said so.
-            return
         count = self._settings.count
         self.node.emit(finished_note("the run", self._final.rounds, count, is_in_place=is_in_place, can_grow=False))

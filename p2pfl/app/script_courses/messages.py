@@ -9,6 +9,7 @@ from typing import Literal
 import numpy as np
 
 from p2pfl.errors import ImpossibleValue
+from p2pfl.group.calls.call_marks import CallMarks
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.waits.lateness import MemberPace
@@ -153,8 +154,6 @@ class CallOutcome:
     ids: tuple[str, ...] = ()
     content: bytes = b""
     failure: str = ""
-    unnamed_before: int | None = None
-    """That of most sites, if they differ in it; see PlaceTold. Only those are in an unnamed call."""
     idle: tuple[int, ...] = ()
     """The seats that have made the call with the weight 0, or as newcomers that have not consented."""
     left: tuple[int, ...] = ()
@@ -278,6 +277,8 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     model: bytes = b""
     """Its claim about the global model in that call; see received.py."""
     held: RevealedSum | None = None
+    marks: CallMarks = field(default_factory=CallMarks)
+    """Those of that call."""
     unnamed_before: int | None = None
     """The number of its unnamed calls in the round before, if it has run that; see group/calls/comparison.py."""
     ends: tuple[ScriptPlace, ...] = ()

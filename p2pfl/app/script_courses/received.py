@@ -42,7 +42,7 @@ class Received:
         self._answers: dict[ScriptPlace, list[bytes]] = {}
 
     def note_result(self, place: ScriptPlace, got: CallOutcome | None) -> None:
-        """Take in what the script gets from its call at a place. None stands for an error, or for its own value."""
+        """Take in what the script gets from its call at a place. None stands for an error."""
         # A late site may get a failure, or a later round's result, where others had a result. With all sites in each
         # sum, none is late, and the server must not evade the comparison by such an answer.
         is_late = got is None or (place.is_in_round and got.place != place)

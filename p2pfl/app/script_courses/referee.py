@@ -279,4 +279,4 @@ def _seconds_to_follow(leaving: LoopExit) -> float:
 
 def _has_run(first_round: int | None, round: int) -> bool:
     """Whether a script's present process was already in its loop in this round."""
-    return first_round is not None and first_round <= round
+    return first_round is not None and first_round <= max(round, 0)  # -1 follows a lost first mean.

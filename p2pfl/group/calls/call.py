@@ -14,10 +14,11 @@ from functools import partial
 import numpy as np
 
 from p2pfl.errors import AggregationAborted, ConfigError, InvalidTree, P2pflError, PolicyError
+from p2pfl.group.calls.call_marks import CallMarks
 from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
-from p2pfl.group.calls.step_messages import CallVerdict, Shortage
+from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
@@ -129,10 +130,7 @@ class GroupCall:
     """Whether its member has taken the value back, and only waits for the others' mean."""
     excess: Excess | None = None
     """The excess that has made its value an outlier, if any."""
-    verdict: CallVerdict | None = None
-    """The leader's finding, if the members' calls differ."""
-    refused_for: CallId | None = None
-    """The call that the others make in its place."""
+    marks: CallMarks = field(default_factory=CallMarks)
 
     @property
     def widened(self) -> CallId:

@@ -34,6 +34,7 @@ from p2pfl.errors import (
 from p2pfl.group.calls.adder import CallAdder
 from p2pfl.group.calls.call import CallVector, GroupCall
 from p2pfl.group.calls.commits import Commits
+from p2pfl.group.calls.comparison import order_error
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
@@ -398,9 +399,7 @@ class GroupCaller(CallAdder):
             has_abandoned=call.has_abandoned,
             has_given=call.id in self._given_starts,
             widened=call.widened if history.may_widen(call, state) else None,
-            verdict=call.verdict,
             unnamed_before=self.round_calls.unnamed_before,
-            gaps=self.round_calls.gaps,
             is_of_changed_model=call.is_of_changed_model,
         )
 
@@ -479,7 +478,8 @@ class GroupCaller(CallAdder):
             report = replace(report, layout=call.layout.encoded)
         if call.promise is not None:
             report = replace(report, promised=call.promise.seats)
-        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish, origin=call.origin)
+        report = replace(report, origin=call.origin, marks=call.marks)
+        return replace(report, sessions=call.sessions, terms=call.terms, finish=call.finish)
 
     async def _tell(self, leader: Peer, report: ReportStatus) -> None:
         """Deliver a report, and learn from the answer whether this member `is_heard`."""
@@ -534,16 +534,14 @@ class GroupCaller(CallAdder):
 
     @JudgeCall.handler
     async def hear_verdict(self, request: JudgeCall, peer: Peer) -> StateVersion:
-        """Take the leader's finding that the members' calls differ. The call stays open; see comparison.py."""
+        """Take the leader's finding that the members' calls differ; see comparison.py."""
         call = await self._named_call(peer, request.ticket)
         if call is not None:
             if request.verdict == "types":
                 if self.history.may_widen(call, self._commits.state):
                     call.convert(widened(call.layout))
-            elif call.id.is_in_round and (call.id.is_pooling or request.verdict == "others"):
-                # "others" only warns. The verdicts that keep a value out are taken for pooled calls alone, so a site
-                # whose script differs still stays in the mean of the model.
-                call.verdict = request.verdict
+            elif call.id.is_pooling:
+                self._end(call, order_error(f"group.{call.id}"))
         return StateVersion(self._commits.state.version)
 
     @SitOut.handler
@@ -583,7 +581,6 @@ class GroupCaller(CallAdder):
         """End a call in whose place the others make another one."""
         call = await self._named_call(peer, request.ticket)
         if call is not None:
-            call.refused_for = request.call
             cause = _difference(call, request)
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)

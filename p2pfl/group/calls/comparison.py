@@ -1,70 +1,66 @@
-"""The leader's rules for members whose rounds have different calls, as after an edit of one script. There is no I/O.
+"""The rules for members whose calls differ, as after an edit of one script. There is no I/O.
 
-Unnamed calls are matched by their order, and lines prove nothing, since different scripts may make the same calls. So a
-value enters an unnamed call only if its member has made as many of those in the round before as most others.
+Unnamed calls are matched by their order. A member that is out of that order is refused before its value leaves.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Mapping
+from typing import TypeVar
 
-from p2pfl.group.calls.choice import CallChoice, can_sum
-from p2pfl.group.calls.step_messages import CallVerdict
-from p2pfl.node.events import Trouble
+from p2pfl.errors import InvalidTree
+from p2pfl.group.calls.call_marks import CallMarks
+from p2pfl.group.calls.choice import CallChoice
+from p2pfl.group.calls.step_messages import CallVerdict, ReportStatus
 from p2pfl.node.peer import Peer
 
-__all__ = ["CallsDiffer", "verdicts"]
+__all__ = ["order_error", "out_of_order", "verdicts"]
 
-_WORDS = {
-    "others": "the script differs among the sites, which make other calls before or at {call}; earlier results of "
-    "unnamed calls may mix different quantities",
-    "own": "{call} gives this site's own value, because the script differs among the sites, which make other calls",
-    "unproven": "{call} gives the others' result without this site's value, since this site has just joined with "
-    "another script; if that makes the same calls, it counts from the next round on, and otherwise the result may be "
-    "another quantity",
-}
+SiteT = TypeVar("SiteT")
 
 
-@dataclass(frozen=True, slots=True)
-class CallsDiffer(Trouble):
-    """The calls of a round are not known to be the same at all sites. Rounds count from 1."""
+def out_of_order(callers: Mapping[SiteT, tuple[CallMarks, int | None]]) -> list[SiteT]:
+    """The callers of one unnamed call that mean another one than most. In a tie, the first caller is right.
 
-    verdict: CallVerdict
-    call: str
-    round: int
+    Each caller has its marks, and its `RoundCalls.unnamed_before`. That number finds what the source does not show, as
+    a loop over a longer list of metrics, but only from the second round on.
+    """
+    ranked = [marks for marks, _ in Counter(marks for marks, _ in callers.values()).most_common()]
+    right: list[CallMarks] = []
+    for marks in ranked:
+        if not any(marks.has_elsewhere(each) or each.has_elsewhere(marks) for each in right):
+            right.append(marks)
+    counts = Counter(count for _, count in callers.values() if count is not None)
+    usual = max(counts, key=counts.__getitem__, default=None)
+    return [site for site, (marks, count) in callers.items() if marks not in right or count not in (usual, None)]
 
-    def __str__(self) -> str:
-        cause = _WORDS[self.verdict].format(call=self.call)
-        return f"WARNING: in round {self.round}, {cause}; make the same calls everywhere, or give each its own name="
+
+def order_error(call: object) -> InvalidTree:
+    return InvalidTree(
+        f"this site makes other calls than the others, or in another order, so this {call} could mix different "
+        "quantities; make the same calls in the same order everywhere, and give each its own name, as in name='loss'"
+    )
 
 
-def verdicts(choice: CallChoice) -> dict[Peer, CallVerdict]:
-    """The verdicts that members must hear before the next step."""
+def verdicts(choice: CallChoice, beyond: Mapping[Peer, ReportStatus]) -> dict[Peer, CallVerdict]:
+    """The verdicts that members must hear before the next step. `beyond`: those in a later stage."""
     if narrow := _to_widen(choice):
         return dict.fromkeys(narrow, "types")
-    if not choice.call.is_in_round:
+    call = choice.call
+    if not call.is_pooling:
         return {}
-    statuses = {peer: report.status for peer, report in choice.calls.items()}
-    counts = {peer: statuses[peer].unnamed_before for peer in choice.callers}
-    known = Counter(count for count in counts.values() if count is not None)
-    gaps = {gap for status in statuses.values() for gap in status.gaps}
-    is_skipped = any(first <= status.position < end for status in statuses.values() for first, end in gaps)
-    found: dict[Peer, CallVerdict] = {}
-    if len(known) > 1 or is_skipped or (choice.mistaken and choice.call.is_pooling):
-        found = {peer: "others" for peer, status in statuses.items() if status.verdict is None}
-    if known and choice.call.is_pooling and not choice.call.name:
-        [(usual, _)] = known.most_common(1)
-        found |= {peer: "own" for peer, count in counts.items() if count not in (usual, None)}
-        proven = [choice.calls[peer] for peer in counts if counts[peer] == usual and statuses[peer].is_adding]
-        lines = {report.origin for report in proven}
-        if all(lines) and can_sum(max(choice.fewest, each.fewest) if choice.fewest > 1 else 1 for each in proven):
-            new = (peer for peer in counts if counts[peer] is None and statuses[peer].verdict is None)
-            edited = (peer for peer in new if choice.calls[peer].origin not in lines)
-            found |= {peer: "unproven" for peer in edited if statuses[peer].is_adding}
-        if choice.needs_all:  # the others have too few known hosts for a sum of their own
-            found |= {peer: "others" for peer in counts if statuses[peer].verdict == "unproven"}
-    return {peer: verdict for peer, verdict in found.items() if statuses[peer].verdict != verdict}
+    statuses = [each.status for each in (*choice.calls.values(), *beyond.values())]
+    is_skipped = any(each.follows and each.position > call.position for each in statuses)
+    # Without masks, a call that no other script makes would have a result: the caller's own value.
+    if is_skipped and len(choice.callers) == choice.fewest == 1:
+        return dict.fromkeys(choice.callers, "order")
+    if call.name:
+        return {}
+    # Outside of rounds, any other member may rightly be at another line, since it is catching up.
+    in_step = {peer: each for peer, each in choice.callers.items() if call.is_in_round or each.status.phase == "ready"}
+    odd = out_of_order({peer: (each.marks, each.status.unnamed_before) for peer, each in in_step.items()})
+    return dict.fromkeys(odd, "order")
 
 
 def _to_widen(choice: CallChoice) -> list[Peer]:

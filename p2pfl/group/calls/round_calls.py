@@ -15,6 +15,7 @@ from traceback import walk_stack
 from typing import NamedTuple
 
 from p2pfl.group.calls.call import GroupCall
+from p2pfl.group.calls.call_marks import CallMarks, marks_of
 from p2pfl.group.calls.identity import NO_ROUND, CallId, Position
 from p2pfl.group.calls.results import GroupState, StepResult
 
@@ -31,6 +32,7 @@ class SourceLine(NamedTuple):
     """A hash of the function's bytecode, which has no names or constants, and the offset in it. Peers see this."""
     callers: tuple[int, ...]
     """Its line, and those through which that function was reached."""
+    marks: CallMarks
 
 
 def calling_line() -> SourceLine:
@@ -39,7 +41,7 @@ def calling_line() -> SourceLine:
     code = frame.f_code
     function = hashlib.blake2b(b"%d %b" % (code.co_firstlineno, code.co_code), digest_size=6).hexdigest()
     callers = tuple(line for _, line in islice(walk_stack(frame), _DEPTH))
-    return SourceLine(code.co_filename, f"{function}:{frame.f_lasti}", callers)
+    return SourceLine(code.co_filename, f"{function}:{frame.f_lasti}", callers, marks_of(frame))
 
 
 class RoundCalls:
@@ -47,9 +49,7 @@ class RoundCalls:
 
     def __init__(self) -> None:
         self.unnamed_before: int | None = None
-        """The number of unnamed calls in the round before; None unless the member has run all of that round."""
-        self.gaps: tuple[tuple[Position, Position], ...] = ()
-        """The latest ranges of positions in which the script has made no call."""
+        """The number of unnamed calls in the round before; None unless the member has run all of it, and made any."""
         self.has_failed = False
         """Whether a call of this round has raised an error, after which the script may skip others."""
         self._made: dict[Hashable, list[Hashable]] = defaultdict(list)  # in this round, by kind
@@ -70,9 +70,8 @@ class RoundCalls:
     def note_move(self, old: Position, new: Position, unnamed: int) -> None:
         """Record a move to a round or to its mean. `unnamed`: the number of such calls in the old position's round."""
         is_orderly = old.round != NO_ROUND and old < new and new.round - old.round in (0, 1) and not self.has_failed
-        self.gaps = (*self.gaps[-1:], (old, new)) if is_orderly else ()
         if not new.place:
-            self.unnamed_before = unnamed if is_orderly else None
+            self.unnamed_before = unnamed if is_orderly and unnamed and new.round != NO_ROUND else None
             self.has_failed = False
 
     def note(self, call: CallId, line: SourceLine) -> tuple[str, bool]:

@@ -7,6 +7,7 @@ from typing import Literal
 
 import numpy as np
 
+from p2pfl.group.calls.call_marks import CallMarks
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopEnd, LoopTerms
 from p2pfl.node.spread.grid import Runs, check_runs
@@ -63,11 +64,10 @@ Shortage = Literal["left", "weights", "policies", "consent", "folder"]
 ABSENCES: tuple[Shortage, ...] = ("consent", "folder")
 """The shortages of a site without which no sum is allowed: it does not make the call, or cannot return as itself."""
 
-CallVerdict = Literal["types", "others", "own", "unproven"]
+CallVerdict = Literal["types", "order"]
 """The leader's finding about a call; see comparison.py.
 
-`types`: its single numbers must become doubles. `others`: some members make other calls. `own`: this member does, so
-its value stays out. `unproven`: its value stays out, since it comes from another line in its member's first round.
+`types`: its single numbers must become doubles. `order`: the others mean another call, so this one is refused.
 """
 
 
@@ -98,10 +98,8 @@ class CallStatus:
     """Whether a leader has got its first weights for this start."""
     widened: CallId | None = field(default=None, compare=False)  # its end, as the sum begins, is not worth a report
     """The call with its single numbers as doubles, if the member would make that instead."""
-    verdict: CallVerdict | None = None
     unnamed_before: int | None = None
-    gaps: tuple[tuple[Position, Position], ...] = ()
-    """For these two, see RoundCalls."""
+    """See RoundCalls."""
     is_of_changed_model: bool = False
     """See `TreeCall.scores_changed_model`."""
 
@@ -144,6 +142,7 @@ class ReportStatus(Request[StateVersion], tag="group/status", reveals=Reveals.CA
     """For a call of `finish`."""
     origin: str = ""
     """See StepResult."""
+    marks: CallMarks = field(default_factory=CallMarks)
     seconds: float = 0.0
     """The time since the open call began, or else the present work."""
     timings: int = 0
@@ -264,7 +263,7 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
 
 
 class JudgeCall(Request[StateVersion], tag="group/judge", reveals=Reveals.CALL):
-    """The members' calls differ. This one stays open."""
+    """The members' calls differ."""
 
     ticket: str
     verdict: CallVerdict

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Any, TypeVar
 
-from p2pfl.errors import UserError
+from p2pfl.errors import RoundsAbandoned, UserError
 from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
 
@@ -43,6 +43,9 @@ class LastLoop:
         rounds = self._rounds
         if rounds is None:
             return error
+        # This site leaves in good order. After a silent exit, a site that comes later would wait for it for ever.
+        if error is RoundsAbandoned:
+            error = None
         if error is None and rounds.is_interrupted:
             error = asyncio.CancelledError  # its rounds go on after a restart, and the others wait if they need it
             if rounds.failure is not None:

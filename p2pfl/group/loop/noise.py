@@ -66,6 +66,8 @@ class GroupNoise:
 
     def __init__(self, site: NoiseSite) -> None:
         self.gate = site.gate
+        self.is_spent = False
+        """Whether the budget has kept the last update back. The end of the loop is then this site's own doing."""
         self._site = site
         self._warnings: deque[str] = deque()  # from other threads, too
         self._guard = RecordGuard(site.policy, self._warnings.append)
@@ -110,8 +112,9 @@ class GroupNoise:
             spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
             await Folder(home).write(GROUP_EPSILON, msgspec.json.encode(PrivacyStatus(spent=spent)))
         allowed = await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
+        self.is_spent = bool(weight) and not allowed
         noise = self._guard.noise
-        if self._site.is_in_job and noise is not None and weight and not allowed:
+        if self._site.is_in_job and noise is not None and self.is_spent:
             raise PrivacySpent(noise.budget.refusal)  # the submitter sees no warning, and counts on every site
         return allowed
 

@@ -100,7 +100,7 @@ FROM_THE_LEADER = {
     EndCall: (Share, lambda at: EndCall(at.ticket, "too few")),
     RunRound: (Share, lambda at: RunRound(at.ticket, 0)),
     RefuseTree: (Share, lambda at: RefuseTree(at.ticket, at[ReportStatus].status.call, at[ReportStatus].layout)),
-    JudgeCall: (Share, lambda at: JudgeCall(at.ticket, "own")),
+    JudgeCall: (Share, lambda at: JudgeCall(at.ticket, "order")),
     SitOut: (Share, lambda at: SitOut(at.ticket, Excess("weight", 1e4))),
     OutlierInMean: (Share, lambda at: OutlierInMean(0, Excess("weight"), is_receiver=False)),
     GiveUpSums: (Share, lambda at: GiveUpSums([at.ticket], "no reason")),

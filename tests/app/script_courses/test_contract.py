@@ -289,18 +289,21 @@ def test_calls_keep_their_types_and_exact_integers(topology):
 
 
 @everywhere
-def test_a_further_call_at_one_site_stays_apart_and_all_are_told(topology, caplog):
+def test_a_site_that_catches_the_error_of_a_further_call_trains_on(topology):
     seen = {}
 
     class Edited(Script):
         async def pool(self, group, key, number):
             if isinstance(key, int):
-                numbers = [0.5, 2.0] if group.index == 3 else [2.0]
-                seen[group.index, key] = [await group.average(each) for each in numbers]
+                for each in [2.0, 0.5] if group.index == 3 else [2.0]:
+                    try:
+                        seen[group.index, key, each] = await group.average(each)
+                    except p2pfl.P2pflError as error:
+                        seen[group.index, key, each] = error
 
     Edited(topology, consents=True).run()
-    assert seen[0, 1] == seen[0, 2] == [2] and seen[3, 1] == seen[3, 2] == [0.5, 2]
-    assert "script differs" in caplog.text
+    assert [seen[0, round, 2.0] for round in range(3)] == [2] * 3
+    assert all(isinstance(seen[3, round, 0.5], p2pfl.P2pflError) for round in range(3))
 
 
 # -- means and weights -------------------------------------------------------------------------------------------------
@@ -432,7 +435,7 @@ def test_a_sampled_run_ends_if_all_sites_of_a_round_leave(leavers, rounds, tmp_p
 
 @only("peers", "star", "hierarchy")
 @pytest.mark.parametrize("cause", ["left", "weight=0"])
-def test_too_few_end_their_loops_with_a_warning_and_the_run_is_unfinished(topology, cause, tmp_path, caplog):
+def test_too_few_end_their_loops_with_an_error_and_the_run_is_unfinished(topology, cause, tmp_path, caplog):
     class Dwindling(Script):
         async def pool(self, group, key, number):
             pass
@@ -441,8 +444,8 @@ def test_too_few_end_their_loops_with_a_warning_and_the_run_is_unfinished(topolo
             return "break" if cause == "left" and group.index % 2 else None
 
     script = Dwindling(topology, consents=True, weight=lambda index, round: round == 0 or index % 2 == 0)
-    assert {*map(rounds_in, script.run(folder=tmp_path))} == {1}
-    assert "ends after 1 of 3 rounds" in caplog.text and cause in caplog.text
+    with pytest.raises(p2pfl.RoundsAbandoned, match=f"after 1 of 3 rounds.*{cause}.*to resume"):
+        script.run(folder=tmp_path)
     caplog.clear()
     p2pfl.load_run(tmp_path / "site-0" / "state" if topology == "peers" else tmp_path)
     assert "unfinished" in caplog.text

@@ -37,9 +37,12 @@ def now():
 class Folds:
     """In round r, site i adds 1 to the entry [r, i] of the model. After the loop, all sites count themselves."""
 
+    may_lack_model = False
+
     def __init__(self, folds=2, patience=0):
         self.folds, self.patience = folds, patience
         self.ends = defaultdict(dict)  # by fold and index: the model, the count and the time
+        self.errors = {}  # by fold and index
         self.trainings = defaultdict(list)  # by index: the times at which they begin
 
     def run(self, settings, **options):
@@ -55,11 +58,16 @@ class Folds:
         async with p2pfl.Group(run=f"fold-{fold}", patience=self.patience) as group:
             assert group.index == simulated_host().plan.index
             rounds = group.rounds(np.zeros((ROUNDS, SITES), np.float32), ROUNDS)
-            async for round in rounds:
-                self.trainings[group.index].append(now())
-                await self.train(group)
-                round.state[round.number, group.index] += 1
-                await round.average()
+            try:
+                async for round in rounds:
+                    self.trainings[group.index].append(now())
+                    await self.train(group)
+                    round.state[round.number, group.index] += 1
+                    await round.average()
+            except p2pfl.RoundsAbandoned as error:
+                if not self.may_lack_model:
+                    raise
+                self.errors[fold, group.index] = str(error)
             count = await group.sum(1)
             await self.before_leaving(group, fold)
         self.ends[fold][group.index] = rounds.state, count, now()
@@ -183,10 +191,13 @@ def test_such_a_script_stays_until_a_slow_site_has_all_runs(tmp_path):
 @pytest.mark.parametrize(
     "more", [{}, {"unmasked": True, "course.robust.rule": "self-centered-clipping"}], ids=["masked", "robust"]
 )
-def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_says_so(more, tmp_path, caplog):
-    folds = Folds().run(STAR | {"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
+def test_masked_or_robust_gossip_hands_out_no_model_and_the_site_raises(more, tmp_path):
+    folds = Folds()
+    folds.may_lack_model = True
+    folds.run(STAR | {"topology.family": "full"} | more | outage(tmp_path, f"{LATE},15,0", f"{LATE},300,1"))
     model, count, _ = folds.ends[0][LATE]
-    assert count == SITES - 1 and model[0].any() and not model[1].any() and "lacks a final model" in caplog.text
+    assert count == SITES - 1 and model[0].any() and not model[1].any()
+    assert [*folds.errors] == [(0, LATE)] and "lacks a final model" in folds.errors[0, LATE]
     assert folds.ends[1][LATE][1] == SITES
 
 
@@ -253,7 +264,7 @@ def test_a_star_goes_on_at_once_after_all_sites_have_restarted(patience, tmp_pat
     assert folds.check(0, SITES) == [{*range(SITES)}] * ROUNDS and folds.ends[0][0][2] < 200
 
 
-def test_a_call_after_a_lost_mean_does_not_fail_because_the_others_train_again(monkeypatch, caplog):
+def test_a_call_that_the_others_skip_after_a_lost_mean_raises(monkeypatch):
     losses = [True]
 
     def close_reveals(self, close=Aggregator.close_reveals):
@@ -267,13 +278,13 @@ def test_a_call_after_a_lost_mean_does_not_fail_because_the_others_train_again(m
             async for round in group.rounds(np.zeros(1, np.float32), 1):
                 round.state += 1
                 await round.average()
-                if round.counted or group.index == 0:  # as if the others had restarted
+                if round.counted or group.index == 0:
                     pooled.append(await group.sum(1))
         return pooled
 
     monkeypatch.setattr(Aggregator, "close_reveals", close_reveals)
-    assert p2pfl.simulate(site, nodes=4, settings=STAR).results == [[1, 4], [4], [4], [4]]
-    assert "gives this site's own value" in caplog.text
+    with pytest.raises(p2pfl.SumLost, match="after the lost mean"):
+        p2pfl.simulate(site, nodes=4, settings=STAR)
 
 
 def test_a_server_from_a_backup_learns_the_seats_that_it_has_given_since(tmp_path):

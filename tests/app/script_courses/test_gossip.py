@@ -49,10 +49,10 @@ def be_patient(monkeypatch, seconds):
     monkeypatch.setattr(Steering, "patience", property(lambda _: seconds, lambda *_: None), raising=False)
 
 
-def run(settings, weights, before=lambda *_: None, after=lambda *_: None, **more):
+def run(settings, weights, before=lambda *_: None, after=lambda *_: None, caught=(), **more):
     """`weights` has a row for each round. In round r, site i adds 1 to the entry [r, i] of the model."""
 
-    def function():
+    def train():
         marks = np.zeros(np.shape(weights), np.float32)
         with p2pfl.Group(may_be_left_out=not settings.get("unmasked")) as group:
             for round in group.rounds(marks, len(weights)):
@@ -61,6 +61,12 @@ def run(settings, weights, before=lambda *_: None, after=lambda *_: None, **more
                 round.average(float(weights[round.number][group.index]))
                 after(group, round.number)
         return marks
+
+    def function():
+        try:
+            return train()
+        except caught as error:
+            return str(error)
 
     return p2pfl.simulate(function, nodes=len(weights[0]), train_seconds=10, settings=settings, **more)
 
@@ -233,10 +239,10 @@ def test_with_patience_a_site_that_restarts_after_its_own_sum_still_adds_to_the_
     assert [len(mean.seats) for mean in means.values()] == [5] * 18
 
 
-def test_a_site_that_ends_apart_says_so_and_the_run_exports_the_model_of_the_majority(tmp_path, caplog):
+def test_a_site_that_ends_apart_raises_and_the_run_exports_the_model_of_the_majority(tmp_path):
     settings = RING | outage(tmp_path, "1,15,0", "6,15,0")
-    results = run(settings, np.ones((2, 7)), folder=tmp_path / "run").results
-    assert "not the run's final model: only 1 of 7" in caplog.text
+    results = run(settings, np.ones((2, 7)), caught=p2pfl.RoundsAbandoned, folder=tmp_path / "run").results
+    assert "only 1 of 7" in results[0]
     apart = stored_model(tmp_path / "run" / "site-0" / "state")
     assert "final" not in apart.description and "p2pfl export" in apart.warnings[0]
     [stored] = p2pfl.load_run(tmp_path / "run").values()

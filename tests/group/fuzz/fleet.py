@@ -12,7 +12,6 @@ from unittest.mock import patch
 import numpy as np
 
 import p2pfl
-from p2pfl.group.calls.comparison import CallsDiffer
 from tests.group.fuzz.model import MARKS
 from tests.node.kit import Log
 
@@ -32,8 +31,7 @@ class FleetSite:
     edit: str = ""
     clock_error: int = 0
     means: int = 0  # that it was counted in
-    node = group = task = log = first_base = None
-    has_mixed = False
+    node = group = task = log = None
 
 
 class ClockedNetwork(p2pfl.MemoryNetwork):
@@ -63,6 +61,7 @@ class Fleet:
         self.models = {}  # by era and round
         self.pasts = {}  # for each model, those that have led to it, by round
         self.stops = 0
+        self._has_edits = False  # whether any script has made other calls
         self.is_ending = False
 
     @property
@@ -95,9 +94,9 @@ class Fleet:
 
     async def _host(self, site):
         SITE.set(site)
+        self._has_edits |= site.edit not in ("", "integer loss")
         site.node = p2pfl.Node(transport=site.transport, listen=site.address or ())
         site.log = Log(site.node)
-        site.first_base, site.has_mixed = None, False
         options = {"peers": site.peers, "gone": site.gone, "folder": site.folder, "masked": self.is_masked}
         async with site.node, p2pfl.Group(site.node, may_be_left_out=True, **options) as site.group:
             size = self._checked_size(site, 0)
@@ -110,7 +109,9 @@ class Fleet:
                 try:
                     await self._evaluate(site, round.number + 1000 * self.era)
                 except p2pfl.SumLost:
-                    assert self.stops > stops or not round.counted, f"a sum is lost without a death, at {site}"
+                    assert self.stops > stops or not round.counted or self._has_edits, f"a sum is lost at {site}"
+                except (p2pfl.InvalidTree, p2pfl.TooFewMembers):
+                    assert self._has_edits, f"a call is refused among equal scripts, at {site}"
                 size = self._checked_size(site, size)
                 if self.is_ending:
                     await site.group.finish()
@@ -138,16 +139,15 @@ class Fleet:
     async def _evaluate(self, site, base):
         """Losses are positive and accuracies negative, so a mean of both fits neither."""
         group = site.group
-        must_be_told = site.has_mixed
-        site.first_base = site.first_base or base
         loss = (int if site.edit == "integer loss" else float)(base + site.index)
+        accuracy = -loss
+        if site.edit == "no loss":
+            return
         if site.edit == "accuracy first":
-            self._check_metric(site, base, -await group.average(-loss, name="accuracy" * self.has_names))
-        if site.edit != "no loss":
-            self._check_metric(site, base, await group.average(loss, name="loss" * self.has_names))
+            self._check_metric(site, base, -await group.average(accuracy, name="accuracy" * self.has_names))
+        self._check_metric(site, base, await group.average(loss, name="loss" * self.has_names))
         if site.edit == "accuracy last":
-            self._check_metric(site, base, -await group.average(-loss, name="accuracy" * self.has_names))
-        assert site.log.of(CallsDiffer) or not must_be_told, f"calls were mixed in silence at {site}"
+            self._check_metric(site, base, -await group.average(accuracy, name="accuracy" * self.has_names))
 
     # -- the checks --------------------------------------------------------------------------------------------------
 
@@ -162,16 +162,11 @@ class Fleet:
         return np.array(indexes)
 
     def _check_metric(self, site, base, mean):
-        """Unnamed calls go by their order, so a run notices an edit only after the first round of that script."""
         if site.group.counted:
-            inside = [self.sites[each] for each in site.group.contributors]
-            is_first = any(each.first_base == base for each in inside)
-            may_mix = is_first and len({each.edit for each in inside}) > 1 and not self.has_names
-            if not math.isclose(mean, base + self._contributors(site).mean(), abs_tol=1e-3):
-                assert may_mix, f"{mean} is a wrong mean of {inside}"
-                site.has_mixed = True
-        elif mean < 1000:
-            assert site.log.of(CallsDiffer) and not self.has_names, f"{mean} is of another call, at {site}"
+            inside = self._contributors(site)
+            assert math.isclose(mean, base + inside.mean(), abs_tol=1e-3), f"{mean} is a wrong mean of {inside}"
+        elif mean < 1000:  # nobody compares the source of a call that gets a stored result
+            assert self._has_edits and not self.has_names, f"{mean} is of another call, at {site}"
 
     def check_agreement(self):
         """All members have the run's size, and tell one past."""

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.app.inference.group_model import stored_model
 from p2pfl.app.runs.fetched_scripts import fetched_script
-from p2pfl.group.status.notices import RoundsAbandoned
+from p2pfl.errors import RoundsAbandoned
 from p2pfl.studies.jobs.store import save
 from p2pfl.studies.runners import script_child
 from p2pfl.studies.scripts.published_runs import publish_runs
@@ -77,8 +77,7 @@ async def test_a_loop_that_has_ended_for_too_few_sites_is_no_result(is_deserted,
                 break
 
     hosts = Hosts(3, tmp_path)
-    assert await hosts.run(program) == [None] * 3
-    assert bool(hosts.told(RoundsAbandoned)) == is_deserted
+    assert [isinstance(each, RoundsAbandoned) for each in await hosts.run(program)] == [is_deserted, is_deserted, False]
     (tmp_path / "0").rename(tmp_path / CHILD)
     planned(tmp_path)
     save(tmp_path / FINISHED, 1)

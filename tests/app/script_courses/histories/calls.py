@@ -25,8 +25,6 @@ def judge_calls(record):
         if not _is_true_result(record, note, contents):
             yield Breach("wrong pooled result", note, note.result.tolist())
             continue
-        if _is_own_after_lost_first_mean(record, note, contents):
-            continue
         yield from _judge_sites(record, note, contents)
         yield from _judge_age(record, note, contents)
         # A round whose mean was lost makes its call again, on the next model.
@@ -34,13 +32,6 @@ def judge_calls(record):
         other = first.setdefault((contents.call, model), note)
         if not is_close(note.result, other.result) and not _may_be_split(record.plan, note):
             yield Breach("two results of one call", note, f"node {other.site} got {other.contributors}")
-
-
-def _is_own_after_lost_first_mean(record, note, contents):
-    """No earlier result can stand in then, and a site without consent that has restarted is in the next training."""
-    is_own = contents.sites == note.contributors == {note.site} and not note.counted
-    is_told = record.was_warned(note, "own value, since too few sites make it after the lost mean", note.time)
-    return bool(record.plan.withholding) and is_own and is_told and not rounds_in(note.model)
 
 
 def _may_be_split(plan, note):

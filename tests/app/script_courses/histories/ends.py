@@ -10,7 +10,7 @@ import numpy as np
 from tests.app.script_courses.histories.plan import DIAL_SECONDS, FEWEST_MASKED, IDLE_SECONDS, ROUNDS
 from tests.app.script_courses.histories.record import Breach, Note, is_close, rounds_in
 
-_NOT_FINAL = r"final model|not be the final one|training ends after|was stopped after"
+_NOT_FINAL = r"final model|not be the final one|training ends unfinished|was stopped after"
 _FINISHED_WITHOUT = r"has finished without this site"
 _SHORTAGE_SECONDS = 60  # for which too few sites wait, before their loops end
 _ADVICE = r"(?i)start.* again|restart"

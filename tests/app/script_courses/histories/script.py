@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 import p2pfl
-from p2pfl.errors import SumLost, TooFewMembers
+from p2pfl.errors import RoundsAbandoned, SumLost, TooFewMembers
 from tests.app.script_courses.histories.plan import ROUNDS
 from tests.app.script_courses.histories.record import AFTER, BEFORE, rounds_in
 
@@ -41,8 +41,11 @@ class Script:
         async with p2pfl.Group(run=name, patience=self._plan.patience, may_be_left_out=consents) as group:
             if self._plan.pools_before:
                 await self._pool(group, BEFORE)
-            with suppress(KeyboardInterrupt):
-                await self._loop(group)
+            try:
+                with suppress(KeyboardInterrupt):
+                    await self._loop(group)
+            except RoundsAbandoned as error:  # ends.py judges whether it is true; a restart would only repeat it
+                self._note("warning", text=str(error))
             self._note_model("left" if self._has_left else "final", local=[*self._local["rounds"]])
             if self._plan.pools_after and not self._has_left:
                 await self._pool(group, AFTER)

@@ -5,6 +5,7 @@ import errno
 import gc
 import logging
 import os
+import re
 import traceback
 from collections import Counter
 from contextlib import ExitStack, suppress
@@ -33,6 +34,7 @@ from tests.app.script_courses.histories.returns import judge_returns
 from tests.app.script_courses.histories.script import Script
 from tests.app.script_courses.histories.server import serve
 
+_NOTES = "stored result|in place of break"  # the judges ask for these too
 _MEMORY = "/dev/shm"
 _REPAIR_SECONDS = 20  # until an operator starts a node again that has stopped with an error; longer each time
 
@@ -142,7 +144,7 @@ class Trial:
         if line.exc_info and line.levelno >= logging.ERROR:  # a node logs the error of a handler, and goes on
             trace = traceback.format_exception(line.exc_info[1], limit=-4)
             self._note("crash", text="".join([line.getMessage(), "\n", *trace]))
-        elif line.levelno >= logging.WARNING:
+        elif line.levelno >= logging.WARNING or re.search(_NOTES, line.getMessage()):
             self._note("warning", text=line.getMessage())
         return False
 

@@ -11,7 +11,7 @@ from torch.nn.utils import prune
 from p2pfl import InvalidTree
 from p2pfl.errors import PolicyError
 from p2pfl.group.local.files import SiteRanks
-from p2pfl.group.loop.change_watch import ChangeDropped, FrozenChanged
+from p2pfl.group.loop.change_watch import ChangeDropped
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.modules.checksums import FrozenChecksums
@@ -58,7 +58,7 @@ async def test_a_layer_that_was_frozen_before_the_loop_is_named_and_a_second_loo
     def script(counts):
         async def program(group, number):
             model = layers()
-            model[0].requires_grad_(False)
+            model[0].requires_grad_(False).weight.fill_(1)  # with the next layer's values, it would count as a copy
             for count in counts:
                 async for each in group.rounds(model, count):
                     if each.number == 2:
@@ -73,8 +73,7 @@ async def test_a_layer_that_was_frozen_before_the_loop_is_named_and_a_second_loo
     hosts = Hosts(3, tmp_path)
     for error in await hosts.run(script([4])):
         assert isinstance(error, InvalidTree) and "0.weight was frozen" in str(error) and "second" in str(error)
-    assert not hosts.told(FrozenChanged)
-    assert await hosts.run(script([2, 2])) == [[4, 8]] * 3
+    assert await hosts.run(script([2, 2])) == [[5, 8]] * 3
 
 
 @pytest.mark.parametrize("kind", ["pruned", "resized"])
@@ -131,7 +130,7 @@ async def test_a_restart_passes_finished_loops_and_warns_if_it_lengthens_one(tmp
 
 
 @pytest.mark.parametrize("cure", [None, "state_dict", "local"])
-async def test_a_moving_average_in_frozen_parameters_is_named_once(tmp_path, cure):
+async def test_a_moving_average_in_frozen_parameters_is_shared_unless_it_is_local(tmp_path, cure):
     async def program(group, number):
         model = layers()
         model[1].requires_grad_(False)
@@ -144,9 +143,8 @@ async def test_a_moving_average_in_frozen_parameters_is_named_once(tmp_path, cur
 
     hosts = Hosts(3, tmp_path)
     trained = await hosts.run(program)
-    assert trained == ([2.5] * 3 if cure == "state_dict" else [1.75, 2.5, 3.25])
-    assert [each.names for each in hosts.told(FrozenChanged)] == ([] if cure else ["1.weight"] * 3)
-    assert await hosts.run(program) == (trained if cure else [0] * 3)
+    assert trained == ([1.75, 2.5, 3.25] if cure == "local" else [2.5] * 3)
+    assert await hosts.run(program) == trained
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])

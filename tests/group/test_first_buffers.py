@@ -20,14 +20,15 @@ from p2pfl.group.calls.results import GroupState
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import CallStatus
 from p2pfl.group.loop.first_buffers import FirstBuffers
-from p2pfl.group.status.notices import BuffersAveraged, BuffersShown, BuffersUncompared, WeightsDiscarded
+from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.trees.encoding import TreeEncoding
 from tests.group.members import Hosts, consenting, once, short_of_hosts, until
 from tests.sweeps import sweep
 
 pytestmark = pytest.mark.slow
-STRICT = Policy(require="secure-sum")
+STRICT = Policy(require="secure-sum", accept="data_buffers")
+ACCEPTING = Policy(accept="data_buffers")
 
 
 def drawn(function, *arguments):
@@ -71,26 +72,59 @@ def starting(buffer, rounds=1, *, persistent=True):
     return program
 
 
-@pytest.mark.costly(but=["3-None-one number"])
+@pytest.mark.costly(but=["3-policy0-one number"])
 @pytest.mark.pairings
 @pytest.mark.parametrize("kind", DATA)
-@pytest.mark.parametrize(("count", "policy"), [(3, None), (4, STRICT)])
-async def test_floats_that_differ_begin_as_their_mean(kind, count, policy):
+@pytest.mark.parametrize(("count", "policy"), [(3, ACCEPTING), (4, STRICT)])
+async def test_accepted_floats_that_differ_begin_as_their_mean(kind, count, policy):
     hosts = Hosts(count, policy=policy)
     mean = torch.stack([DATA[kind](number) for number in range(count)]).mean(0)
     torch.testing.assert_close(await hosts.run(starting(DATA[kind])), [mean] * count)
-    assert hosts.troubles == [BuffersAveraged("b")] * count
+    assert hosts.troubles == []
+
+
+@pytest.mark.parametrize("masked", [True, False])
+@pytest.mark.parametrize("kind", sweep(["class weights of unlike sites", "a long scaler"], ["a long scaler"]))
+async def test_data_stops_its_sites_and_the_mended_run_begins(kind, masked, tmp_path):
+    hosts = Hosts(3, tmp_path, masked=masked)
+    for number in range(3):
+        hosts.start(number, starting(DATA[kind]))
+    await until(lambda: any(task.done() for task in hosts.tasks.values()))
+    first = next(number for number, task in hosts.tasks.items() if task.done())
+    assert hosts.tasks[first].exception().rules == ("data_buffers",)
+    for number in range(3):
+        await hosts.kill(number)
+    found = await hosts.run(starting(DATA[kind], persistent=False))
+    assert all(each.equal(DATA[kind](number)) for number, each in enumerate(found))
+
+
+async def test_the_run_begins_with_the_others_weights_once_the_first_site_has_stopped(tmp_path):
+    async def program(group, number):
+        tree = {"w": np.eye(8) * (group.node.id != group.members[0] or group.step > 0)}
+        async for each in group.rounds(tree, 1):
+            tree["w"] += 1
+            await each.average()
+        return tree["w"].trace()
+
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, program)
+    await until(lambda: any(task.done() for task in hosts.tasks.values()))
+    [first] = [number for number, task in hosts.tasks.items() if task.done()]
+    assert hosts.tasks[first].exception().rules == ("other_first_weights",)
+    await asyncio.sleep(60)
+    hosts.start(first, program)
+    assert await hosts.outcomes() == [16] * 4
 
 
 @pytest.mark.costly(but=["random features"])
 @pytest.mark.parametrize("kind", PATTERNS)
-async def test_a_pattern_is_one_members_and_its_sender_is_warned(kind):
-    hosts = Hosts(3)
+async def test_an_accepted_pattern_is_one_members(kind):
+    hosts = Hosts(3, policy=ACCEPTING)
     found = await hosts.run(starting(PATTERNS[kind]))
     sender = next(number for number, node in hosts.nodes.items() if node.id == hosts.groups[0].members[0])
     assert all(each.equal(PATTERNS[kind](sender)) for each in found)
-    assert hosts.told(BuffersShown) == [BuffersShown("b")]
-    assert hosts.told(BuffersAveraged) == []
+    assert hosts.troubles == []
 
 
 @pytest.mark.costly(but=["a count"])
@@ -102,7 +136,6 @@ async def test_a_policy_that_requires_masks_refuses_a_pattern_until_it_is_equal(
         assert "differ in b," in str(error)
     equal = PATTERNS[kind](1)
     assert all(each.equal(equal) for each in await hosts.run(starting(lambda _: equal.clone())))
-    assert hosts.told(BuffersShown | BuffersAveraged | WeightsDiscarded) == []
 
 
 async def test_a_leader_cannot_pass_buffers_off_as_equal(monkeypatch):
@@ -118,7 +151,7 @@ async def test_a_buffer_that_is_not_persistent_stays_at_its_site():
 
 
 async def test_a_group_without_masks_begins_with_the_same_mean():
-    assert await Hosts(2, masked=False).run(starting(DATA["one number"])) == [0.5] * 2
+    assert await Hosts(2, masked=False, policy=ACCEPTING).run(starting(DATA["one number"])) == [0.5] * 2
 
 
 @pytest.mark.costly
@@ -137,11 +170,11 @@ async def test_running_statistics_are_averaged_however_unlike_they_are(name):
 
 
 @pytest.mark.costly
-async def test_a_restart_neither_adds_the_buffers_again_nor_warns_again(tmp_path):
-    hosts = Hosts(3, tmp_path)
+async def test_a_restart_does_not_add_the_buffers_again(tmp_path):
+    hosts = Hosts(3, tmp_path, policy=ACCEPTING)
     await hosts.run(starting(DATA["one number"]))
     assert await hosts.run(starting(lambda number: torch.tensor(7.0 + number), 2)) == [1] * 3
-    assert hosts.told(BuffersAveraged | WeightsDiscarded) == [BuffersAveraged("b")] * 3
+    assert hosts.troubles == []
 
 
 @consenting
@@ -168,7 +201,7 @@ async def test_a_member_that_restarts_after_the_mean_gets_the_first_weights(monk
         await going_on.wait()
 
     monkeypatch.setattr(FirstBuffers, "agree", agree)
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, policy=ACCEPTING)
     program = starting(DATA["one number"])
     for number in range(4):
         hosts.start(number, program)
@@ -186,30 +219,23 @@ async def test_a_leader_may_die_within_the_mean(monkeypatch):
         hosts.tasks.pop(hosts.leader).cancel()
         await asyncio.sleep(1000)
 
-    hosts = Hosts(4)
+    hosts = Hosts(4, policy=ACCEPTING)
     once(monkeypatch, StepMaker, "_propose", die)
     assert await hosts.run(starting(DATA["one number"])) == [1.5] * 3
 
 
-@pytest.mark.smoke
-async def test_a_member_is_told_of_a_mean_only_if_the_sender_has_taken_it():
-    hosts = Hosts(3)
-    await hosts.run(starting(lambda number: torch.zeros(8, 16) + 0.01 if number else PATTERNS["random features"](0)))
-    assert hosts.told(BuffersShown | BuffersAveraged) == [BuffersShown("b")]
-
-
 @consenting
-@pytest.mark.costly(but=["values3-None-SumLost-0"])
+@pytest.mark.costly(but=["values3-policy3-SumLost"])
 @pytest.mark.parametrize(
-    ("values", "policy", "outcome", "warnings"),
+    ("values", "policy", "outcome"),
     [
-        ([1] * 5, None, torch.Tensor, 0),
-        ([2] * 5, None, torch.Tensor, 1),
-        ([2] * 5, STRICT, SumLost, 0),
-        (range(2, 7), None, SumLost, 0),
+        ([1] * 5, None, torch.Tensor),
+        ([2] * 5, None, torch.Tensor),
+        ([2] * 5, STRICT, SumLost),
+        (range(2, 7), ACCEPTING, SumLost),
     ],
 )
-async def test_after_a_lost_mean_no_buffers_leave_in_silence(monkeypatch, values, policy, outcome, warnings):
+async def test_after_a_lost_mean_only_equal_buffers_leave(monkeypatch, values, policy, outcome):
     async def kill_two(go_on):
         for number in ((hosts.leader + 1) % 5, (hosts.leader + 2) % 5):
             await hosts.kill(number)
@@ -219,7 +245,6 @@ async def test_after_a_lost_mean_no_buffers_leave_in_silence(monkeypatch, values
     once(monkeypatch, MaskedSum, "_reveal", kill_two)
     found = await hosts.run(starting(lambda number: torch.tensor(float(values[number]))))
     assert [type(each) for each in found] == [outcome] * 3
-    assert hosts.told(BuffersUncompared) == [BuffersUncompared("b")] * warnings
 
 
 @consenting
@@ -233,7 +258,7 @@ async def test_a_restart_without_one_member_makes_no_second_mean(monkeypatch, tm
         await asyncio.sleep(1)
         raise MemoryError
 
-    hosts = Hosts(4, tmp_path)
+    hosts = Hosts(4, tmp_path, policy=ACCEPTING)
     with monkeypatch.context() as patched:
         patched.setattr(FirstBuffers, "agree", crash)
         await hosts.run(starting(DATA["one number"]))
@@ -271,7 +296,7 @@ async def test_a_latecomer_is_told_which_of_its_buffers_are_replaced():
     async def program(group, number):
         model = nn.BatchNorm1d(2)
         model.running_var.fill_(2)
-        model.register_buffer("b", DATA["one number"](number))
+        model.register_buffer("b", torch.tensor(5.0 + (number == 3)))
         async for each in group.rounds(model, 3):
             model(torch.randn(4, 2))
             await asyncio.sleep(60)
@@ -282,4 +307,4 @@ async def test_a_latecomer_is_told_which_of_its_buffers_are_replaced():
         await asyncio.sleep(120 if number == 3 else 0)
         hosts.start(number, program)
     assert await hosts.outcomes() == [None] * 4
-    assert hosts.told(WeightsDiscarded) == [WeightsDiscarded(buffers="b")]
+    assert sum("replaces this site's b;" in str(each) for each in hosts.told(Note)) == 1

@@ -23,7 +23,7 @@ from p2pfl.group.calls.departures import GRACE_SECONDS
 from p2pfl.group.calls.misses import MeanMissed
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.steps import StepLeader
-from p2pfl.group.status.notices import LoopLeftAlone, MeanLost, WeightsDiscarded
+from p2pfl.group.status.notices import LoopLeftAlone, MeanLost
 from p2pfl.node.events import Note
 from p2pfl.sums.masked.leader import MaskedSum
 from p2pfl.sums.sliced import slicing
@@ -385,43 +385,18 @@ async def test_the_next_leader_finishes_the_mean_of_a_round(monkeypatch):
     assert all(is_counted for *_, is_counted in program.log)
 
 
-async def test_members_whose_first_weights_are_discarded_are_told_once(tmp_path):
+async def test_other_first_weights_are_replaced_without_a_word(tmp_path):
     async def program(group, number):
-        async for each in group.rounds({"w": float(number == 2)}, count):
+        rounds = group.rounds({"w": 10.0 * count + number}, count)
+        async for each in rounds:
             each.state["w"] += 1
             await each.average()
+        return rounds.state["w"]
 
     hosts = Hosts(3, tmp_path)
-    for count in (1, 2):  # noqa: B007 - the program reads it
-        await hosts.run(program)
-        assert hosts.troubles == [WeightsDiscarded()]
-
-
-@pytest.mark.smoke
-async def test_a_restart_with_other_first_weights_of_the_same_shapes_is_warned(tmp_path):
-    async def program(group, number):
-        async for each in group.rounds({"w": 10.0 * count}, count):
-            each.state["w"] += 1
-            await each.average()
-
-    hosts = Hosts(1, tmp_path, masked=False)
     for count in (1, 2):
-        await hosts.run(program)
-        assert hosts.troubles == [WeightsDiscarded()] * (count - 1)
-
-
-async def test_a_member_that_resumes_from_a_checkpoint_is_told_that_this_is_right(tmp_path):
-    async def program(group, number):
-        async for each in group.rounds({"w": checkpoint}, 4):
-            each.state["w"] += 1
-            await each.average()
-            if each.number == 1:
-                raise MemoryError
-
-    hosts = Hosts(1, tmp_path, masked=False)
-    for checkpoint in (0.0, 1.0):  # noqa: B007 - the program reads it
-        await hosts.run(program)
-    assert hosts.troubles == [WeightsDiscarded(is_resuming=True)]
+        assert await hosts.run(program) == [10 + count] * 3
+    assert hosts.troubles == []
 
 
 # -- ends --------------------------------------------------------------------------------------------------------------

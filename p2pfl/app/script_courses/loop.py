@@ -22,7 +22,7 @@ from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.script_courses.exits import company_of_exit
 from p2pfl.app.script_courses.final_weights import FinalWeights
-from p2pfl.app.script_courses.first_weights import OwnFirstWeights
+from p2pfl.app.script_courses.first_weights import OwnFirstWeights, begun_names
 from p2pfl.app.script_courses.mean_watch import MeanWatch
 from p2pfl.app.script_courses.means import MeanRecord
 from p2pfl.app.script_courses.messages import LastingAbsence, LoopExit, ScriptPlace, ScriptStage
@@ -41,6 +41,7 @@ from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.accidents import OwnSample
 from p2pfl.group.loop.backend import GlobalModel, RoundMean
+from p2pfl.group.loop.first_weights import FirstTensors
 from p2pfl.group.loop.models import SharedModel
 from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.program import LastResult
@@ -132,6 +133,9 @@ class CourseLoop:
 
     # -- the start of the loop ---------------------------------------------------------------------------------------
 
+    def begun_names(self) -> list[str] | None:
+        return begun_names(self._seat)
+
     @asynccontextmanager
     async def opening(self, model: SharedModel) -> AsyncIterator[None]:
         refuse_own_code(self._course.config(), hooks=model.module is not None)
@@ -148,6 +152,7 @@ class CourseLoop:
         await self._begin_checks(checks, terms.statistics)
         self._make_parts()
         await self._agree_on_rounds(own_rounds)
+        await self._first.compare()
         self._start_course()
         if self._course.ignores_weights and not self._course.scales_changes:
             self._program.note("this course cannot weight its sites, so it ignores the weight in round.average")
@@ -168,7 +173,8 @@ class CourseLoop:
         program = self._program
         layout = self.form.layout
         self._trainings = Trainings(program, self._vector)
-        self._first = OwnFirstWeights(self._course, self._model, self._vector, self.common.content)
+        own = FirstTensors(layout, self.common.content, self._statistics, self.gate)
+        self._first = OwnFirstWeights(self._seat, self._model, self._vector, own)
         self._final = FinalWeights(program, self._trainings, self._vector.layout, self._settings.count)
         self._unended = UnendedRound(self._home, layout)
         unended = self._unended if self._settings.local else None
@@ -253,7 +259,7 @@ class CourseLoop:
     async def _enter_loop(self, due: int | None) -> int | None:
         """Choose the first round of this process: the one that is `due`, or an earlier one after a restart."""
         # The comparison needs the course's model, which a repeated round may replace.
-        await self._first.replace_by(self.common, self.form.layout, self._statistics, self._checks)
+        await self._first.replace_by(self.common)
         first = due
         repeated = await self._go_back()
         if repeated is not None:

@@ -44,6 +44,7 @@ from p2pfl.app.script_courses.referee import LoopReferee
 from p2pfl.app.script_courses.results import ScriptResults
 from p2pfl.app.script_courses.whereabouts import Whereabouts
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, RunReplaced
+from p2pfl.group.loop.first_comparison import FirstComparison
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.known_addresses import dial_remembered
@@ -130,6 +131,7 @@ class ScriptSeat:
                 raise ConfigError(refusal)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
         self.results = ScriptResults(self.home, course.sites)
+        self.comparison = FirstComparison(self.node, lambda: [*filter(self.meeting.is_here, self.node.peers)])
         self.means = MeanBook(self.meeting, self.results)
         self.desk = ModelDesk(self.meeting)
         self.places = Whereabouts(self.meeting, self.means)
@@ -177,7 +179,7 @@ class ScriptSeat:
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
-            node.add(self.meeting, self.places, self.steering, self.finished)
+            node.add(self.meeting, self.places, self.steering, self.finished, self.comparison)
             node.announce_pauses()  # A script may hold the GIL, and the peers must not take this node for dead then.
             held.push_async_callback(self._stop)
             is_up = asyncio.Event()

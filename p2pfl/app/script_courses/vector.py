@@ -21,9 +21,6 @@ from p2pfl.wire.tensor import TensorSpec
 __all__ = ["CourseVector"]
 
 _HALF_BITS = {"f16": 11, "bf16": 8}  # significant ones
-# A wire in half precision rounds the first model: by the spacing of bfloat16, and near 0 by that of float16.
-_MOST_ROUNDING = 2.0**-7
-_MOST_ROUNDING_NEAR_ZERO = 2.0**-24
 _LARGEST_WHOLE = 1 << 24  # float32 holds all integers up to this
 _LARGEST_REAL = 1e29  # beyond it, a number stands for infinity, as in the mask of an attention
 
@@ -44,14 +41,6 @@ class CourseVector:
         self.layout = ArrayLayout.of({leaf.name: leaf.shape for leaf in leaves})
         require(len(self.layout.entries) == len(leaves), "two leaves of the model have one name; use keys without dots")
         check_layout(self.layout.entries, len(self._trained))
-
-    def is_same_model(self, own: TreeBytes, received: TreeBytes) -> bool:
-        """Whether two flat trees differ by no more than the course itself can make them."""
-        for (leaf, ones), (_, others) in zip(self._sent(own), self._sent(received), strict=True):
-            for one, other in zip(_chunks(leaf, ones), _chunks(leaf, others), strict=True):
-                if not np.allclose(one, other, _MOST_ROUNDING, _MOST_ROUNDING_NEAR_ZERO):
-                    return False
-        return True
 
     def first(self, content: TreeBytes, normalising: tuple[str, ...]) -> FirstModel:
         params = _new_vector(self.layout.numel)

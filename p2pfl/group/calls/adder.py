@@ -250,14 +250,24 @@ class CallAdder(HoldingMember):
         call.given_at = self._commits.state.version
         if self._commits.is_masked and not call.id.is_start:
             raise AggregationAborted("the leader asked for this site's value without a mask")
+        await self._check_before_giving(call)
         if self._commits.is_masked and peer.id != self._node.id:
             await self._claim_start(call.id)
-            call.check_unchanged()
+        call.check_unchanged()
         flat = call.layout.joined(call.addend.content)
         if call.id.is_start:
             return FirstTree(flat)
         fragment = TreeFragment(call.layout, self._commits.state.fragment_in(call.id))
         return PlainTree(flat[fragment.places], call.addend.weight)
+
+    async def _check_before_giving(self, call: GroupCall) -> None:
+        """The script gets the error of a call's check. The leader learns nothing of it, and asks another member."""
+        try:
+            if call.check is not None:
+                await call.check(range(len(call.layout.leaves)))
+        except PolicyError as error:
+            self._end(call, error)
+            raise RequestOutdated("that call has ended") from None
 
     async def _claim_start(self, call: CallId) -> None:
         """Raise AggregationAborted if the leader has another member's first weights, which are all that it needs."""

@@ -6,7 +6,7 @@ again. Each session gets a `CallVector` of its own, so whatever must stay the sa
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -123,6 +123,8 @@ class GroupCall:
     """Whether it has nearly all the weight of its mean."""
     unequal: Collection[int] = ()
     """For a mean of buffers, the numbers of the leaves that differ among the members, as the ranges say."""
+    check: Callable[[Collection[int]], Awaitable[None]] | None = None
+    """Opens a loop: gets the numbers of the leaves that may differ, before the value leaves. Raises PolicyError."""
     is_closed: bool = False
     """Whether its program has gone on, and may change a tree that it has only lent."""
     outlier_test: OutlierTest = field(default_factory=OutlierTest)
@@ -269,6 +271,9 @@ class CallVector:
             self.minimums.admit_share(addend.weight, self.cover)
         if self.call.id.is_opening:
             self.call.unequal = encoding.unequal_leaves(unpacked)
+        if self.call.check is not None:
+            with self._ending_call():
+                await self.call.check(self.call.unequal)
         self._note_share(_most_share(own, float(unpacked[0])))
 
         if not self._rounding:

@@ -67,6 +67,12 @@ class LocalObjects:
         of_flax = getattr(sys.modules.get("flax.nnx"), "Module", ())
         return [each for each in _members(self._objects, set()) if isinstance(each, (kinds, of_flax))]
 
+    def possible_averages(self) -> list[Any]:
+        """The modules among them, and the objects that keep a copy of parameters as those of diffusers do."""
+        kind = getattr(sys.modules.get("torch.nn"), "Module", ())
+        members = _members(self._objects, set())
+        return [each for each in members if isinstance(each, kind) or hasattr(each, "shadow_params")]
+
     def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """The parameter groups of the optimizers among them, each with the name of its class."""
         optimizers = (each for each in _members(self._named, set()) if hasattr(each, "param_groups"))

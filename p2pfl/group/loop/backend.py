@@ -57,6 +57,9 @@ class LoopBackend(Protocol):
     @property
     def place(self) -> LoopPlace: ...
 
+    def begun_names(self) -> list[str] | None:
+        """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""
+
     def opening(self, model: SharedModel) -> AbstractAsyncContextManager[None]:
         """The block in which the loop first reads its model, and calls `open`."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -14,12 +14,8 @@ from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
 from p2pfl.sums.trees.layout import CHUNK, TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
-from p2pfl.text import joined
 
-if TYPE_CHECKING:
-    from p2pfl.modules.checksums import FrozenChecksums
-
-__all__ = ["ChangeDropped", "ChangeWatch", "FrozenChanged", "OtherModelScored"]
+__all__ = ["ChangeDropped", "ChangeWatch", "OtherModelScored"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
@@ -54,20 +50,6 @@ class ChangeDropped(Trouble):
 
 
 @dataclass(frozen=True, slots=True)
-class FrozenChanged(Trouble):
-    """Parameters that are neither sent nor saved have changed within a loop."""
-
-    names: str
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: this site has changed {self.names}, but a frozen parameter is neither shared nor saved. In a "
-            "new run, pass model.state_dict() in place of the model to share it, or name its layer in local= to save "
-            "it"
-        )
-
-
-@dataclass(frozen=True, slots=True)
 class OtherModelScored(Trouble):
     """This site pools a number after a loop, while its model differs from the one with which that loop has ended."""
 
@@ -90,13 +72,11 @@ class ChangeWatch:
         self._has_overlap = has_overlap
         self._loaded: tuple[FlatTree[Any], TreeBytes] | None = None
         self._found: tuple[TreeBytes, Any] | None = None  # see `holder_of`
-        self._checksums: FrozenChecksums | None = None
-        self._frozen_numel = 0
 
     @property
     def numel(self) -> int:
         """The entries that the comparisons read."""
-        return self._frozen_numel + (0 if self._loaded is None else self._loaded[0].layout.numel)
+        return 0 if self._loaded is None else self._loaded[0].layout.numel
 
     def note_load(self, form: FlatTree[Any], content: TreeBytes) -> None:
         self._found = None
@@ -141,26 +121,6 @@ class ChangeWatch:
             return ""
         lasts = {memory_of(leaf): at for at, (_, leaf) in enumerate(walk(tree)[0])}  # a tied tensor has its last load
         return next((leaves[at].spec.name for at in lasts.values() if at in changed), "")
-
-    def begin(self) -> None:
-        """Take the frozen parameters as they are now."""
-        if frozen := self._model.frozen():
-            from p2pfl.modules.checksums import FrozenChecksums  # noqa: PLC0415 - needs torch
-
-            self._checksums = FrozenChecksums(frozen)
-            self._frozen_numel = sum(tensor.numel() for tensor in frozen.values())
-
-    def changed_frozen(self) -> FrozenChanged | None:
-        """The warning for frozen parameters that have changed since `begin`."""
-        if self._checksums is None:
-            return None
-        frozen = self._model.frozen()
-        names = [name for name in self._checksums.changed(frozen) if not frozen[name].requires_grad]
-        if not names:  # the mean raises for one that was unfrozen
-            return None
-        self._checksums = None
-        self._frozen_numel = 0
-        return FrozenChanged(joined(names, most=3))
 
 
 def _is_donated(named: tuple[str, Any]) -> bool:

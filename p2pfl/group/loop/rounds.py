@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 from p2pfl.errors import UserError
 from p2pfl.group.calls.results import LoopTerms, StepResult
 from p2pfl.group.local.files import SiteRanks
+from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.backend import GlobalModel, LoopBackend
 from p2pfl.group.loop.loop_calls import LoopCalls
@@ -40,6 +41,7 @@ from p2pfl.group.loop.program import ReadOnce, checked_weight, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
+from p2pfl.group.loop.unshared import UnsharedWatch
 from p2pfl.group.status.notices import FragmentsDropped, MeanUndone, RoundAveraged
 from p2pfl.node.events import Event
 from p2pfl.sums.trees.flat import FlatTree
@@ -102,6 +104,7 @@ class GroupRounds(Generic[ModelT]):
         self._task = _LoopTask()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
+        self._unshared: UnsharedWatch | None = None  # likewise
         self._backend: LoopBackend  # from LoopOpening on
         self._checks: TrainingChecks  # from LoopEntered on
         self._taken: GlobalModel  # from LoopEntered on: the one that was loaded last, whole or in a fragment
@@ -143,6 +146,8 @@ class GroupRounds(Generic[ModelT]):
             await self._restore(round)
         if round is not None:
             self._script.begin_round(round.number)
+            if self._unshared is not None:
+                self._unshared.begin_round()
             if self._noise is not None:
                 self._noise.begin_round(round.number, self._model)
         return round
@@ -225,6 +230,7 @@ class GroupRounds(Generic[ModelT]):
     async def _open(self) -> None:
         """Read and check the model, offer it as the first weights, and get the global model."""
         backend = await self._begin(self, replace(self._settings, local=self._script.local.objects()))
+        self._model.share_followers(backend.begun_names())
         async with backend.opening(self._model):
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
             self._backend = backend
@@ -236,7 +242,8 @@ class GroupRounds(Generic[ModelT]):
             await self._noise.before_loop(self._model, self._settings.local)
             # Frozen parameters can be far larger than the shared ones, and reading them would block the event loop.
             frozen = await asyncio.to_thread(self._frozen_digest)
-            await asyncio.to_thread(self._script.note_frozen)
+            copies = LocalObjects(self._settings.local).possible_averages()
+            self._unshared = await asyncio.to_thread(UnsharedWatch, self._model, copies, backend.gate)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
             self._checks = TrainingChecks(backend.node, backend.gate, form.layout)
@@ -311,6 +318,8 @@ class GroupRounds(Generic[ModelT]):
         if warning:
             self._emit(MeanUndone(warning))
         self._script.check_saved(self._backend.gate)
+        if weight and self._unshared is not None:
+            await self._unshared.check()
         # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
         weight = await self._backend.noise.before_mean(weight)
         number = training.number
@@ -394,6 +403,8 @@ class GroupRounds(Generic[ModelT]):
         """End the loop, and load the last common state."""
         # This runs when `break` drops the iterator, so it cannot wait. It also runs again at the end of the group.
         self._model.watch.close()
+        if self._unshared is not None:
+            self._unshared.close()
         if self.is_open:
             self._charge_local_state()  # before `leave` saves that state
         self._script.leave()

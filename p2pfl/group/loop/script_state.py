@@ -77,10 +77,6 @@ class ScriptState:
         self.model.load(form, content, self._changes.holder_of(content))
         self._changes.note_load(form, content)
 
-    def note_frozen(self) -> None:
-        """Take the frozen parameters as they are now. It blocks."""
-        self._changes.begin()
-
     async def restore(self, place: LoopPlace, rounds: int, *, goes_on: bool, is_in_vain: bool) -> bool:
         """See `LocalState.restore`."""
         local = self._local
@@ -149,8 +145,6 @@ class ScriptState:
         return bool(name)
 
     def _review(self, round: _OpenRound) -> ChangeDropped | None:
-        if (frozen := self._changes.changed_frozen()) is not None:
-            self._notices.append(frozen)
         return self._changes.dropped(round.number, is_after_mean=round.point != "training")
 
     async def _in_thread(self, work: Callable[[], ResultT]) -> ResultT:

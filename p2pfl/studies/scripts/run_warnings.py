@@ -44,7 +44,6 @@ _KINDS = {
     "ChangeDropped": "the global model has replaced a change that the script at {sites} made outside a round",
     "OtherModelScored": "the script at {sites} has changed the model after its loop, so the numbers with '(changed "
     "model)' do not describe the fetched one; to get the best round, the script must load it in one more round",
-    "FrozenChanged": "the script at {sites} has changed parameters that are not shared",
     "RanksDiffer": "the ranks at {sites} have different weights",
     "LocalStateBehind": "the local state at {sites}, such as the optimizer, has missed a round or has one too many",
     "LocalStateUnsaved": "the local state at {sites} is not saved, so a restart would lose it",

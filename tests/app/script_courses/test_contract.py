@@ -474,7 +474,7 @@ def test_the_sites_of_a_dead_edge_get_the_final_model(rounds, tmp_path):
 
 # -- warnings ----------------------------------------------------------------------------------------------------------
 
-WARNINGS = {"none": None, "outlier": "the learning rate", "zero": "exactly zero", "checkpoint": "first weights differ"}
+WARNINGS = {"none": None, "outlier": "the learning rate", "zero": "exactly zero"}
 
 
 @everywhere
@@ -484,7 +484,7 @@ def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
         async with new_group(may_be_left_out=topology in NEED_CONSENT) as group:
             own = mistake if group.index == 2 else "none"
             draw = np.random.default_rng(group.index)
-            async for round in group.rounds(np.full(16, float(own == "checkpoint"), np.float32), 2):
+            async for round in group.rounds(np.zeros(16, np.float32), 2):
                 round.state += {"outlier": 1000, "zero": 0}.get(own, 1) * draw.normal(size=16).astype(np.float32)
                 await round.average(weight=100)
 
@@ -494,17 +494,16 @@ def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
 
 
 @everywhere
-def test_a_buffer_that_differs_is_named(topology, caplog):
+def test_a_site_with_a_buffer_of_its_own_stops(topology):
     async def site():
         model = torch.nn.BatchNorm1d(1)
         async with new_group(may_be_left_out=topology in NEED_CONSENT) as group:
-            model.register_buffer("scale", torch.tensor([5.0 if group.index == 2 else 3.0]))
+            model.register_buffer("scale", torch.tensor([5.0 + group.index]))
             async for round in group.rounds(model, 1):
                 await round.average()
-        return model.scale.item()
 
-    scale, words = (3.5, "differ in scale") if topology == "peers" else (3, "including scale")
-    assert np.allclose(run_sites(topology, site, TOPOLOGIES[topology]), scale) and words in caplog.text
+    with pytest.raises(p2pfl.PolicyError, match="own values in scale"):
+        run_sites(topology, site, TOPOLOGIES[topology])
 
 
 @everywhere

@@ -1,18 +1,14 @@
 """The sites of a star must agree on their models, and only some buffers leave with the first weights."""
 
-from types import SimpleNamespace
+import asyncio
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.app.host.joining.given_buffers import with_checked_buffers
-from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.learn.first_model import FirstModel
+from tests.app.script_courses.stars import star
 from tests.app.script_courses.test_courses import STAR, run
 
 pytestmark = pytest.mark.slow
@@ -55,28 +51,38 @@ def test_another_model_is_refused(first, other, said):
         run(training(lambda index: other() if index else first()), PLAIN_STAR, 2)
 
 
-@pytest.mark.parametrize("other", [5.0, 6.0])
-def test_the_sender_names_its_buffers_and_a_site_with_others_is_warned(other, caplog, capsys):
-    models = run(training(lambda index: network(largest=other if index else 5.0)), PLAIN_STAR, 2).results
-    said = "".join(capsys.readouterr()) + caplog.text
-    assert [model.largest.tolist() for model in models] == [[5, 5]] * 2
-    assert "this site's values of largest, without a mask" in said
-    assert ("including largest" in said) == (other != 5)
+@pytest.mark.parametrize("values", [(5.0, 6.0), (0.0, 6.0)], ids=["the sender", "the receiver"])
+def test_a_site_with_a_buffer_of_its_own_stops_and_the_mended_run_begins(values, tmp_path):
+    async def site(group, value):
+        model = network(largest=value)
+        async with group:
+            async for round in group.rounds(model, 2):
+                model[0].bias.data += 0.01
+                await round.average()
+        return model.largest.tolist()
+
+    async def both():
+        groups = star(tmp_path, 2)
+        tasks = [asyncio.create_task(site(*each)) for each in zip(groups, values, strict=True)]
+        [stopped], [waiting] = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        assert stopped is tasks[not values[0]] and stopped.exception().rules == ("data_buffers",)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        mended = [asyncio.create_task(site(group, values[1] * bool(values[0]))) for group in star(tmp_path, 2)]
+        return [await task for task in mended]
+
+    assert asyncio.run(both()) == [[values[1] * bool(values[0])] * 2] * 2
 
 
-def test_a_policy_that_requires_masks_keeps_filled_buffers_from_leaving():
-    function = training(lambda index: network(largest=5.0), policy=p2pfl.Policy(require="secure-sum"))
-    with pytest.raises(PolicyError, match="values of largest"):
-        run(function, {**STAR, "course.server_trains": True})
+def test_a_policy_that_requires_masks_lets_only_equal_buffers_leave():
+    def drawn(seed):
+        model = network()
+        model.register_buffer("queue", torch.randn(64, generator=torch.Generator().manual_seed(seed)))
+        return model
 
-
-@pytest.mark.parametrize(
-    ("name", "level"), [("bn.running_mean", "INFO"), ("bn.num_batches_tracked", "INFO"), ("scale", "WARNING")]
-)
-def test_a_script_only_notes_the_buffers_of_a_pretrained_model(name, level, caplog):
-    """A policy that requires masks allows these."""
-    layout = ArrayLayout.of({"weight": (1,), name: (1,)})
-    first = FirstModel(layout.entries, 1, "", np.array([1, 5000], np.float32))
-    rules = p2pfl.Policy(require="secure-sum" if level == "INFO" else None)
-    with_checked_buffers(first, SimpleNamespace(options=rules, display=LoggedDisplay()))
-    assert [each.levelname for each in caplog.records] == [level] and name in caplog.text
+    strict = p2pfl.Policy(require="secure-sum")
+    settings = {**STAR, "course.server_trains": True}
+    with pytest.raises(PolicyError, match="differ in queue"):
+        run(training(drawn, policy=strict), settings)
+    models = run(training(lambda _: drawn(0), policy=strict), settings).results
+    assert all(model.queue.equal(drawn(0).queue) for model in models)

@@ -36,7 +36,7 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 __all__ = [
     "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "fetch_layout", "fetch_weights",
     "first_of_client", "first_of_contact", "has_first", "offer_model", "store_first", "stored_first",
-    "with_own_weights",
+    "stored_layout", "with_own_weights",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
@@ -263,12 +263,18 @@ def has_first(before: StoredRun | OpenRun | None) -> bool:
     return before is not None and before.journal.kept(FIRST_LAYOUT) is not None
 
 
+def stored_layout(journal: Journal) -> ModelLayout | None:
+    """The layout of the first model that a run has stored, if any."""
+    told = journal.kept(FIRST_LAYOUT)
+    return None if told is None else msgspec.json.decode(str(told["layout"]), type=ModelLayout)
+
+
 def stored_first(before: StoredRun | None) -> FirstModel | None:
     """The first model that a run has stored, if any."""
-    told = None if before is None else before.journal.kept(FIRST_LAYOUT)
+    told = None if before is None else stored_layout(before.journal)
     if before is None or told is None or (weights := before.journal.kept(JournalEntry.FIRST_WEIGHTS)) is None:
         return None
-    return msgspec.json.decode(str(told["layout"]), type=ModelLayout).with_weights(np.asarray(weights["params"]))
+    return told.with_weights(np.asarray(weights["params"]))
 
 
 async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:

@@ -1,16 +1,14 @@
-"""The buffers of a script whose model begins a course. They leave without a mask, before other sites can compare."""
+"""The buffers of a client whose model begins a course. They leave without a mask, before other sites can compare."""
 
 from __future__ import annotations
 
-import logging
-
 from p2pfl.app.host.joining.policy_check import PolicyCheck
-from p2pfl.app.terminal.console import LoggedDisplay
 from p2pfl.errors import PolicyError
 from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.modules.buffers import KEEP_LOCAL, is_blank
-from p2pfl.text import joined, log_note
+from p2pfl.rounds.steering import steering_of
+from p2pfl.text import joined
 
 __all__ = ["with_checked_buffers"]
 
@@ -20,6 +18,8 @@ _PRETRAINED = ("running_mean", "running_var", "num_batches_tracked")
 
 def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
     """The model that may leave. It names the buffers that may hold the site's data. Raises PolicyError."""
+    if steering_of(policy.node) is not None:  # a script with a `Group` has compared them with the other sites'
+        return first
     buffers = list(ArrayLayout(first.layout).views(first.params).items())[first.trainable :]
     filled = [name for name, values in buffers if not is_blank(values)]
     unknown = [name for name in filled if not name.endswith(_PRETRAINED)]
@@ -32,18 +32,8 @@ def with_checked_buffers(first: FirstModel, policy: PolicyCheck) -> FirstModel:
             (rules[0],),
         )
     if filled:
-        _tell_of_buffers(filled, policy)
+        policy.display.line(
+            f"note: the course begins with this site's values of {joined(filled)}, without a mask; if such a buffer "
+            f"comes from your data, {KEEP_LOCAL}"
+        )
     return first
-
-
-def _tell_of_buffers(names: list[str], policy: PolicyCheck) -> None:
-    sentence = (
-        f"the course begins with this site's values of {joined(names)}, without a mask; if such a buffer comes from "
-        f"your data, {KEEP_LOCAL}"
-    )
-    if not isinstance(policy.display, LoggedDisplay):
-        policy.display.line(f"note: {sentence}")
-    elif all(name.endswith(_PRETRAINED) for name in names):
-        log_note(logging.getLogger("p2pfl.events"), f"note: {sentence}")
-    else:
-        policy.display.line(f"WARNING: {sentence}")

@@ -132,6 +132,8 @@ def _judge_local_state(record, note):
     warnings = record.of("warning", site=note.site)
     if any("local state" in each.text for each in warnings) or record.was_warned(note, LOST_MEAN):
         return
+    if note.kind == "final" and record.was_warned(note, "lacks a final model"):  # its loop has raised
+        return
     counted = {number for number, row in enumerate(note.model[: note.round]) if note.site in sites_in(row)}
     if not counted <= set(note.local) or len(set(note.local)) < len(note.local):
         yield Breach("the local state is off, without a warning", note)

@@ -123,7 +123,9 @@ def test_a_site_that_returns_after_an_early_end_trains_no_more(settings, means, 
             group.finish()
 
     settings = settings | {"course.rejoin_seconds": 100} | outage(tmp_path, "2,15,0", "2,70,1")
-    outcome = run(settings, np.ones((9, 4)), after=after)
+    outcome = run(settings, np.ones((9, 4)), after=after, caught=p2pfl.RoundsAbandoned)
+    raised = [index for index, result in enumerate(outcome.results) if isinstance(result, str)]
+    assert raised == ([] if settings.get("unmasked") else [2])  # with masks, no site hands out its model
     assert [round for round, seat in means if seat == 2] == [0] and outcome.virtual_seconds < 100
 
 
@@ -225,7 +227,8 @@ def test_a_frozen_site_is_left_out_unless_it_thaws_within_the_patience(settings,
 
     monkeypatch.setattr(gossip_node, "note_mean", freezing)
     be_patient(monkeypatch, patience)
-    run(settings, np.ones((2, 4)))
+    results = run(settings, np.ones((2, 4)), caught=p2pfl.RoundsAbandoned).results
+    assert [isinstance(each, str) for each in results] == [False, False, settings is RING and not patience, False]
     assert (2 in means[1, 1].seats) == bool(patience)
 
 

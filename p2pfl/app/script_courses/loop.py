@@ -155,7 +155,7 @@ class CourseLoop:
         await self._first.compare()
         self._start_course()
         if self._course.ignores_weights and not self._course.scales_changes:
-            self._program.note("this course cannot weight its sites, so it ignores the weight in round.average")
+            self._program.note("this course ignores the weight in round.average, as with course.weights = 'equal'")
 
     async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
         layout = self.form.layout

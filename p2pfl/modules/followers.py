@@ -12,11 +12,20 @@ from torch import Tensor, nn
 
 from p2pfl.modules.shards import local_part
 
-__all__ = ["LocalAverage", "frozen_followers"]
+__all__ = ["LocalAverage", "frozen_followers", "frozen_twins"]
 
 _FOLLOWER = re.compile(r"(^|[._])(ema|swa|avg|averaged?|momentum|target)($|[._])", re.IGNORECASE)
 _SPARE = "original_module"  # PEFT keeps this unused copy of each layer that it trains whole
 _SAMPLED = 256  # entries of one tensor; reading them makes the host wait for the device
+
+
+def frozen_twins(frozen: Mapping[str, Tensor], trained: Mapping[str, Tensor]) -> dict[str, list[str]]:
+    """For each frozen parameter, the trained ones of its shape, if any. The scales of quantized layers have none."""
+    by_shape = defaultdict(list)
+    for name, tensor in trained.items():
+        by_shape[tensor.shape].append(name)
+    parameters = {name: each for name, each in frozen.items() if isinstance(each, nn.Parameter)}
+    return {name: by_shape[each.shape] for name, each in parameters.items() if each.shape in by_shape}
 
 
 def frozen_followers(frozen: Mapping[str, Tensor], trained: Mapping[str, Tensor]) -> set[str]:
@@ -25,12 +34,9 @@ def frozen_followers(frozen: Mapping[str, Tensor], trained: Mapping[str, Tensor]
     They belong to a part of the model with the shapes of a trained part, and either with all its values too, or with a
     name that says so. A pretrained backbone has layers of equal shapes, but not of equal values.
     """
-    by_shape = defaultdict(list)
-    for name, tensor in trained.items():
-        by_shape[tensor.shape].append(name)
     parts = defaultdict(list)
-    for name, tensor in frozen.items():
-        for twin in by_shape[tensor.shape]:
+    for name, twins in frozen_twins(frozen, trained).items():
+        for twin in twins:
             parts[_stems(name, twin)].append((name, twin))
     found: set[str] = set()
     for (stem, _), pairs in parts.items():

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from p2pfl.modules.internals import call_internal
 
-__all__ = ["TensorOwners"]
+__all__ = ["LooseTensors"]
 
 
-class TensorOwners:
+class LooseTensors:
     """Notices a tensor that its module has replaced, as `p.data = ...` does."""
 
     def __init__(self, leaves: Mapping[str, object]) -> None:
@@ -29,7 +29,7 @@ class TensorOwners:
                 if tensor.data_ptr() in names:
                     self._places[names[tensor.data_ptr()]] = tensor.data_ptr(), weakref.ref(layer), key
 
-    def loose(self, leaves: Mapping[str, object]) -> list[str]:
+    def among(self, leaves: Mapping[str, object]) -> list[str]:
         """The leaves that still are the first ones, while their modules have gone on to other values."""
         found = []
         for name, (address, owner, key) in self._places.items():

@@ -12,17 +12,15 @@ import numpy as np
 
 from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
 from p2pfl.group.loop.accidents import AccidentCheck, JudgedMean, OwnSample
-from p2pfl.group.loop.first_buffers import FirstBuffers
 from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.update_checks import VarianceCheck
-from p2pfl.group.status.notices import WeightsDiscarded, ZeroUpdate
+from p2pfl.group.status.notices import ZeroUpdate
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
 from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 from p2pfl.sums.trees.values import TreeAddend
-from p2pfl.text import some
 
 __all__ = ["TrainingChecks"]
 
@@ -47,11 +45,6 @@ class TrainingChecks:
         self._variances = variances
         self._scale = scale
         self._accidents = AccidentCheck(self._layout, statistics, scale)
-
-    def note_replaced(self, own: FirstBuffers, start: TreeBytes, *, is_resuming: bool) -> None:
-        """Warn that the run begins from other weights than the script has, and name the buffers among them."""
-        buffers = [] if is_resuming else own.replaced_by(start)
-        self._node.emit(WeightsDiscarded(is_resuming, some(buffers)))
 
     async def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, relies_on_masks: bool) -> None:
         """Look at the trained model before it leaves."""

@@ -225,8 +225,8 @@ class Group:
         model, or a dict. It is never sent. It is saved in the folder after each round, with the default random
         generators, and restored when the script resumes.
 
-        `outliers`: with "warn", a member warns if its update, or that of the others, is far too long. With "skip", a
-        member whose update is far too long also withdraws from that mean. All members must pass the same.
+        `outliers`: with "warn", a member whose update would ruin the model stops with PolicyError. With "skip", a
+        member whose update is far too long withdraws from that mean instead. All members must pass the same.
 
         `noise`: as for `Group`. Give it here if the script loads its data by `group.index`.
 

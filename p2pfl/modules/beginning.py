@@ -22,6 +22,8 @@ class Beginning:
     own: Sequence[Sample]
     """The site's own values before this load and some earlier ones, the newest last."""
     loaded: Sample
+    earlier: Sequence[Sample] = ()
+    """The first weights, and the global models of earlier rounds. A script may rewind or roll back to any of them."""
     starts: list[Sample] = field(default_factory=list)
     """The values from which the tensor was trained, or others of its shape that may be copies of it."""
 
@@ -32,8 +34,12 @@ class Beginning:
         )
 
     def has_gone_back(self) -> bool:
-        is_own = any(_is_at(start, own, self.loaded) for start in self.starts for own in self.own)
+        is_own = any(self._is_at_own(start, own) for start in self.starts for own in self.own)
         return is_own and not self.is_global()
+
+    def _is_at_own(self, start: Sample, own: Sample) -> bool:
+        """A global model is near the weights of a site with most of the rows, so each one must be ruled out."""
+        return all(_is_at(start, own, model) for model in (self.loaded, *self.earlier))
 
 
 def _is_at(values: Sample, target: Sample, other: Sample) -> bool:

@@ -5,18 +5,32 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pfl.modules.probe import TensorProbe
 
-__all__ = ["LoadWatch"]
+__all__ = ["LoadWatch", "TrainingFacts"]
 
 # An optimizer's copy shows within a few rounds, and each sample makes the host wait for the device. So later rounds
 # follow one tensor, and only up to its first gradient.
 _FULL_ROUNDS = 8
+
+_script: ContextVar[object] = ContextVar("script")
+
+
+class TrainingFacts(NamedTuple):
+    """The findings about the training of one round."""
+
+    undoing: tuple[str, str] | None = None
+    """The cause and the cure, if it has gone on from the site's own weights."""
+    has_trained_copy: bool = False
+    """Whether an optimizer has moved a copy of the model, while the model has got no gradient and no step."""
+    has_diverged: bool = False
 
 
 class LoadWatch:
@@ -29,6 +43,8 @@ class LoadWatch:
         self._is_closed = False
         self._is_in_place = is_in_place
         self._is_taken = True  # since the last update
+        self._token = object()
+        _script.set(self._token)  # `group.rounds` makes the watch, in the task or thread that trains
 
     def note_taken(self) -> None:
         self._is_taken = True
@@ -50,41 +66,40 @@ class LoadWatch:
         for probe in self._probes.values():
             probe.begin()
 
-    def warning(self, *, is_sent: bool = True) -> str:
-        """Call it after a round's training. Returns a sentence if that has undone the load, at most once; else "".
-
-        A site that sends nothing may train what it likes.
-        """
-        for probe in self._probes.values():
+    def end_training(self) -> TrainingFacts:
+        """Call it after a round's training."""
+        probes = self._probes.values()
+        for probe in probes:
             probe.end()
-        sentence = self._finding() if is_sent and not self._is_closed else ""
+        undoing = None if self._is_closed else self._undoing()
         self._is_taken = self._is_in_place
-        if sentence:
-            self.close()
-        return sentence
+        copies = [probe.moved_copies() for probe in probes]
+        # A local head may have the shape of one shared matrix, but not its values, nor the shapes of all.
+        has_trained_copy = any(map(any, copies)) or (len(copies) > 1 and all(copies))
+        # In a linear model with large targets, one small batch can overshoot by chance.
+        least = 1 if len(probes) > 1 else 2
+        return TrainingFacts(undoing, has_trained_copy, sum(probe.overshoots() for probe in probes) >= least)
 
-    def _finding(self) -> str:
+    def _undoing(self) -> tuple[str, str] | None:
         if not self._is_taken:
             return (
-                "this round's training has not begun at the global model, so the mean is undone; JAX's arrays cannot "
-                "be loaded in place, so take them from round.state at the start of each round"
+                "this round's training has not begun at the global model, since JAX's arrays cannot be loaded in place",
+                "take them from round.state at the start of each round",
             )
         for name, probe in self._probes.items():
             if probe.has_gone_back():
                 return (
-                    f"this round's training has begun at this site's earlier weights of {name!r}, and not at the "
-                    "global model, so the mean is undone. If it resumes from a checkpoint, leave that out, and keep "
-                    "the optimizer between rounds. If it works on a copy, such as master weights, load the model into "
-                    "that at the start of each round"
+                    f"this round's training has begun at this site's earlier weights of {name!r}, undoing the mean",
+                    "resume no checkpoint within the loop, and load the model into any copy at the start of each round",
                 )
             optimizer, copy = probe.undoing()
             if copy:
                 return (
                     f"the optimizer{optimizer and ' '}{optimizer} keeps its own copy of {name!r}, which pulls the "
-                    "model back to this site's old weights and undoes the mean; at the start of each round, copy each "
-                    f"parameter into the optimizer's {copy}, or build a new optimizer"
+                    "model back to this site's old weights and undoes the mean",
+                    f"at the start of each round, copy each parameter into its {copy} or build a new optimizer",
                 )
-        return ""
+        return None
 
     def close(self) -> None:
         """Remove the hooks. Later loads still reach DeepSpeed's master weights."""
@@ -103,7 +118,14 @@ class LoadWatch:
         names = _chosen(tensors)[-1:] if is_brief else _chosen(tensors)  # the last one is trained also in fine-tuning
         for probe in self._probes.values():
             probe.stop()
-        self._probes = {name: TensorProbe(tensors[name], self._probes.get(name), is_brief=is_brief) for name in names}
+        probing = partial(TensorProbe, is_own=partial(_is_own_step, self._token), is_brief=is_brief)
+        self._probes = {name: probing(tensors[name], self._probes.get(name)) for name in names}
+
+
+def _is_own_step(token: object) -> bool | None:
+    """Whether the script with this token is running; None in a thread of none. A simulation has many in one process."""
+    running = _script.get(None)
+    return None if running is None else running is token
 
 
 def _chosen(tensors: Mapping[str, Tensor]) -> list[str]:

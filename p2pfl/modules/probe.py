@@ -24,6 +24,7 @@ __all__ = ["TensorProbe"]
 _ENTRIES = 256
 _STEPS = 24  # more than a cycle of Lookahead, which has 5 to 20
 _KEPT = 8  # rounds whose own weights are remembered, since a checkpoint may be the best one, and not the last
+_MODELS = 64  # global ones that are remembered; an older one is not near the own weights of the last rounds
 _BATCHES = 256  # three steps fit in, also with accumulated gradients
 
 _listening: dict[weakref.ref[TensorProbe], None] = {}
@@ -33,8 +34,13 @@ _registered: dict[str, object] = {}
 class TensorProbe:
     """Follows a tensor through one round. Make it before the load, and call `begin` after it."""
 
-    def __init__(self, tensor: Tensor, last: TensorProbe | None, *, is_brief: bool) -> None:
-        """`last`: that of the round before. `is_brief`: it sees only where the training begins, and no later step."""
+    def __init__(
+        self, tensor: Tensor, last: TensorProbe | None, is_own: Callable[[], bool | None], *, is_brief: bool
+    ) -> None:
+        """`last`: that of the round before. `is_brief`: it sees only where the training begins, and no later step.
+
+        `is_own`: tells whether the present step is one of this tensor's script; None if that is not known.
+        """
         self.tensor = tensor
         self.is_used = False
         """Whether its round has begun. Until then, a further load belongs to the same probe."""
@@ -42,7 +48,9 @@ class TensorProbe:
         self._is_brief = is_brief
         self._index = _sampled_index(self._shape)
         old = self._read(tensor)
-        self._beginning: Beginning = Beginning([old], old)
+        self._beginning: Beginning = Beginning([old], old, [old])
+        self._is_own = is_own
+        self._copies: list[tuple[Tensor, Sample]] = []  # of its shape in another optimizer, and where they have begun
         self._is_in_place = False  # whether the tensor itself has got a gradient or a step
         self._seeks_copies = False
         self._trail: Trail = Trail(old, [old])
@@ -60,6 +68,7 @@ class TensorProbe:
             self._trail.earlier = list(last._recent)
             self._stale = {} if is_brief else last._state()
             self._beginning.own = [*last._beginning.own, old][-_KEPT:]
+            self._beginning.earlier = [*last._beginning.earlier, last._beginning.loaded][-_MODELS:]
             self._seeks_copies = not last._is_in_place
 
     def begin(self) -> None:
@@ -79,9 +88,9 @@ class TensorProbe:
         self._unhook()
 
     def may_follow(self, optimizer: Optimizer) -> bool:
-        """False once another optimizer is known to hold the tensor."""
+        """False for the optimizer of another script, and once another one is known to hold the tensor."""
         holder = self._holder()
-        return holder is None or holder is optimizer
+        return self._is_own() is not False if holder is None else holder is optimizer
 
     def end(self) -> None:
         """The round's training is over."""
@@ -98,6 +107,19 @@ class TensorProbe:
                 beginning.starts.append(now)
         with np.errstate(all="ignore"):  # the training may have diverged
             return beginning.has_gone_back()
+
+    def moved_copies(self) -> list[bool]:
+        """After `end`: for each tensor that was trained in place of this one, whether it began as its equal."""
+        copies = [] if self._is_in_place else self._copies
+        self._copies = []  # the script may have dropped them
+        moved = [start for tensor, start in copies if (np.abs(self._read(tensor) - start) > 0).any()]
+        equals = self._beginning.loaded, self._trail.old
+        return [any(np.array_equal(start, each) for each in equals) for start in moved]
+
+    def overshoots(self) -> int:
+        """After `end`; see `Trail.overshoots`."""
+        with np.errstate(all="ignore"):
+            return self._trail.overshoots()
 
     def undoing(self) -> tuple[str, str]:
         """After `end`: the optimizer's class if it is known, and the words of `Trail.undoing`."""
@@ -191,6 +213,8 @@ class TensorProbe:
                 self._name = type(optimizer).__name__
                 trail.is_plain = type(optimizer).__module__.startswith("torch.optim.")
                 return
+        if self._is_own() and not (self._is_in_place or self._copies):
+            self._copies = [(each, self._read(each)) for each in alike]
         if self._seeks_copies and not self._is_in_place:
             self._beginning.starts += map(self._read, alike)
             self._seeks_copies = not self._beginning.is_global()

@@ -19,6 +19,7 @@ Sample = NDArray[np.float64]
 
 FEWEST = 8  # fewer entries point in the same direction by chance
 ROUNDING = 1e-6  # about ten ULPs of float32; a smaller relative change has no direction
+_OVERSHOOT = 2.5  # times the way so far; a step that converges takes back less than twice that
 _CLOSE = 0.1  # the part of a move that an explanation may leave over, as for the rounding of bfloat16
 
 
@@ -67,6 +68,17 @@ class Trail:
         if not has_directions:
             return ""
         return self._pulling_state() or ("slow weights" if self._is_pulled_between_steps(now) else "")
+
+    def overshoots(self) -> int:
+        """The number of steps that are longer than the tensor, turn back, and dwarf all steps before them.
+
+        Large targets, momentum and a warm-up make long steps too, but those go on in one direction.
+        """
+        loaded = self.points[0]
+        points = [loaded, *(step.after for step in self.steps)] if self.steps else self.points
+        moves = ((start - loaded, end - start) for start, end in pairwise(points[1:]))
+        size = _length(loaded) or np.inf  # zeros have no scale
+        return sum(_length(step) > max(size, _OVERSHOOT * _length(way)) for way, step in moves if step @ way < 0)
 
     def _returns(self) -> bool:
         """Whether the first step ends nearer to the old values than to the loaded ones, and not by its gradient."""

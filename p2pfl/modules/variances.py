@@ -8,11 +8,12 @@ from typing import Any
 
 import numpy.typing as npt
 
-__all__ = ["NamedValues", "VarianceWatch"]
+__all__ = ["NamedValues", "VarianceWatch", "is_named_variance"]
 
 NamedValues = Iterable[tuple[str, npt.NDArray[Any]]]
 
 _TRAINED = re.compile(r"(weight|bias|kernel|gamma|beta)$")  # a layer's scales begin at 1, and may well pass 0
+_VARIANCE = re.compile(r"(?<![a-z])(?<!log_)(var|variance)s?_?$")  # its logarithm may well be negative
 _FEWEST_BY_SIGN = 16  # entries; fewer weights are all positive by chance
 
 
@@ -32,13 +33,14 @@ class VarianceWatch:
                 self._positive.add(name)
 
     def made_negative(self, loaded: NamedValues) -> list[str]:
-        """The tensors that have their first negative entries in these weights. After one finding, the watch ends."""
+        """The tensors that have their first negative entries in these weights."""
         negative = [name for name, values in loaded if name in self.names and values.min() < 0]
         self.names.difference_update(negative)
-        found = [name for name in negative if name in self._positive]
-        if found:
-            self.names.clear()
-        return found
+        return [name for name in negative if name in self._positive]
+
+
+def is_named_variance(name: str) -> bool:
+    return _VARIANCE.search(name) is not None
 
 
 def _may_be_variance(name: str, values: npt.NDArray[Any]) -> bool:

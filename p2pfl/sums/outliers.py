@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Literal, NamedTuple
 
-__all__ = ["NO_NORMS", "Excess", "Norms", "Peaks", "WeightedChange", "coarse", "excess_of", "excess_of_mean", "jump_of"]
+__all__ = ["NO_NORMS", "Excess", "Norms", "Peaks", "WeightedChange", "coarse", "excess_of"]
 
 Norms = tuple[float, float]
 """Euclidean norms of a change: that of the parameters, and that of the float buffers."""
@@ -22,7 +22,6 @@ NO_NORMS: Norms = (0.0, 0.0)
 _PARTS: tuple[Literal["parameters", "buffers"], ...] = ("parameters", "buffers")
 _HEAVIER = 1000  # the others no longer count in such a mean, whereas 100 to 1 occurs among real sites
 _LONGER = 10  # healthy sites with the same number of steps stay well below this
-_LONGER_MEAN = 5  # one of four sites moves the mean by only a quarter of its change
 _ABOVE_PEAK = 3  # a change that the group has seen before does no harm
 _ROUNDING = 1e-6  # a shorter change is no scale: it is what a settled statistic, or changes that cancel, leave
 _CLASSES = 4  # for each doubling of a norm; finer ones would show more of it, and coarser ones blunt the limits
@@ -66,19 +65,6 @@ def excess_of(own: WeightedChange, others: WeightedChange, count: int, peak: Nor
     of_large_site = _LONGER * math.sqrt(2 * own.weight * count / others.weight)  # it may take more steps
     of_small_site = 2 * others.weight / own.weight  # once FedAvg has converged, it may balance all others
     return _longer(own.norms, others.norms, max(_LONGER, of_large_site, of_small_site), peak)
-
-
-def excess_of_mean(mean: WeightedChange, own: WeightedChange, count: int, peak: Norms) -> Excess | None:
-    """Judge by a mean whether one of `count` others is an outlier. `peak`: the largest norms of earlier means."""
-    if mean.weight > _HEAVIER * count * own.weight:
-        return Excess("weight", mean.weight / own.weight)
-    smallness = (mean.weight - own.weight) / (count * own.weight)  # a small site may take fewer steps
-    return _longer(mean.norms, own.norms, _LONGER_MEAN * max(1, smallness), peak)
-
-
-def jump_of(mean: Norms, recent: Norms, peak: Norms) -> Excess | None:
-    """The same for a member that is not in the mean. `recent`: the largest norms of the last few means."""
-    return _longer(mean, recent, _LONGER, peak)
 
 
 def _longer(norms: Norms, typical: Norms, limit: float, peak: Norms) -> Excess | None:

@@ -23,7 +23,6 @@ from torch.nn import functional
 from p2pfl import run_virtual
 from p2pfl.data.sources import load_dataset
 from p2pfl.data.specs import DataSpec
-from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
 from tests.group.members import Hosts
 
 ACCIDENTS = ("rate", "inputs", "variance", "weight")
@@ -125,24 +124,14 @@ class Outcome(NamedTuple):
     accuracy: float
     sat_out: int
     """Rounds, of all sites."""
-    warned: list[int]
-    """The sites that have warned of an outlier in a mean, once for each warning."""
 
 
 def in_group(trial: Trial, **options: Any) -> Outcome:
     """`options`: those of `rounds`."""
-    warned, sat_out = [], []
+    sat_out = []
 
     async def program(group, number):
         site = Site(trial, number)
-        emit = group.node.emit
-
-        def watched(event):
-            if isinstance(event, OwnIsOutlier | OtherIsOutlier):
-                warned.append(number)
-            emit(event)
-
-        group.node.emit = watched
         async for round in group.rounds(site.model, trial.rounds, **options):
             await round.average(weight=site.train(round.number))
             sat_out.append(not round.counted)
@@ -150,29 +139,27 @@ def in_group(trial: Trial, **options: Any) -> Outcome:
 
     accuracies = run_virtual(Hosts(len(trial.rows), seed=trial.seed).run(program))
     assert len(set(accuracies)) == 1, accuracies
-    return Outcome(accuracies[0], sum(sat_out), sorted(warned))
+    return Outcome(accuracies[0], sum(sat_out))
 
 
 def accidents(base: Trial) -> Iterator[bool]:
-    print("| optimizer | accident | from round | by hand | warn | sites warned | skip | skip, 8 bits | sat out |")
-    print("|---|---|---:|---:|---:|---:|---:|---:|---:|")
+    print("| optimizer | accident | from round | by hand | skip | skip, 8 bits | sat out |")
+    print("|---|---|---:|---:|---:|---:|---:|")
     for first_round, accident in product((0, base.rounds // 2), ACCIDENTS):
         trial = replace(base, accident=accident, first_round=first_round)
         wanted = by_hand(replace(trial, accident=ACCIDENTS[0]))  # the same for all accidents
-        warn = in_group(trial)
         wide, narrow = (in_group(trial, outliers="skip", bits=bits) for bits in (32, 8))
-        cells = f"{wanted:.1f} | {warn.accuracy:.1f} | {len(set(warn.warned))}"
-        cells += f" | {wide.accuracy:.1f} | {narrow.accuracy:.1f}"
+        cells = f"{wanted:.1f} | {wide.accuracy:.1f} | {narrow.accuracy:.1f}"
         print(f"| {trial.optimizer} | {accident} | {first_round + 1} | {cells} | {wide.sat_out}, {narrow.sat_out} |")
-        yield len(set(warn.warned)) == len(trial.rows) and min(wide.accuracy, narrow.accuracy) >= wanted - MOST_BEHIND
+        yield min(wide.accuracy, narrow.accuracy) >= wanted - MOST_BEHIND
 
 
 def healthy(base: Trial, bits: int) -> Iterator[bool]:
-    print("| optimizer | sites | accuracy | sites warned | sat out |\n|---|---|---:|---|---:|")
+    print("| optimizer | sites | accuracy | sat out |\n|---|---|---:|---:|")
     for name, trial in HEALTHY.items():
         found = in_group(replace(trial, optimizer=base.optimizer, seed=base.seed), outliers="skip", bits=bits)
-        print(f"| {base.optimizer} | {name} | {found.accuracy:.1f} | {found.warned} | {found.sat_out} |")
-        yield not found.warned and not found.sat_out
+        print(f"| {base.optimizer} | {name} | {found.accuracy:.1f} | {found.sat_out} |")
+        yield not found.sat_out
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

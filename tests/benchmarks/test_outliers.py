@@ -22,4 +22,4 @@ def test_skip_ends_within_a_point_of_training_without_the_site(accident, bits):
     found = in_group(replace(SMALL, accident=accident), outliers="skip", bits=bits)
     wanted = by_hand(replace(SMALL, accident=ACCIDENTS[0]))
     assert wanted > 70 and abs(found.accuracy - wanted) <= MOST_BEHIND
-    assert (found.sat_out, found.warned) == (2, [])
+    assert found.sat_out == 2

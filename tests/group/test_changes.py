@@ -8,10 +8,9 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
-from p2pfl import InvalidTree
+from p2pfl import InvalidTree, Policy
 from p2pfl.errors import PolicyError
 from p2pfl.group.local.files import SiteRanks
-from p2pfl.group.loop.change_watch import ChangeDropped
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.modules.checksums import FrozenChecksums
@@ -21,6 +20,7 @@ from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
 pytestmark = pytest.mark.slow
+DROPPING = Policy(accept=["dropped_change"])
 
 
 def layers():
@@ -158,27 +158,36 @@ def test_checksums_see_one_entry_and_a_regular_change_but_no_cast(dtype):
 
 
 @pytest.mark.smoke
-@pytest.mark.parametrize("ending", ["count", "break", "error"])
-@pytest.mark.parametrize("edited", [(0, 1, 2), (2,)])
-async def test_an_edit_after_the_mean_is_named_once(ending, edited):
+@pytest.mark.parametrize(("ending", "edited"), [("count", 0), ("count", 2), ("break", 2)])
+async def test_an_edit_after_the_mean_stops_the_site_unless_a_break_lets_it_stay(ending, edited):
     async def program(group, number):
         model = layers()
         async for each in group.rounds(model, 3 if ending == "count" else 9):
             train(model, number)
             await each.average()
-            if each.number in edited:
+            if each.number == edited:
                 model[1].weight.data.zero_()
             if each.number == 2 and ending == "break":
                 break
-            if each.number == 2 and ending == "error":
-                raise KeyError
         return values(model)
 
     hosts = Hosts(1, masked=False)
     (found,) = await hosts.run(program)
-    assert isinstance(found, KeyError) if ending == "error" else found == [3, 3]
-    is_told = ending != "error" or 0 in edited
-    assert hosts.troubles == [ChangeDropped("1.weight", edited[0], is_after_mean=True)] * is_told
+    assert found == [3, 0] if ending == "break" else found.rules == ("dropped_change",) and "1.weight" in str(found)
+    assert hosts.troubles == []
+
+
+async def test_a_buffer_that_moves_after_the_mean_gets_one_note():
+    async def program(group, number):
+        model = layers()
+        model.register_buffer("codebook", torch.zeros(2))
+        async for each in group.rounds(model, 3):
+            train(model, number)
+            await each.average()
+            model.codebook += 1
+
+    hosts = Hosts(1, masked=False)
+    assert await hosts.run(program) == [None] and str(*hosts.troubles).startswith("note: codebook was changed")
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -188,14 +197,12 @@ async def test_an_edit_at_the_top_of_a_round_holds_and_one_after_the_mean_is_nam
         async for each in rounds:
             each.state = {"w": each.state["w"] * (each.number != 3) + 1}
             await each.average()
-            if (number, each.number) == (0, 1):
+            if each.number == 1:
                 each.state = {"w": np.full(8, 9.0)}
         return rounds.state["w"].round(4).tolist()
 
-    hosts = Hosts(3)
-    found = await hosts.run(program)
-    assert overlap or found == [[1] * 8] * 3
-    assert hosts.told(ChangeDropped) == [ChangeDropped("w", 1, is_after_mean=True, has_overlap=overlap)]
+    assert [each.rules for each in await Hosts(3).run(program)] == [("dropped_change",)] * 3
+    assert overlap or await Hosts(3, policy=DROPPING).run(program) == [[1] * 8] * 3
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
@@ -209,7 +216,7 @@ async def test_a_break_before_the_mean_names_what_it_drops(is_changed):
 
     hosts = Hosts(1, masked=False)
     assert await hosts.run(program) == [[0, 0]]
-    assert hosts.troubles == [ChangeDropped("0.weight", 0, is_after_mean=False)] * is_changed
+    assert ["replaced the change of 0.weight" in each.sentence for each in hosts.troubles] == [True] * is_changed
 
 
 @pytest.mark.parametrize("kind", ["module", "tree"])
@@ -264,7 +271,7 @@ async def test_an_edit_beside_a_tied_part_of_an_array_does_not_outlast_the_mean(
             whole[5] = 9
         return whole.tolist()
 
-    assert await Hosts(1, masked=False).run(program) == [[0] * 8]
+    assert await Hosts(1, masked=False, policy=DROPPING).run(program) == [[0] * 8]
 
 
 async def test_a_tied_tensor_whose_two_means_are_rounded_apart_is_no_edit():
@@ -277,7 +284,7 @@ async def test_a_tied_tensor_whose_two_means_are_rounded_apart_is_no_edit():
         return torch.equal(*group.latest.values())
 
     hosts = Hosts(3)
-    assert await hosts.run(program) == [False] * 3 and not hosts.told(ChangeDropped)
+    assert await hosts.run(program) == [False] * 3
 
 
 @pytest.mark.smoke

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.group.status.notices import ZeroUpdate
+from p2pfl.node.events import Note
 from tests.group.members import Hosts, consenting
 from tests.group.test_rounds import by_hand, network, train
 from tests.learn.pretend_device import DEVICE, peak_memory
@@ -82,7 +82,8 @@ async def test_a_member_whose_update_is_zero_is_told_once():
 
     hosts = Hosts(4)
     assert await hosts.run(program) == [None] * 4
-    assert hosts.troubles == [ZeroUpdate(0)]
+    (note,) = hosts.troubles
+    assert isinstance(note, Note) and "round 1 is exactly zero" in str(note)
 
 
 @pytest.mark.smoke

@@ -7,17 +7,15 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier, RoundSatOut
+from p2pfl.group.calls.outlier_news import RoundSatOut
 from tests.group.members import Hosts, consenting
 
-MODES = ["warn", "skip"]
 
-
-def converging(count, outliers):
+def converging(count):
     """After a long first step, only site 2 still moves. It has an accident in the third round."""
 
     async def program(group, number):
-        async for round in group.rounds({"w": np.zeros(4)}, count, outliers=outliers):
+        async for round in group.rounds({"w": np.zeros(4)}, count, outliers="skip"):
             await asyncio.sleep(1)
             round.state["w"] += ([1, 0.5, 100] if number == 2 else [1, 0.001, 0.001])[round.number]
             await round.average()
@@ -26,15 +24,14 @@ def converging(count, outliers):
 
 
 @consenting
-@pytest.mark.costly(but=["warn-False"])
+@pytest.mark.costly(but=["False"])
 @pytest.mark.smoke
 @pytest.mark.parametrize("masked", [True, False])
-@pytest.mark.parametrize("outliers", MODES)
-async def test_the_scale_outlasts_a_restart(outliers, masked, tmp_path):
+async def test_the_scale_outlasts_a_restart(masked, tmp_path):
     hosts = Hosts(4, tmp_path, masked=masked)
     for count in (1, 3):
-        assert await hosts.run(converging(count, outliers)) == [None] * 4
-    assert {each.round for each in hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)} == {2}
+        assert await hosts.run(converging(count)) == [None] * 4
+    assert {each.round for each in hosts.told(RoundSatOut)} == {2}
 
 
 @consenting

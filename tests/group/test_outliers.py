@@ -1,4 +1,4 @@
-"""One site's accident is noticed everywhere, and with outliers="skip" it stays out of the mean."""
+"""One site's accident stops that site, and with outliers="skip" it stays out of the mean."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from p2pfl import InvalidTree, PeerUnreached, Policy, Trouble, load_run
+from p2pfl import InvalidTree, PeerUnreached, Policy, PolicyError, Trouble
 from p2pfl.group.calls.departures import GRACE_SECONDS
-from p2pfl.group.calls.outlier_news import HostSitsOut, OtherIsOutlier, OwnIsOutlier, RoundSatOut
+from p2pfl.group.calls.outlier_news import HostSitsOut, RoundSatOut
 from p2pfl.group.calls.step_maker import StepMaker, StepRetried
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.node.spread.spreader import Spreader
@@ -20,7 +20,6 @@ from p2pfl.sums.known_hosts import HostsUnverified
 from p2pfl.sums.sliced import slicing
 from tests.group.members import Hosts, consenting, until
 from tests.node.kit import Log
-from tests.sweeps import full
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_thread")]
 
@@ -105,28 +104,25 @@ def pairings(accidents):
             yield pytest.param(way, accident, marks=() if is_chosen else pytest.mark.full)
 
 
-# -- the warning -------------------------------------------------------------------------------------------------------
+# -- the stop ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.costly(but=["masked-rate"])
-@pytest.mark.parametrize(("way", "accident"), list(pairings(["rate", "variance", "weight"])))
-async def test_each_member_warns_once_of_an_accident(way, accident):
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_first_update_that_its_mean_shows_to_be_ruinous_stops_its_site(way):
+    async def program(group, number):
+        model = {"w": np.ones(SHAPE, np.float32)}
+        async for round in group.rounds(model, 3, **options):
+            model["w"] += np.random.default_rng(number).standard_normal(SHAPE) * (1000 if number == 2 else 0.1)
+            await round.average()
+
     group_options, options = WAYS[way]
-    accidents = {(2, round): accident for round in range(4, 6)}
-    endings = await Hosts(4, **group_options).run(script(accidents, 6, **options))
-    for number, ending in enumerate(endings):
-        (warning,) = (each for each in ending.troubles if isinstance(each, OwnIsOutlier | OtherIsOutlier))
-        assert isinstance(warning, OwnIsOutlier) == (number == 2)
-        assert (warning.round, warning.excess.part if number == 2 else warning.part) == (4, PARTS[accident])
-        assert 'outliers="skip"' in str(warning) and "--round" not in str(warning), "no folder has the model"
-
-
-@consenting
-@pytest.mark.parametrize("masked", [True, False])
-async def test_a_member_without_a_weight_warns_too_and_a_second_episode_is_told(masked):
-    accidents = {(2, 3): "rate", (2, 9): "variance"}
-    endings = await Hosts(4, masked=masked).run(script(accidents, 10, weights={1: 0}))
-    assert endings[1].troubles == [OtherIsOutlier(3, "parameters"), OtherIsOutlier(9, "buffers")]
+    hosts = Hosts(4, **group_options)
+    for number in range(4):
+        hosts.start(number, program)
+    with pytest.raises(PolicyError, match=r"ruined the last mean.*large_update"):
+        await hosts.tasks[2]
+    for number in (0, 1, 3):
+        await hosts.kill(number)
 
 
 def sparse(model, number, round, _):
@@ -179,7 +175,7 @@ async def test_healthy_sites_get_no_warning_and_sit_nothing_out(step, weights, o
 
     hosts = Hosts(4, masked=masked)
     assert await hosts.run(program) == [None] * 4
-    assert not hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)
+    assert not hosts.told(RoundSatOut)
 
 
 # -- sitting out -------------------------------------------------------------------------------------------------------
@@ -343,13 +339,3 @@ async def test_members_that_differ_in_outliers_are_told_and_a_resumed_run_may_sw
     assert isinstance(error, InvalidTree) and 'outliers is "skip" here, and "warn" at the others' in str(error)
     endings = await hosts.run(script({(1, 2): "variance"}, 3, outliers="skip"))
     assert_models(endings, fedavg(3, {(3, 0), (1, 2)}))
-
-
-@pytest.mark.parametrize("masked", [True, full(False)])
-async def test_the_model_from_before_the_first_accident_stays(tmp_path, masked):
-    accidents = {(3, 7): "rate", (3, 13): "variance"}
-    for number, ending in enumerate(await Hosts(4, tmp_path, masked=masked).run(script(accidents, rounds=15))):
-        first, second = map(str, ending.troubles)
-        assert "in round 8," in first and "--round 7`" in first and "--round" not in second
-        kept = load_run(tmp_path / str(number), round=7)
-        np.testing.assert_allclose(kept["w"], fedavg(7, absent=())["w"], atol=1e-6)

@@ -10,7 +10,8 @@ from p2pfl import InvalidTree, MemoryNetwork, run_virtual
 from p2pfl.consensus.held_sums import FinishableSum
 from p2pfl.errors import AggregationAborted, RemoteProtocolError
 from p2pfl.group.loop.overlap import TravellingMean
-from p2pfl.group.status.notices import FragmentsDropped, MeanLost
+from p2pfl.group.status.notices import MeanLost
+from p2pfl.node.events import Note
 from tests.group.members import Hosts, consenting, once, until
 from tests.sweeps import full
 
@@ -133,7 +134,7 @@ def test_finish_averages_the_whole_model(finishers):
 
     hosts = Hosts(3, latency=0.01)
     assert_one_model(run_virtual(hosts.run(program_with(20, after=finish))), streamed(3, 6))
-    assert not hosts.told(FragmentsDropped)
+    assert not hosts.told(Note)
 
 
 def test_break_leaves_all_with_the_fragments_that_have_arrived():
@@ -147,7 +148,7 @@ def test_break_leaves_all_with_the_fragments_that_have_arrived():
     three, four = Hosts(3), Hosts(4, latency=0.15)
     assert_one_model(run_virtual(three.run(program_with(20, after=stop))), streamed(3, 5, ends_whole=False))
     assert_one_model(run_virtual(four.run(program_with(20, during=stop_in_turn))), streamed(4, 4, ends_whole=False))
-    assert [len(hosts.told(FragmentsDropped)) for hosts in (three, four)] == [3, 4]
+    assert [str(hosts.told(Note)).count("left early") for hosts in (three, four)] == [3, 4]
 
 
 @consenting

@@ -10,7 +10,7 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserError
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
-from p2pfl.group.status.notices import RESULTS_FORGOTTEN, StartReplaced
+from p2pfl.group.status.notices import RESULTS_FORGOTTEN
 from p2pfl.node.events import Note
 from tests.group.members import Hosts, all_of, consenting, until
 
@@ -158,14 +158,14 @@ async def test_a_member_is_led_to_the_others_if_they_have_skipped_a_call():
     assert await Hosts(3).run(program) == [(3, True)] * 3
 
 
-async def test_a_program_that_averages_changes_of_its_start_is_warned():
+async def test_a_program_that_averages_changes_of_its_start_is_told():
     async def program(group, number):
         weights = await group.start_from(np.ones(3))
         for _ in range(2):
             weights = weights + await group.average(-0.1 * weights)
 
     hosts = Hosts(1, masked=False)
-    assert await hosts.run(program) == [None] and hosts.troubles == [StartReplaced()]
+    assert await hosts.run(program) == [None] and str(*hosts.troubles).startswith("note: this mean is far smaller")
 
 
 @pytest.mark.smoke

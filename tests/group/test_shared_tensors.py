@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pfl import InvalidTree, load_run
 from p2pfl.group.loop import models
-from p2pfl.group.status.notices import ModelShared, VarianceNegative
+from p2pfl.group.status.notices import ModelShared
 from p2pfl.modules import kinds
 from tests.group.members import Hosts, consenting
 from tests.modules.quantized import adapted
@@ -105,7 +105,14 @@ RISKS = [{"momentum": 0.9}, {"bits": 4, "shape": (64, 64)}]
 async def test_a_variance_that_becomes_negative_is_named_once(options):
     hosts = Hosts(3)
     await hosts.run(shrinking("spread", **options))
-    assert hosts.troubles == [VarianceNegative("spread")] * 3
+    assert [str(each)[:39] for each in hosts.troubles] == ["note: the mean has made spread negative"] * 3
+
+
+@pytest.mark.parametrize("options", RISKS)
+async def test_a_tensor_that_is_named_as_a_variance_stops_the_sites_unless_it_is_a_logarithm(options):
+    errors = await Hosts(3).run(shrinking("obs_var", **options))
+    assert [each.rules for each in errors] == [("negative_variance",)] * 3
+    assert max(await Hosts(3).run(shrinking("log_var", **options))) < 1
 
 
 @pytest.mark.pairings
@@ -155,4 +162,4 @@ async def test_a_bare_mean_with_fewer_bits_names_a_negative_variance_too():
 
     hosts = Hosts(3)
     await hosts.run(program)
-    assert hosts.troubles == [VarianceNegative("spread")] * 3
+    assert [str(each)[:39] for each in hosts.troubles] == ["note: the mean has made spread negative"] * 3

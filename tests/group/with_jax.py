@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 
 from p2pfl import run_virtual
-from p2pfl.group.status.notices import MeanUndone
 from p2pfl.sums.trees.flat import FlatTree
 from tests.group.members import Hosts
 
@@ -32,21 +31,19 @@ async def rounds_replace_a_tree_and_never_change_it():
 
     hosts = Hosts(3)
     assert await hosts.run(program) == [([0, 0], [2, 2])] * 3
-    assert not [each for each in hosts.troubles if isinstance(each, MeanUndone)]
 
 
 async def a_member_that_keeps_its_own_arrays_is_told():
     async def program(group, number):
         own = {"w": jnp.zeros(2)}
         async for each in group.rounds(own, 2):
-            own = {"w": (own if number == 1 else each.state)["w"] + 1 + number}
+            own = {"w": own["w"] + 1 + number}
             each.state = own
             await each.average()
 
     hosts = Hosts(3)
-    await hosts.run(program)
-    [warning] = [each for each in hosts.troubles if isinstance(each, MeanUndone)]
-    assert "from round.state" in str(warning)
+    error = (await hosts.run(program))[1]
+    assert error.rules == ("own_weights",) and "from round.state" in str(error)
 
 
 async def a_model_that_a_step_has_consumed_counts_as_changed():

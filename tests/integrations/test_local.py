@@ -125,7 +125,7 @@ def test_a_trainer_is_not_warned_of_dropped_changes(
     train: Any, overlap: bool, stops_at: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(Training(tmp_path, stops_at=stops_at, overlap=overlap), alone(tmp_path)())
-    expected = ("has ended before round 4", "with overlap was left early") if stops_at > 0 else ()
+    expected = ("has ended before round 4",) if stops_at > 0 else ()
     assert [each for each in warnings_in(caplog) if not any(words in each for words in expected)] == []
 
 

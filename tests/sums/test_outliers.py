@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfl.sums.outliers import NO_NORMS, Peaks, WeightedChange, coarse, excess_of, excess_of_mean
+from p2pfl.sums.outliers import NO_NORMS, Peaks, WeightedChange, coarse, excess_of
 from p2pfl.sums.protocols.ranges import EXACT_BYTES, EXACT_RANGES, exact_totals, masked_extents, own_and_others
 from p2pfl.sums.trees.encoding import TreeEncoding
 from p2pfl.sums.trees.flat import FlatTree
@@ -35,21 +35,12 @@ def test_among_many_a_light_site_still_has_ten_times_the_typical_norm():
 
 def test_a_weight_is_too_large_from_a_thousand_times_the_others():
     assert [bool(excess_of(WeightedChange(w, NO_NORMS), OTHERS, 3, NO_NORMS)) for w in (3e5, 3.1e5)] == [False, True]
-    means = (WeightedChange(total, NO_NORMS) for total in (3000, 3100))
-    assert [bool(excess_of_mean(mean, WeightedChange(1, NO_NORMS), 3, NO_NORMS)) for mean in means] == [False, True]
-
-
-def test_a_light_member_allows_the_mean_a_longer_change():
-    mean = WeightedChange(31, (20.0, 0.0))
-    assert excess_of_mean(mean, WeightedChange(10, (1.0, 0.0)), 3, NO_NORMS)
-    assert not excess_of_mean(mean, WeightedChange(1, (1.0, 0.0)), 3, NO_NORMS)
 
 
 def test_the_rounding_of_a_statistic_that_is_right_already_is_no_scale():
     moving = WeightedChange(30, (1.0, 2.0))
     for norm, is_scale in ((1e-8, False), (1e-3, True)):
         resting = WeightedChange(10, (1.0, norm))
-        assert bool(excess_of_mean(moving, resting, 2, NO_NORMS)) == is_scale
         assert bool(excess_of(moving, resting, 2, NO_NORMS)) == is_scale
         assert excess_of(moving, resting, 2, peak=(0.0, 0.1)), "the others have converged"
 

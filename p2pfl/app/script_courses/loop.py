@@ -23,7 +23,6 @@ from p2pfl.app.host.joining.driver import OwnCode
 from p2pfl.app.script_courses.exits import company_of_exit
 from p2pfl.app.script_courses.final_weights import FinalWeights
 from p2pfl.app.script_courses.first_weights import OwnFirstWeights, begun_names
-from p2pfl.app.script_courses.mean_watch import MeanWatch
 from p2pfl.app.script_courses.means import MeanRecord
 from p2pfl.app.script_courses.messages import LastingAbsence, LoopExit, ScriptPlace, ScriptStage
 from p2pfl.app.script_courses.optimizer_hooks import OptimizerHooks
@@ -39,11 +38,10 @@ from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned
 from p2pfl.group.calls.identity import CallId, Position
 from p2pfl.group.calls.results import LoopTerms
 from p2pfl.group.local.state import LoopPlace
-from p2pfl.group.loop.accidents import OwnSample
+from p2pfl.group.loop.accidents import MeanShare
 from p2pfl.group.loop.backend import GlobalModel, RoundMean
 from p2pfl.group.loop.first_weights import FirstTensors
 from p2pfl.group.loop.models import SharedModel
-from p2pfl.group.loop.outlier_scale import OutlierScale
 from p2pfl.group.loop.program import LastResult
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
@@ -51,7 +49,6 @@ from p2pfl.group.loop.update_checks import VarianceCheck
 from p2pfl.group.status.counts import MeansCounted
 from p2pfl.group.status.notices import MeanLost
 from p2pfl.group.status.run_notes import finished_note
-from p2pfl.journal.journal import Journal
 from p2pfl.offload import offload
 from p2pfl.rounds.messages import MODEL
 from p2pfl.rounds.steering import MadeMean
@@ -99,7 +96,6 @@ class CourseLoop:
         self._trainings: Trainings
         self._checks: TrainingChecks
         self._statistics: tuple[int, ...]
-        self._watch: MeanWatch
         self._first: OwnFirstWeights
         self._final: FinalWeights
         self._unended: UnendedRound
@@ -159,15 +155,12 @@ class CourseLoop:
 
     async def _begin_checks(self, checks: TrainingChecks, statistics: tuple[int, ...]) -> None:
         layout = self.form.layout
-        run = self._home.facts.run
         # Any algorithm may step beyond the sites' models, as one with momentum at the server does.
         checking = partial(VarianceCheck, layout, self.common.content, (), WIDE_BITS, overshoots=True)
-        scale = OutlierScale(Journal(self._home.disk, run), run)
         variances = await offload(layout.numel, checking)
-        checks.begin(statistics, variances, scale)
+        checks.begin(statistics, variances)
         self._checks = checks
         self._statistics = statistics
-        self._watch = MeanWatch(self._seat, checks)
 
     def _make_parts(self) -> None:
         program = self._program
@@ -381,14 +374,15 @@ class CourseLoop:
             with self._awaiting_model():
                 outcome = await self._await_outcome(sent)
         self._take_model(before, outcome)
-        if outcome.is_lost and sent.sample is not None and self._trains_further:
+        if outcome.is_lost and sent.weight > 0 and self._trains_further:
             self._keep_trained(read)
         self._move_past_mean(outcome)
         # The course may take an update and still make the mean without it, so only the record can tell.
         record = outcome.record
-        is_counted = sent.is_taken and sent.sample is not None and self._seat.meeting.seat in record.seats
+        is_counted = sent.is_taken and sent.weight > 0 and self._seat.meeting.seat in record.seats
         self._program.last = LastResult(self.form, self.common.content, record.ids, is_counted)
-        await self._check_for_outlier(before, record, sent.sample if is_counted else None)
+        if is_counted:
+            await self._check_share(before, record, sent.weight)
         await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
         self._raise_if_short()
         return RoundMean(self.common, is_counted)
@@ -469,14 +463,16 @@ class CourseLoop:
         else:
             self._report.move_to(place)
 
-    async def _check_for_outlier(self, before: SiteModel, record: MeanRecord, own: OwnSample | None) -> None:
+    async def _check_share(self, before: SiteModel, record: MeanRecord, weight: float) -> None:
         after = self.common
         mixed = self._mixed
         # The step to the agreed model of gossip is no site's accident, so the last mean before it is judged.
         if after is self._final.model and mixed is not None:
             weights = self._vector.layout.views(mixed.params.numpy())
             after = await self._trainings.site_model(weights, mixed.round + 1)
-        await self._watch.judge(before, after, record, own)
+        if after.rounds == before.rounds + 1:
+            total = record.weight if record.weight > weight else weight * record.members  # a course may ignore weights
+            self._checks.check_share(after.content, MeanShare(record.members, weight / total))
 
     # -- the end -----------------------------------------------------------------------------------------------------
 

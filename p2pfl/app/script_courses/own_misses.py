@@ -64,7 +64,7 @@ class OwnMisses:
         """Take the record of a round that the script has trained. `rounds`: those of the model that it gets."""
         reason: MissReason = "failed" if sent.is_taken else "late"
         is_counted = self._seat.meeting.seat in record.seats
-        if sent.is_taken and sent.sample is None:  # The update was empty, and the script knows why.
+        if sent.is_taken and not sent.weight:  # The update was empty, and the script knows why.
             self._known = max(self._known, round)
         if is_counted:
             self._is_told = False

@@ -16,7 +16,6 @@ from p2pfl.app.script_courses.repeats import UnendedRound
 from p2pfl.app.script_courses.trainings import AskedTraining, SiteUpdate
 from p2pfl.app.script_courses.vector import CourseVector
 from p2pfl.errors import JournalError
-from p2pfl.group.loop.accidents import OwnSample
 from p2pfl.group.loop.backend import require_same_layout
 from p2pfl.group.loop.program import copy_tree
 from p2pfl.group.loop.training_checks import TrainingChecks
@@ -49,8 +48,8 @@ class SentUpdate:
     mean_weight: float
     idle: set[int]
     """For these two, see `CourseProgram.pool_weights`. Without that sum, they are this site's weight and no seat."""
-    sample: OwnSample | None = None
-    """None if the update adds nothing."""
+    weight: float = 0
+    """0 if the update adds nothing."""
     is_taken: bool = False
     """Whether the course has still waited for the update."""
 
@@ -97,7 +96,7 @@ class UpdateSender:
         update = SiteUpdate(None)
         if weight and sent.mean_weight:
             update = await self._make_update(asked, trained, weight / sent.mean_weight, steps)
-            sent.sample = await self._checks.sample(trained, round.start)
+            sent.weight = weight
         # This is checked last, since the course may give the training up during any of the waits above.
         if asked.is_open:
             asked.answer(update)

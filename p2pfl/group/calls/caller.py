@@ -40,7 +40,7 @@ from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
 from p2pfl.group.calls.lineage import Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
-from p2pfl.group.calls.outlier_news import OutlierInMean, own_excess_words
+from p2pfl.group.calls.outlier_news import own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.planner import SumPlanner
 from p2pfl.group.calls.repeats import CallPromises, is_promised_to, promise_name, reason_to_give_up
@@ -550,15 +550,6 @@ class GroupCaller(CallAdder):
         call = await self._named_call(peer, request.ticket)
         if call is not None and call.id.skips_outliers and not self._commits.is_masked:
             self.sit_out(call, request.excess)
-        return StateVersion(self._commits.state.version)
-
-    @OutlierInMean.handler
-    async def hear_of_outlier(self, news: OutlierInMean, peer: Peer) -> StateVersion:
-        """Warn of an outlier that the leader has seen. With masks it sees none, and `LoopCalls._check_mean` warns."""
-        await self._consensus.obey(peer)
-        before = self._commits.state.common(self.position.stage)
-        if before is not None and not self._commits.is_masked:
-            self.episodes.warn_of_mean(news.warning, self.position, before)
         return StateVersion(self._commits.state.version)
 
     @RunRound.handler

@@ -9,8 +9,8 @@ from copy import deepcopy
 import numpy as np
 
 from p2pfl.group.calls.results import StepResult
-from p2pfl.group.calls.samples import ChangeSampler
 from p2pfl.sums.outliers import Excess, Peaks, WeightedChange, excess_of
+from p2pfl.sums.trees.changes import ChangeMeter
 from p2pfl.sums.trees.fragments import TreeFragment
 from p2pfl.sums.trees.values import TreeAddend
 
@@ -18,18 +18,14 @@ __all__ = ["PlainScreen", "changes_of"]
 
 
 def changes_of(
-    addends: Mapping[str, TreeAddend], fragment: TreeFragment, common: StepResult, *, is_exact: bool
+    addends: Mapping[str, TreeAddend], fragment: TreeFragment, common: StepResult
 ) -> dict[str, WeightedChange]:
     """The changes of the members that have sent this fragment of their models without masks, by id."""
     assert common.loop is not None, "a common state has a loop"
     statistics = set(common.loop.terms.statistics)
-    meter = ChangeSampler(fragment.layout, [at for at, number in enumerate(fragment.spans) if number in statistics])
+    meter = ChangeMeter(fragment.layout, [at for at, number in enumerate(fragment.spans) if number in statistics])
     old = common.content[fragment.places]
-    changes = {}
-    for member, (new, weight) in addends.items():
-        norms = meter.norms(new, old) if is_exact else meter.estimated_norms(meter.sample(new, old), new, old)
-        changes[member] = WeightedChange(weight, norms)
-    return changes
+    return {member: WeightedChange(weight, meter.norms(new, old)) for member, (new, weight) in addends.items()}
 
 
 class PlainScreen:

@@ -32,7 +32,6 @@ from p2pfl.errors import AggregationAborted, P2pflError, RemoteError, RemoteProt
 from p2pfl.group.calls.commits import Commits, TreeSum, outer_step
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.incomplete import MissingCallers
-from p2pfl.group.calls.outlier_news import OutlierInMean
 from p2pfl.group.calls.results import MAX_REASON, GroupState, Loop, LoopTerms, LostSum, StepResult
 from p2pfl.group.calls.screening import PlainScreen, changes_of
 from p2pfl.group.calls.step_messages import (
@@ -64,7 +63,7 @@ from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.masked.leader import MembersLost, OutliersWithdrawn, WrongShares
 from p2pfl.sums.masked.member import MaskingMember, signer_of
 from p2pfl.sums.masked.messages import Mask
-from p2pfl.sums.outliers import Excess, Peaks
+from p2pfl.sums.outliers import Peaks
 from p2pfl.sums.protocols.enlisting import session_nonce
 from p2pfl.sums.protocols.secagg_server import Aggregator
 from p2pfl.sums.retries import Retries
@@ -603,31 +602,20 @@ class StepMaker:
     async def _look_for_outliers(
         self, step: GroupStep, fragment: TreeFragment, addends: dict[Peer, TreeAddend]
     ) -> dict[str, Peaks]:
-        """Drop the outliers of a round without masks, or warn all members of them. Returns the new peaks."""
+        """Drop the outliers of a round without masks, if it skips them. Returns the new peaks."""
         common = self._commits.state.results[step.call.key]
+        if not step.call.skips_outliers:
+            return common.peaks
         measuring = partial(changes_of, {peer.id: each for peer, each in addends.items()}, fragment, common)
-        changes = await offload(len(addends) * step.layout.numel, measuring, is_exact=step.call.skips_outliers)
+        changes = await offload(len(addends) * step.layout.numel, measuring)
         screen = PlainScreen(common)
         found = screen.outliers(changes, fragment.number)
         outliers = {peer: found[peer.id] for peer in addends if peer.id in found}
-        if outliers and step.call.skips_outliers:
+        if outliers:
             await self._ask({peer: SitOut(step.calls[peer], excess) for peer, excess in outliers.items()}, _ignore)
             for peer in outliers:
                 del addends[peer]
-        elif outliers:
-            await self._ask(self._outlier_warnings(step, outliers), _ignore)
         return dict(screen.peaks)
-
-    def _outlier_warnings(self, step: GroupStep, outliers: Mapping[Peer, Excess]) -> dict[Peer, OutlierInMean]:
-        """The warnings for all members with an open call. Only an outlier is told its ratio."""
-        news = partial(OutlierInMean, step.call.position.round)
-        first_excess = next(iter(outliers.values()))
-        nameless = news(Excess(first_excess.part), is_receiver=False)
-        linked = (self.own, *self._commits.consensus.members())
-        calling = [peer for peer in linked if peer.id in self.reports and self.reports[peer.id].status.ticket]
-        requests = dict.fromkeys(calling, nameless)
-        requests |= {peer: news(excess, is_receiver=True) for peer, excess in outliers.items()}
-        return requests
 
     async def _refuse(self, step: GroupStep, errors: Mapping[Peer, P2pflError]) -> None:
         """End calls without masks, whose values would fail again."""

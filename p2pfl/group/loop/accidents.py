@@ -1,105 +1,123 @@
-"""Notices one site's accident in a mean, from the mean and the member's own change. Nothing is sent.
+"""Stops a site whose update would ruin the global model, as unscaled inputs do. Nothing is sent.
 
-The member knows its share of the weight, and so the mean change of the others. It works on samples, and takes care that
-a sparse change never looks longer than it is; see calls/samples.py.
+No single figure proves that. An update far larger than the model is healthy for a model that begins near zero, and one
+far larger than the others' is healthy for a newcomer. So the update must dwarf the model, and one more thing must hold:
+
+- its steps have diverged (`Trail.overshoots`), or
+- several means have given the model its scale, or
+- its mean shows that the others' updates are far smaller. Only this comes after the update has left.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
 from collections.abc import Collection
 from typing import NamedTuple
 
-from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
-from p2pfl.group.calls.results import StepResult
-from p2pfl.group.calls.samples import ChangeSample, ChangeSampler
-from p2pfl.group.loop.outlier_scale import OutlierScale
-from p2pfl.sums.outliers import Norms, WeightedChange, excess_of, excess_of_mean, jump_of
-from p2pfl.sums.trees.fragments import FRAGMENTS
-from p2pfl.sums.trees.layout import TreeBytes, TreeLayout
-from p2pfl.sums.trees.values import TreeAddend
+import numpy as np
 
-__all__ = ["AccidentCheck", "JudgedMean", "OwnSample"]
+from p2pfl.modules.trail import Sample
+from p2pfl.privacy.gate import Gate
+from p2pfl.sums.trees.layout import FLOATS, TreeBytes, TreeLayout, named_statistics, values_of
 
-_RECENT = 3  # means; with fewer, the first steps of a warm-up would look like a jump
+__all__ = ["AccidentCheck", "MeanShare"]
 
-
-class OwnSample(NamedTuple):
-    """The facts that a member keeps of its change until the mean has come."""
-
-    change: WeightedChange
-    sample: ChangeSample
+_ENTRIES = 1 << 14  # of a part's sample; its norm is then right to a few percent, and costs little in a large model
+_DIVERGED = 3  # times the model; a diverged training that ends nearer often recovers
+_PARAMETERS = 10  # times the model; healthy updates of a trained one stay below 1
+_STATISTICS = 30  # times the model's; a variance grows with the square, so that is inputs over 5 times as large
+_ABOVE_OTHERS = 40  # targets that are 20 times as large give about 20
+_SCALING_MEANS = 3  # with fewer, a warm-up from zeros would look like a jump
+_CURE = "check the scale of this site's inputs, and its learning rate"
 
 
-class JudgedMean(NamedTuple):
-    """A round's mean, which has led from one global model to the next."""
+class MeanShare(NamedTuple):
+    """This site's part in a mean."""
 
-    round: int
-    before: TreeBytes
-    after: TreeBytes
     members: int
-    total_weight: float
-    fragment: int | None = None
-    result: StepResult | None = None
-    """Among peers. It has the step that a momentum has added."""
+    share: float
+    """Of the total weight."""
+    momentum: float = 0
+
+
+class _Part(NamedTuple):
+    """The parameters or the running statistics. Each has its own norm, so that neither hides the other."""
+
+    name: str
+    leaves: list[int]
+    limit: float
+
+
+class _Suspect(NamedTuple):
+    """The samples of a part whose update has dwarfed the model."""
+
+    part: _Part
+    start: Sample
+    change: Sample
 
 
 class AccidentCheck:
-    """The check of one loop. There is no I/O here. A fragment of None is the whole model."""
+    """The check of one loop. Other buffers than running statistics may hold anything, and are not judged."""
 
-    def __init__(self, layout: TreeLayout, buffers: Collection[int], scale: OutlierScale) -> None:
-        self._meters = {fragment: ChangeSampler(layout, buffers, fragment) for fragment in (None, *range(FRAGMENTS))}
-        self._scale = scale
-        self._recent: dict[int | None, deque[Norms]] = defaultdict(lambda: deque(maxlen=_RECENT))  # by fragment
+    def __init__(self, gate: Gate, layout: TreeLayout, buffers: Collection[int]) -> None:
+        self._gate = gate
+        self._layout = layout
+        running = set(named_statistics(layout))
+        spared = running.union(buffers)
+        floats = [at for at, leaf in enumerate(layout.leaves) if leaf.dtype in FLOATS]
+        self._parameters = _Part("parameters", [at for at in floats if at not in spared], _PARAMETERS)
+        self._statistics = _Part("running statistics", [at for at in floats if at in running], _STATISTICS)
+        self._first_norms: dict[str, float] = {}  # by part
+        self._suspects: list[_Suspect] = []  # of the last update
 
-    def own_sample(self, own: TreeAddend, start: TreeBytes, fragment: int | None) -> OwnSample:
-        meter = self._meters[fragment]
-        sample = meter.sample(own.content, start)
-        return OwnSample(WeightedChange(own.weight, meter.estimated_norms(sample, own.content, start)), sample)
+    def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, has_diverged: bool) -> None:
+        """Raises PolicyError."""
+        self._suspects = []
+        for part in self._parameters, self._statistics:
+            before = self._sample(start, part)
+            change = self._sample(own, part) - before
+            size = _norm(before)
+            if round == 0:
+                self._first_norms[part.name] = size
+            ratio = _norm(change) / size if size else 0  # a model of zeros has no scale
+            found = f"in round {round + 1}, this site has changed the {part.name} by {ratio:.3g} times their size"
+            has_scale = round >= _SCALING_MEANS and size != self._first_norms.get(part.name)
+            if has_diverged and part is self._parameters and ratio > _DIVERGED:
+                self._gate.stop("large_update", f"{found}, in steps that diverge", _CURE)
+            elif has_scale and ratio > part.limit:
+                self._gate.stop("large_update", f"{found}, which would ruin the global model", _CURE)
+            elif ratio > part.limit:
+                self._suspects.append(_Suspect(part, before, change))
 
-    def warning(self, judged: JudgedMean, own: OwnSample | None) -> OwnIsOutlier | OtherIsOutlier | None:
-        """Judge a mean. `own`: None unless this member is in it."""
-        fragment = judged.fragment
-        mean = self._change_of_mean(judged)
-        peak = self._scale.of_means.of(fragment)
-        if own is None:
-            excess = jump_of(mean.least_norms(), self._recent_norms(fragment), peak)
-        else:
-            count = judged.members - 1
-            others = _change_of_others(mean, own, judged.total_weight, count)
-            least = WeightedChange(own.change.weight, own.sample.least_norms())
-            if (excess := excess_of(least, others, count, self._scale.of_others.of(fragment))) is not None:
-                return OwnIsOutlier(judged.round, excess)
-            excess = excess_of_mean(WeightedChange(judged.total_weight, mean.least_norms()), own.change, count, peak)
-        if excess is not None:
-            return OtherIsOutlier(judged.round, excess.part)
-        norms = mean.norms()
-        self._recent[fragment].append(norms)
-        self._scale.of_means.note(norms, fragment)
-        self._scale.of_others.note(norms if own is None else others.norms, fragment)
-        return None
+    def check_mean(self, after: TreeBytes, own: MeanShare) -> None:
+        """Judge the last update by the global model that it has led to. Raises PolicyError.
 
-    def _change_of_mean(self, judged: JudgedMean) -> ChangeSample:
-        """Without the step that a momentum has added; see OuterMomentum."""
-        meter = self._meters[judged.fragment]
-        change = meter.sample_of_mean(judged.after, judged.before)
-        after = judged.result
-        if after is None or after.velocity is None or after.loop is None or (momentum := after.momentum) is None:
-            return change
-        velocity = meter.sample_of_velocity(momentum.velocity_layout, after.velocity)
-        return change.minus(after.loop.terms.momentum, velocity)
+        If the share is wrong, as with a server's optimizer or weighted gossip, a ruinous update is missed.
+        """
+        if own.members < 2 or own.share >= 1:
+            return
+        for part, start, change in self._suspects:
+            mean = self._sample(after, part) - start
+            is_sent = mean != 0  # with overlap, a mean has only a fragment
+            boost = 1 + own.momentum if part is self._parameters else 1  # see OuterMomentum
+            others = _norm((mean / boost - own.share * change)[is_sent]) / (1 - own.share)
+            typical = others * math.sqrt(own.members - 1)  # unrelated changes shorten their mean by this factor
+            more_steps = max(1, own.share * (own.members - 1) / (1 - own.share))  # a heavier site may take them
+            if _norm(change[is_sent]) > _ABOVE_OTHERS * more_steps * typical:
+                cause = (
+                    f"this site has changed the {part.name} far more than their size and than the other sites have, "
+                    "which has ruined the last mean"
+                )
+                self._gate.stop("large_update", cause, f"{_CURE}, and begin a new run")
 
-    def _recent_norms(self, fragment: int | None) -> Norms:
-        recent = self._recent[fragment]
-        if len(recent) < _RECENT:
-            return 0.0, 0.0
-        return max(each[0] for each in recent), max(each[1] for each in recent)
+    def _sample(self, content: TreeBytes, part: _Part) -> Sample:
+        leaves = [(self._layout.entries(content, at), self._layout.leaves[at].dtype) for at in part.leaves]
+        stride = sum(len(entries) for entries, _ in leaves) // _ENTRIES | 1  # an odd one meets more columns
+        sampled = [values_of(entries[::stride].copy(), dtype) for entries, dtype in leaves]
+        values = np.concatenate([np.zeros(0), *sampled])
+        return np.where(np.isfinite(values), values, 0)  # a mask of attention has -inf
 
 
-def _change_of_others(mean: ChangeSample, own: OwnSample, total_weight: float, count: int) -> WeightedChange:
-    """The mean of `count` unrelated changes is shorter than a typical one, by the root of their number."""
-    weight = max(total_weight - own.change.weight, total_weight * 2**-52)  # a double may have lost all of it
-    parameters, buffers = mean.minus(own.change.weight / total_weight, own.sample).norms()
-    scale = total_weight * math.sqrt(count)
-    return WeightedChange.of((weight, scale * parameters, scale * buffers))
+def _norm(sample: Sample) -> float:
+    with np.errstate(over="ignore"):
+        return float(np.linalg.norm(sample))

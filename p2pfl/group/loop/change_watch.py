@@ -2,74 +2,44 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+import re
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from p2pfl.errors import UserError
 from p2pfl.group.loop.models import SharedModel, memory_of
-from p2pfl.node.events import Trouble
 from p2pfl.sums.trees.flat import FlatTree, TreeLeaf
-from p2pfl.sums.trees.layout import CHUNK, TreeBytes
+from p2pfl.sums.trees.layout import CHUNK, TreeBytes, named_statistics
 from p2pfl.sums.trees.walk import walk
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["ChangeDropped", "ChangeWatch", "OtherModelScored"]
+__all__ = ["ChangeWatch", "ModelEdit"]
 
 _COMPARED = 4 * CHUNK  # entries at once, whose truth values stay in the cache
 _UNSIGNED = {size: np.dtype(f"u{size}") for size in (1, 2, 4, 8)}
+_WHOLE = "the model"  # stands for the name of a tensor, if the tensors themselves are others
+_BY_FORWARD = re.compile(r"(num_batches_tracked|(weight_|\._)[uv])$")  # the latter are those of spectral norm
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeDropped(Trouble):
-    """The global model replaces a change that this member's script has made outside a training."""
-
-    name: str
-    round: int
-    is_after_mean: bool
-    has_overlap: bool = False
-
-    def __str__(self) -> str:
-        number = self.round + 1
-        if self.is_after_mean and self.has_overlap:
-            return (
-                f"WARNING: {self.name} was changed after the mean of round {number}, and with overlap the global "
-                "model replaces parts of that change; to keep it, make it after the loop, and go on in a second one"
-            )
-        if self.is_after_mean:
-            return (
-                f"WARNING: {self.name} was changed after the mean of round {number}, and the global model replaces "
-                "that change. To keep the change, make it at the top of the next round or after the loop. To keep the "
-                "layer at this site, name it in local= and begin a new run"
-            )
-        return (
-            f"WARNING: the loop was left in round {number} before its mean, so the global model has replaced the "
-            f"change of {self.name}; to keep it, call round.average() before break, or make it after the loop"
-        )
-
-
-@dataclass(frozen=True, slots=True)
-class OtherModelScored(Trouble):
-    """This site pools a number after a loop, while its model differs from the one with which that loop has ended."""
+class ModelEdit(NamedTuple):
+    """A change of the model since its last load."""
 
     name: str
+    is_weight: bool
+    """Otherwise it is a buffer, which a forward pass may have moved, as it does a codebook."""
 
-    def __str__(self) -> str:
-        return (
-            f"WARNING: {self.name} was changed after the loop, so the numbers that are pooled now do not describe the "
-            "run's model, and are shown with '(changed model)'. That is right after personalization. To make the best "
-            "round the run's result, load its weights at the top of one more round, and call round.average()"
-        )
+    @property
+    def can_stay(self) -> bool:
+        return self.is_weight and self.name != _WHOLE
 
 
 class ChangeWatch:
-    """Finds each kind of change once. Its comparisons block."""
+    """Finds changes until one of a weight is found. Its comparisons block."""
 
-    def __init__(self, model: SharedModel, *, is_active: bool, has_overlap: bool) -> None:
+    def __init__(self, model: SharedModel) -> None:
         self._model = model
-        self._watches_loads = is_active
-        self._has_overlap = has_overlap
+        self._watches_loads = True
         self._loaded: tuple[FlatTree[Any], TreeBytes] | None = None
         self._found: tuple[TreeBytes, Any] | None = None  # see `holder_of`
 
@@ -88,39 +58,59 @@ class ChangeWatch:
         self._loaded = None
 
     def holder_of(self, content: TreeBytes) -> Any:
-        """The model's tree if `dropped` has just found these very numbers in it; otherwise None."""
+        """The model's tree if `edit` has just found these very numbers in it; otherwise None."""
         return self._found[1] if self._found is not None and self._found[0] is content else None
 
     def forget_finding(self) -> None:
         """Call it before the script runs again."""
         self._found = None
 
-    def dropped(self, round: int, *, is_after_mean: bool) -> ChangeDropped | None:
-        """The warning for a model that has changed since the last load."""
+    def edit(self) -> ModelEdit | None:
+        """The change since the last load, apart from running statistics."""
         loaded = self._loaded
         self._loaded = None
-        if loaded is None or not (name := self.difference(*loaded)):
+        if loaded is None or not (changed := self._changed(*loaded)):
             return None
-        self._watches_loads = False
-        return ChangeDropped(name, round, is_after_mean, self._has_overlap)
+        layout = loaded[0].layout
+        running = {layout.leaves[at].name for at in named_statistics(layout)}
+        names = [name for name in changed if name not in running and not _BY_FORWARD.search(name)]
+        weights = self._weights_among(names) if names else []
+        if weights:
+            self._watches_loads = False  # the loop ends now, unless the site accepts such changes
+            return ModelEdit(weights[0], is_weight=True)
+        return ModelEdit(names[0], is_weight=False) if names else None
+
+    def _weights_among(self, names: list[str]) -> list[str]:
+        """Masks count as weights. An embedding with `max_norm` does not, since each lookup rescales its rows."""
+        module = self._model.module
+        if module is None or names == [_WHOLE]:
+            return names
+        shared = self._model.shared()
+        tables = (each for each in module.modules() if getattr(each, "max_norm", None))
+        rescaled = {id(weight) for table in tables for weight in table.parameters(recurse=False)}
+        weights = set(map(id, module.parameters())) - rescaled
+        return [name for name in names if id(shared[name]) in weights or "mask" in name]
 
     def difference(self, form: FlatTree[Any], content: TreeBytes) -> str:
         """The name of the first shared tensor that lacks these numbers; empty if there is none."""
+        return next(iter(self._changed(form, content)), "")
+
+    def _changed(self, form: FlatTree[Any], content: TreeBytes) -> list[str]:
         try:
             tree = self._model.shared()
             if any(map(_is_donated, walk(tree)[0])):
-                return "the model"
+                return [_WHOLE]
             leaves, present = FlatTree.form_of(tree)
         except UserError:  # the next mean says what is wrong with it
-            return ""
+            return []
         if present.layout.leaves != form.layout.leaves:
-            return "the model"
+            return [_WHOLE]
         changed = {at for at, leaf in enumerate(leaves) if not _has_bytes(leaf, form.layout.entries(content, at))}
         if not changed:
             self._found = content, tree
-            return ""
+            return []
         lasts = {memory_of(leaf): at for at, (_, leaf) in enumerate(walk(tree)[0])}  # a tied tensor has its last load
-        return next((leaves[at].spec.name for at in lasts.values() if at in changed), "")
+        return [leaves[at].spec.name for at in lasts.values() if at in changed]
 
 
 def _is_donated(named: tuple[str, Any]) -> bool:

@@ -1,4 +1,4 @@
-"""Saves the norms by which a member judges masked means. A run that has converged would never show them again."""
+"""Saves the norms by which a member judges itself with outliers="skip". A converged run would never show them again."""
 
 from __future__ import annotations
 
@@ -23,13 +23,12 @@ class OutlierScale:
         self._journal = journal
         self._loop = loop
         kept = None if journal is None else journal.kept(JournalEntry.OUTLIER_SCALE)
-        self._saved = str(kept["peaks"]) if kept is not None and kept["loop"] == loop else "[{},{},{}]"
-        self._peaks = msgspec.json.decode(self._saved, type=tuple[Peaks, Peaks, Peaks])
-        self.for_skipping, self.of_others, self.of_means = self._peaks  # the last two are for the warning
+        self._saved = str(kept["peaks"]) if kept is not None and kept["loop"] == loop else "[{}]"
+        self.for_skipping = msgspec.json.decode(self._saved, type=list[Peaks])[0]
 
     async def save(self) -> None:
         """Write the peaks, if one has risen."""
-        peaks = msgspec.json.encode(self._peaks).decode()
+        peaks = msgspec.json.encode([self.for_skipping]).decode()
         if self._journal is None or peaks == self._saved:
             return
         try:

@@ -42,14 +42,19 @@ from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.unshared import UnsharedWatch
-from p2pfl.group.status.notices import FragmentsDropped, MeanUndone, RoundAveraged
-from p2pfl.node.events import Event
+from p2pfl.group.status.notices import RoundAveraged
+from p2pfl.node.events import Event, Note
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 
 __all__ = ["GroupRound", "GroupRounds"]
 
 ModelT = TypeVar("ModelT")
+
+_FRAGMENTS_DROPPED = Note(
+    "this loop with overlap was left early, so parts of the model lack up to four rounds of training; to stop early "
+    "and keep them, call group.finish() in place of break"
+)
 
 
 class GroupRound(Generic[ModelT]):
@@ -182,6 +187,8 @@ class GroupRounds(Generic[ModelT]):
         return self._backend.place
 
     async def _next_round(self) -> GroupRound[ModelT] | None:
+        if self._round is not None:
+            self._script.refuse_edit(self._backend.gate)
         training = await self._next_training()
         if training is None:
             self.close()
@@ -314,9 +321,7 @@ class GroupRounds(Generic[ModelT]):
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
-        warning = self._model.watch.warning(is_sent=weight > 0)
-        if warning:
-            self._emit(MeanUndone(warning))
+        self._checks.note_training(self._model.watch.end_training())
         self._script.check_saved(self._backend.gate)
         if weight and self._unshared is not None:
             await self._unshared.check()
@@ -430,7 +435,7 @@ class GroupRounds(Generic[ModelT]):
         travelling = left.travelling if isinstance(left, RoundTraining | RoundAveraging) else None
         has_fragments = isinstance(left, FragmentDue | RoundLost) and self._settings.overlap
         if has_fragments or travelling is not None:
-            self._emit(FragmentsDropped())
+            self._emit(_FRAGMENTS_DROPPED)
         if travelling is None:
             self._load(self._backend.common)
         else:

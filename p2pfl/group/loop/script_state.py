@@ -12,10 +12,10 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalState, LoopPlace
-from p2pfl.group.loop.change_watch import ChangeDropped, ChangeWatch, OtherModelScored
+from p2pfl.group.loop.change_watch import ChangeWatch, ModelEdit
 from p2pfl.group.loop.models import memory_of, shared_model
 from p2pfl.group.loop.settings import LoopSettings
-from p2pfl.node.events import Event
+from p2pfl.node.events import Event, Note
 from p2pfl.offload import offload
 from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.flat import FlatTree
@@ -36,7 +36,7 @@ class _OpenRound(NamedTuple):
 
 
 class ScriptState:
-    """Saves and restores `local`, and warns of changes that the global model replaces."""
+    """Saves and restores `local`, and finds the changes that the global model would replace."""
 
     def __init__(self, model: Any, settings: LoopSettings, ranks: SiteRanks, emit: Callable[[Event], object]) -> None:
         """`emit`: is called on the event loop. Raises UserError."""
@@ -46,12 +46,15 @@ class ScriptState:
         self.needs_restoring = bool(objects) or any(map(is_torch, self.model.tensors()))
         self._notices: deque[Event] = deque()  # from other threads, too
         self._local = LocalState(objects, ranks, self._notices.append) if self.needs_restoring else None
-        has_node = ranks.rank == 0  # through which it can warn
-        self._changes = ChangeWatch(self.model, is_active=has_node, has_overlap=settings.overlap)
+        self._changes = ChangeWatch(self.model)
+        self._has_overlap = settings.overlap
         self._count = settings.count
         self._emit = emit
         self._round: _OpenRound | None = None
-        self._dropped: ChangeDropped | None = None  # when the loop was left
+        self._edit: ModelEdit | None = None  # after the last mean
+        self._has_told_of_buffer = False
+        self._keeps_edit = False
+        self._dropped: Note | None = None  # when the loop was left
         self._has_told_of_score = False
 
     def find_optimizers(self) -> None:
@@ -73,7 +76,9 @@ class ScriptState:
             self._local.check_saved(gate)
 
     def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
-        """Give the model these numbers."""
+        """Give the model these numbers, unless the script has left the loop with weights of its choice."""
+        if self._keeps_edit:
+            return
         self.model.load(form, content, self._changes.holder_of(content))
         self._changes.note_load(form, content)
 
@@ -110,12 +115,25 @@ class ScriptState:
         local = self._local
         if local is not None and not local.is_round_in_vain:
             await self._in_thread(lambda: local.end_round(is_last=ended.number + 1 >= self._count))
-        if dropped := await offload(self._changes.numel, self._review, ended):
-            self._notices.append(dropped)
+        self._edit = await offload(self._changes.numel, self._changes.edit)
         # This follows the review, since a local object may hold the model, and put older weights back.
         if local is not None and local.is_round_in_vain:
             await self._in_thread(partial(local.undo_round, self.model.tensors()))
         self._tell()
+
+    def refuse_edit(self, gate: Gate) -> None:
+        """Call it after `end_round`, before a load drops a change from after the mean. Raises PolicyError."""
+        edit = self._edit
+        self._edit = None
+        if edit is None:
+            return
+        cause = f"{edit.name} was changed after the mean, and the global model replaces that change"
+        if edit.is_weight:
+            when = "after the loop" if self._has_overlap else "at the top of the next round or after the loop"
+            gate.stop("dropped_change", cause, f"make it {when}, or name its layer in local= in a new run")
+        elif not self._has_told_of_buffer:
+            self._has_told_of_buffer = True
+            self._emit(Note(f"{cause}; to keep it, make it before round.average()"))
 
     def leave(self) -> None:
         """Call it when the loop ends, before the global model is loaded. It blocks, since `break` cannot wait."""
@@ -124,28 +142,35 @@ class ScriptState:
             self.local.found.close()
         left = self._round
         self._round = None
-        if left is not None:
-            self._dropped = self._review(left)
+        edit = None if left is None else self._changes.edit()
+        if left is not None and edit is not None and edit.is_weight:
+            # As in `model.load_state_dict(best); break`. With overlap, the rest of the model is this site's own.
+            self._keeps_edit = edit.can_stay and left.point == "averaged" and not self._has_overlap
+            cure = "call round.average() before break, or make it after the loop"
+            sentence = f"the loop was left in round {left.number + 1}, and the global model has replaced the change of"
+            self._dropped = None if self._keeps_edit else Note(f"{sentence} {edit.name}; to keep it, {cure}")
         if self._local is not None and (left is None or left.point == "averaged"):  # else it may be in mid-step
             self._local.leave(has_averaged=left is not None)
         self._tell()
 
     def tell_of_dropped(self) -> None:
-        """Call it once it is known that no error has ended the loop. After one, the drop needs no warning."""
+        """Call it once it is known that no error has ended the loop. After one, the drop needs no note."""
         if self._dropped is not None:
             self._emit(self._dropped)
             self._dropped = None
 
     async def has_other_model(self, form: FlatTree[Any], content: TreeBytes) -> bool:
-        """Whether the model lacks these numbers, with which its loop has ended. It warns the first time."""
+        """Whether the model lacks these numbers, with which its loop has ended. It says so the first time."""
         name = await offload(form.layout.numel, self._changes.difference, form, content)
         if name and not self._has_told_of_score:
             self._has_told_of_score = True
-            self._emit(OtherModelScored(name))
+            self._emit(
+                Note(
+                    f"{name} was changed after the loop, so the numbers that are pooled now are shown with '(changed "
+                    "model)'; to make the best round the run's result, load it at the top of one more round"
+                )
+            )
         return bool(name)
-
-    def _review(self, round: _OpenRound) -> ChangeDropped | None:
-        return self._changes.dropped(round.number, is_after_mean=round.point != "training")
 
     async def _in_thread(self, work: Callable[[], ResultT]) -> ResultT:
         try:

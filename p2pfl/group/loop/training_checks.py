@@ -6,69 +6,86 @@ A back end only shows them the first weights, each update and each mean. Nothing
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import partial
 
 import numpy as np
 
-from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier
-from p2pfl.group.loop.accidents import AccidentCheck, JudgedMean, OwnSample
-from p2pfl.group.loop.outlier_scale import OutlierScale
-from p2pfl.group.loop.update_checks import VarianceCheck
-from p2pfl.group.status.notices import ZeroUpdate
+from p2pfl.group.loop.accidents import AccidentCheck, MeanShare
+from p2pfl.group.loop.update_checks import MaskCheck, VarianceCheck
+from p2pfl.modules.load_watch import TrainingFacts
+from p2pfl.node.events import Note
 from p2pfl.node.node import Node
-from p2pfl.offload import offload
 from p2pfl.privacy.gate import Gate
 from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
-from p2pfl.sums.trees.values import TreeAddend
 
 __all__ = ["TrainingChecks"]
 
 
 class TrainingChecks:
-    """Warns of the mistakes in one loop that no other site could see. Rounds count from 0."""
+    """Finds the mistakes in one loop that no other site could see. Rounds count from 0."""
 
     def __init__(self, node: Node, gate: Gate, layout: TreeLayout) -> None:
         self._node = node
         self._gate = gate
         self._layout = layout
+        self._training = TrainingFacts()
+        self._has_changed = False  # in any update
         self._has_told_of_zero = False
         self._disclosures = DisclosureWatch()
         self._trained: list[int]  # from `begin` on, like the next three
         self._variances: VarianceCheck
-        self._scale: OutlierScale
+        self._masks: MaskCheck
         self._accidents: AccidentCheck
 
-    def begin(self, statistics: Collection[int], variances: VarianceCheck, scale: OutlierScale) -> None:
+    def begin(self, statistics: Collection[int], variances: VarianceCheck) -> None:
         """Take what depends on the run. `statistics`: the numbers of the leaves that it treats as buffers."""
         self._trained = sorted(set(range(len(self._layout.leaves))) - set(statistics))
         self._variances = variances
-        self._scale = scale
-        self._accidents = AccidentCheck(self._layout, statistics, scale)
+        self._masks = MaskCheck(self._gate, self._layout, statistics)
+        self._accidents = AccidentCheck(self._gate, self._layout, statistics)
 
-    async def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, relies_on_masks: bool) -> None:
-        """Look at the trained model before it leaves."""
+    def note_training(self, facts: TrainingFacts) -> None:
+        """They count only if an update follows. A site that sends nothing may train what it likes."""
+        self._training = facts
+
+    async def check_update(
+        self, own: TreeBytes, start: TreeBytes, round: int, *, relies_on_masks: bool, skips_outliers: bool = False
+    ) -> None:
+        """Look at the trained model before it leaves. Raises PolicyError."""
+        if self._training.undoing is not None:
+            self._gate.stop("own_weights", *self._training.undoing)
+        # After one change, a training on a copy is known to be loaded. It may then be rejected, as for a worse loss.
+        self._has_changed = self._has_changed or not self._is_unchanged(own, start)
+        if not self._has_changed:
+            self._check_idle(round)
+        if not skips_outliers:  # such a site sits the round out instead
+            self._accidents.check_update(own, start, round, has_diverged=self._training.has_diverged)
+        self._masks.check_update(own, start)
         self._variances.note_own(own)
-        if not self._has_told_of_zero and self._is_unchanged(own, start):
-            self._has_told_of_zero = True
-            self._node.emit(ZeroUpdate(round, has_only_buffers=not self._trained))
         if relies_on_masks:
             await self._disclosures.check_rows(self._node, self._layout, own, start)
 
     def check_model(self, content: TreeBytes) -> None:
-        """Look at the model that a round has given."""
-        if (warning := self._variances.warning(content)) is not None:
-            self._node.emit(warning)
+        """Look at the model that a round has given. Raises PolicyError."""
+        self._masks.check_mean(content)
+        if (note := self._variances.check(content, self._gate)) is not None:
+            self._node.emit(note)
 
-    async def sample(self, own: TreeAddend, start: TreeBytes, fragment: int | None = None) -> OwnSample:
-        """Keep enough of an update for `find_outlier`, since the mean will overwrite it."""
-        return await offload(self._layout.numel, partial(self._accidents.own_sample, own, start, fragment))
+    def check_share(self, content: TreeBytes, own: MeanShare) -> None:
+        """Look at a model that has come from the last update and its start. Raises PolicyError."""
+        self._accidents.check_mean(content, own)
 
-    async def find_outlier(self, mean: JudgedMean, own: OwnSample | None) -> OwnIsOutlier | OtherIsOutlier | None:
-        """The warning if one site's update has dominated a mean. `own`: None unless this site is in that mean."""
-        warning = await offload(self._layout.numel, self._accidents.warning, mean, own)
-        await self._scale.save()
-        return warning
+    def _check_idle(self, round: int) -> None:
+        """Without a trained copy, the cause may be a rate of 0, accumulated gradients, or a loss of 0."""
+        found = f"this site's update of round {round + 1} is exactly zero"
+        if self._training.has_trained_copy:
+            cure = "load the copy into the model before the mean, or pass weight=0 to add nothing"
+            if not self._trained:
+                cure = "call requires_grad_() on the model before the loop, since only its buffers are shared"
+            self._gate.stop("untrained_model", f"{found}, since its optimizer trains a copy of the model", cure)
+        elif not self._has_told_of_zero:
+            self._has_told_of_zero = True
+            self._node.emit(Note(f"{found}; if that is not meant, check that the training changes this very model"))
 
     def _is_unchanged(self, own: TreeBytes, start: TreeBytes) -> bool:
         """Whether all trained leaves are those of the global model. After a training, the first chunk tells.

@@ -2,7 +2,7 @@
 
 An older model is a hard link to the held file that has its array, so keeping it writes nothing. The journal never
 writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's
-home. The model from before the run's first accident stays too, with `.accident` before its suffix.
+home. A stored run may have one with `.accident` before its suffix, which stays too.
 """
 
 from __future__ import annotations
@@ -156,14 +156,6 @@ class OlderModels:
                 cure = "if its file system has no hard links, use a folder on another one"
                 log.warning("%s cannot keep the models of older rounds (%s); %s", self._home, error.strerror, cure)
             self._has_warned = True
-
-    def keep_before_accident(self, common: StepResult) -> bool:
-        """Keep a model whose next mean has an accident, unless an earlier one is kept. Returns whether it is kept."""
-        model = self._model_of(common)._replace(precedes_accident=True)
-        if not any(each.precedes_accident for each in older_models_in(self._home)):
-            with suppress(OSError):  # `note` has warned of it
-                self._link(model, common)
-        return model.path.exists()
 
     def _model_of(self, common: StepResult) -> OlderModel:
         stamp = stamp_of(self._lineage, common.version)

@@ -25,25 +25,14 @@ from p2pfl.text import joined, one_line
 __all__ = ["MOST_WARNINGS", "RunWarning", "WarningLog", "sentences_of", "stored_warnings"]
 
 MOST_WARNINGS = 200  # of one site in one job; it has one of each kind for each of its runs
-_SPOILT = "OtherIsOutlier"
 # By the names of the events. `{sites}` stands for those that have warned; without it, the finding is about the run.
 _KINDS = {
-    _SPOILT: "one site's update or weight has dominated the mean; check the scale of the inputs at each site",
-    "OwnIsOutlier": "the update or the weight of {sites} has dominated the mean",
     "RoundSatOut": "{sites} has sat out as an outlier",
-    "ZeroUpdate": "the training at {sites} has changed nothing",
     "WeightDominates": "{sites} has nearly all the weight of a mean",
-    "VarianceNegative": "the mean has negative variances, so the model may give NaN",
     "MeanLost": "a mean was lost, so the sites have trained that round further",
     "MeanMissed": "a mean lacks {sites}",
     "ResultIncomplete": "a pooled number lacks a site",
     "LoopLeftAlone": "{sites} has left the loop before the others",
-    "FragmentsDropped": "the loop was left before a mean of the whole model",
-    "StartReplaced": "the script seems to average changes of weights in place of the weights",
-    "MeanUndone": "the training at {sites} has not begun at the global model",
-    "ChangeDropped": "the global model has replaced a change that the script at {sites} made outside a round",
-    "OtherModelScored": "the script at {sites} has changed the model after its loop, so the numbers with '(changed "
-    "model)' do not describe the fetched one; to get the best round, the script must load it in one more round",
     "RanksDiffer": "the ranks at {sites} have different weights",
     "LocalStateBehind": "the local state at {sites}, such as the optimizer, has missed a round or has one too many",
     "LocalStateUnsaved": "the local state at {sites} is not saved, so a restart would lose it",
@@ -55,7 +44,7 @@ _KINDS = {
 }
 _UNKNOWN_KIND = "{sites} has a warning of an unknown kind; see training.log there"
 # These tell something of one site's own update or weight, which masks and noise are to hide.
-_ABOUT_OWN_DATA = ("OwnIsOutlier", "ZeroUpdate", "WeightDominates")
+_ABOUT_OWN_DATA = ("WeightDominates",)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,8 +77,6 @@ class WarningLog(Bystander, Observer):
         kind = type(event).__name__
         if kind not in _KINDS or event.level < logging.WARNING:
             return
-        if kind == "OwnIsOutlier":  # if all other sites said this, the silence of this one would give it away
-            self._keep(_SPOILT)
         if not (self._is_protected and kind in _ABOUT_OWN_DATA):
             self._keep(kind)
 

@@ -20,7 +20,7 @@ from p2pfl.group.calls.absentees import AskIntent
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.departures import Departures
 from p2pfl.group.calls.incomplete import MissingCallers, SeatsMissing
-from p2pfl.group.calls.outlier_news import OutlierInMean, SittingOut
+from p2pfl.group.calls.outlier_news import SittingOut
 from p2pfl.group.calls.step_maker import StepMaker
 from p2pfl.group.calls.step_messages import (
     AskLoop,
@@ -102,7 +102,6 @@ FROM_THE_LEADER = {
     RefuseTree: (Share, lambda at: RefuseTree(at.ticket, at[ReportStatus].status.call, at[ReportStatus].layout)),
     JudgeCall: (Share, lambda at: JudgeCall(at.ticket, "order")),
     SitOut: (Share, lambda at: SitOut(at.ticket, Excess("weight", 1e4))),
-    OutlierInMean: (Share, lambda at: OutlierInMean(0, Excess("weight"), is_receiver=False)),
     GiveUpSums: (Share, lambda at: GiveUpSums([at.ticket], "no reason")),
 }
 FROM_NOBODY = {

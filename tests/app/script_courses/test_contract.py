@@ -474,7 +474,7 @@ def test_the_sites_of_a_dead_edge_get_the_final_model(rounds, tmp_path):
 
 # -- warnings ----------------------------------------------------------------------------------------------------------
 
-WARNINGS = {"none": None, "outlier": "the learning rate", "zero": "exactly zero"}
+WARNINGS = {"none": None, "zero": "exactly zero"}
 
 
 @everywhere
@@ -485,7 +485,7 @@ def test_each_mistake_of_a_training_gets_its_warning(topology, mistake, caplog):
             own = mistake if group.index == 2 else "none"
             draw = np.random.default_rng(group.index)
             async for round in group.rounds(np.zeros(16, np.float32), 2):
-                round.state += {"outlier": 1000, "zero": 0}.get(own, 1) * draw.normal(size=16).astype(np.float32)
+                round.state += (own != "zero") * draw.normal(size=16).astype(np.float32)
                 await round.average(weight=100)
 
     run_sites(topology, site, TOPOLOGIES[topology])

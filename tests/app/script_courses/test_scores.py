@@ -55,7 +55,7 @@ def test_a_score_of_a_changed_model_is_not_the_final_models(topology, changers, 
         with p2pfl.Group() as group:
             told = []
             emit = group.node.emit
-            group.node.emit = lambda event: (told.append(type(event).__name__), emit(event))[1]
+            group.node.emit = lambda event: (told.append("was changed after the loop" in str(event)), emit(event))[1]
             for round in group.rounds(model, 2):
                 train(model, group)
                 round.average()
@@ -65,7 +65,7 @@ def test_a_score_of_a_changed_model_is_not_the_final_models(topology, changers, 
                 model.weight.data += 6
             score = group.average(model.weight.item(), name="test")
             group.sum(1, name="rows")
-            return score, told.count("OtherModelScored"), group.history[-2]
+            return score, sum(told), group.history[-2]
 
     results = p2pfl.simulate(script, settings=TOPOLOGIES[topology], folder=tmp_path).results
     changed = [index in changers for index in range(len(results))]

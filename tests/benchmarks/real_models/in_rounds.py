@@ -2,7 +2,7 @@
 
 Each member trains in a plain torch loop, with the data, the optimizer and the steps of the course. `short` is overlap
 with four times the rounds, each a quarter as long, so that a weight is averaged as often as without overlap.
-`skip` passes `outliers="skip"`. The command exits with 1 if any member warns of an outlier, or sits a round out.
+`skip` passes `outliers="skip"`. The command exits with 1 if any member sits a round out.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from torch.nn import functional
 
 from p2pfl import Trouble, run_virtual
 from p2pfl.app.course.build import Setup
-from p2pfl.group.calls.outlier_news import OtherIsOutlier, OwnIsOutlier, RoundSatOut
+from p2pfl.group.calls.outlier_news import RoundSatOut
 from tests.benchmarks.real_models.comparison import WorkloadRuns
 from tests.benchmarks.real_models.workloads import WORKLOADS
 from tests.group.members import Hosts
@@ -66,7 +66,7 @@ def trained(setup: Setup, way: str, seed: int) -> tuple[nn.Module, list[Trouble]
     first, *others = run_virtual(hosts.run(program))
     for other in others:
         assert all(map(torch.equal, first.state_dict().values(), other.state_dict().values())), "all have one model"
-    return first, hosts.told(OwnIsOutlier | OtherIsOutlier | RoundSatOut)
+    return first, hosts.told(RoundSatOut)
 
 
 def _batches(rows: int, size: int, seed: int) -> Iterator[Tensor]:

@@ -10,8 +10,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import CourseError, RemoteError
-from p2pfl.group.calls.outlier_news import OwnIsOutlier
-from p2pfl.group.status.notices import RoundAveraged, ZeroUpdate
+from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.node.events import Event
 from p2pfl.studies.jobs.script_request import ScriptRequest
 from p2pfl.studies.runners.stopped_jobs import PublishRun
@@ -101,17 +100,16 @@ async def test_a_job_that_was_continued_points_to_the_next_one(sites):
 @pytest.mark.parametrize(
     ("policy", "kinds"),
     [
-        ({}, ["OtherIsOutlier", "OwnIsOutlier", "ZeroUpdate"]),
-        ({"require": "secure-sum"}, ["OtherIsOutlier"]),
-        ({"require": "noise"}, ["OtherIsOutlier"]),
+        ({}, ["WeightDominates"]),
+        ({"require": "secure-sum"}, []),
+        ({"require": "noise"}, []),
     ],
 )
 def test_a_site_that_protects_its_update_says_nothing_of_it(policy, kinds, tmp_path):
     log = WarningLog(tmp_path / "warnings.json", "run", p2pfl.Policy(**policy))
     log.push(RoundAveraged(4, counted=True))
     for _ in range(2):
-        log.push(OwnIsOutlier(4, excess=None))
-        log.push(ZeroUpdate(4))
+        log.push(type("WeightDominates", (p2pfl.Trouble,), {})())
     assert stored_warnings(tmp_path / "warnings.json") == [RunWarning(kind, "run", 4) for kind in kinds]
 
 

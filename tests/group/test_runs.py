@@ -10,7 +10,7 @@ import pytest
 from p2pfl import ConfigError, Group, InvalidTree, Node, TooFewMembers, UserError
 from p2pfl.group.calls import results
 from p2pfl.group.member.admission import Admit, Admitter
-from p2pfl.group.status.notices import RESULTS_FORGOTTEN
+from p2pfl.group.status.notices import forgotten_results
 from p2pfl.node.events import Note
 from tests.group.members import Hosts, all_of, consenting, until
 
@@ -178,7 +178,7 @@ async def test_a_forgotten_result_is_named_once_and_is_never_a_started_model(mon
 
     monkeypatch.setattr(results, "KEPT_RESULTS", 2)
     hosts = Hosts(1, tmp_path, masked=False)
-    assert await hosts.run(program) == [7] and hosts.troubles == [RESULTS_FORGOTTEN]
+    assert await hosts.run(program) == [7] and hosts.troubles == [forgotten_results()]
     assert await hosts.run(lambda group, number: group.start_from(0.0)) == [7]
 
 

@@ -42,7 +42,7 @@ def main(rounds: int, lr: float) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
     with p2pfl.Group(run="first") as group:
         x, y, test_x, test_y = load(group.index, group.size)
-        for round in group.rounds(model, rounds, local=[optimizer]):
+        for round in group.rounds(model, rounds):
             train(model, optimizer, x, y)
             round.average(weight=len(y))
             pooled = group.average({"accuracy": accuracy(model, test_x, test_y)}, weight=len(test_y))

@@ -26,13 +26,14 @@ _SAMPLE = 1000  # entries; ranks that train apart differ in nearly all
 
 
 class RankCopies:
-    """All ranks make each check together. Only the speaker warns, and once for each check."""
+    """All ranks make each check together, and get the same answer."""
 
-    def __init__(self, ranks: Ranks, warn: Callable[[str], object]) -> None:
+    def __init__(self, ranks: Ranks, note: Callable[[str], object], stop: Callable[[str, str], object]) -> None:
+        """`stop`: gets a cause and its cure."""
         self._ranks = ranks
-        self._warn = warn if ranks.speaks else lambda _: None
-        self._has_warned_of_start = False
-        self._has_warned_of_training = False
+        self._note = note
+        self._stop = stop
+        self._has_told_of_start = False
 
     def refuse_plain_shards(self, call: str, model: Model) -> None:
         """Raise ConfigError if a model says that it is tensor-parallel, but not where its shards belong."""
@@ -48,13 +49,13 @@ class RankCopies:
             )
 
     def check_start(self, call: str, model: Model) -> None:
-        """Call it before the first load. It only warns, since unseeded ranks may rely on that load to become equal."""
-        if self._has_warned_of_start:
+        """Call it before the first load. It stops nothing, since unseeded ranks rely on that load to become equal."""
+        if self._has_told_of_start:
             return
         weights = {name: each for name, each in _weights_of(model).items() if not self._is_made_equal(each)}
         if (name := self._unequal(call, weights, is_sampled=False)) is not None:
-            self._has_warned_of_start = True
-            self._warn(
+            self._has_told_of_start = True
+            self._note(
                 f"the ranks of this site begin with different values of {name}, and only the first one's count; if "
                 "they are shards, the others are lost, so make them DTensors, as parallelize_module does; if they are "
                 "copies, seed all ranks alike, or wrap the model in DistributedDataParallel first"
@@ -62,15 +63,11 @@ class RankCopies:
 
     def check_training(self, call: str, model: Model) -> None:
         """Call it before each mean. It compares a sample of each trained tensor."""
-        if self._has_warned_of_training:
-            return
         weights = {name: each for name, each in _weights_of(model).items() if not _is_frozen(each)}
         if (name := self._unequal(call, weights, is_sampled=True)) is not None:
-            self._has_warned_of_training = True
-            self._warn(
-                f"the ranks of this site have trained {name} apart, and only the first one's training counts; wrap "
-                "the model in DistributedDataParallel, or shard it into DTensors, after you have added all trainable "
-                "layers"
+            self._stop(
+                f"the ranks of this site have trained {name} apart, and only the first one's training would count",
+                "add all trainable layers, then wrap the model in DistributedDataParallel or shard it into DTensors",
             )
 
     def _is_made_equal(self, weight: Any) -> bool:

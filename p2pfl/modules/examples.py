@@ -15,6 +15,8 @@ from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.data import BatchSampler, default_collate, default_convert
 
+from p2pfl.text import log_note
+
 __all__ = ["ExampleCounter", "length_of"]
 
 log = logging.getLogger("p2pfl.app")
@@ -23,12 +25,12 @@ _MOST_REPEATS = 2  # of an example in an epoch, by a sampler that balances class
 
 
 class ExampleCounter:
-    """Counts the examples of batches, and warns once if it has to estimate."""
+    """Counts the examples of batches, and says so once if it has to estimate."""
 
     def __init__(self, replicas: float = 1) -> None:
         self.replicas = replicas
         """The ranks that get different batches. Under tensor parallelism, several get the same."""
-        self._has_warned = False
+        self._has_told = False
         self._totals: dict[
             int, tuple[int, int]
         ] = {}  # the batches and examples of each loader with a sampler of its own
@@ -70,13 +72,13 @@ class ExampleCounter:
 
     def _estimate(self, batch: Any, loader: Any, full: int) -> float:
         estimate = full or length_of(getattr(loader, "dataset", None)) / (length_of(loader) or 1) / self.replicas or 1
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "the examples in a batch of type %s cannot be counted, so each such batch counts as %g in this site's "
-                "weight; let collate_fn return a dict whose entries have one row for each example",
-                type(batch).__name__, estimate,
-            )  # fmt: skip
+        if not self._has_told:
+            self._has_told = True
+            log_note(
+                log,
+                f"note: the examples in a batch of type {type(batch).__name__} cannot be counted, so each counts as "
+                f"{estimate:g} in this site's weight; let collate_fn return a dict with one row for each example",
+            )
         return estimate
 
     def of_site(self, own: float, mean: Callable[[Tensor], Any], device: torch.device) -> int:

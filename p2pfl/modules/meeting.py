@@ -20,6 +20,7 @@ from p2pfl.errors import CallCancelled, RankLost, UserError
 from p2pfl.modules.internals import call_internal
 from p2pfl.modules.launch import has_other_ranks
 from p2pfl.modules.ranks import LONGEST_DAYS, Ranks
+from p2pfl.text import log_note
 
 __all__ = ["meet_ranks"]
 
@@ -146,7 +147,7 @@ class _Meeting:
 
     def _go_alone(self, site: str) -> list[int]:
         self._job.set(f"alone {site}", "")
-        log.warning("no other rank has come within a minute, so rank 0 takes part alone, and only it gets the results")
+        log_note(log, "note: no other rank has come within a minute, so only rank 0 takes part and gets the results")
         return [0]
 
     def _check_not_left(self, site: str) -> None:

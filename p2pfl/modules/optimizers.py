@@ -6,6 +6,7 @@ import gc
 import weakref
 import zlib
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import torch
@@ -38,6 +39,7 @@ class FoundOptimizers:
         if len(self._kept) > len({*map(self._key_of, self._kept)}):
             gc.collect()  # one of two that look alike may be garbage
             self._search()
+        _register_once()
         _listening[weakref.ref(self, lambda dead: _listening.pop(dead, None))] = None
 
     def __bool__(self) -> bool:
@@ -150,5 +152,7 @@ def _tell_all(optimizer: Optimizer, *_: object) -> None:
                 found._before_step(optimizer)
 
 
-# It stays, since a step fails if another thread adds or removes one of torch's global hooks meanwhile.
-register_optimizer_step_pre_hook(_tell_all)
+@cache
+def _register_once() -> None:
+    """The hook stays, since a step fails if another thread removes one of torch's global hooks meanwhile."""
+    register_optimizer_step_pre_hook(_tell_all)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pfl import errors
-from p2pfl.errors import CallCancelled, ConfigError, P2pflError, RankLost, UserError
+from p2pfl.errors import CallCancelled, ConfigError, P2pflError, PolicyError, RankLost, UserError
 from p2pfl.modules.regions import Region, check_cover, shape_of, slices_of
 from p2pfl.modules.shards import TensorPart
 
@@ -212,12 +212,15 @@ def _bytes(values: Tensor) -> Tensor:
     return values.view(-1).view(torch.uint8)
 
 
-def _described(error: BaseException) -> tuple[list[str], str]:
-    return [kind.__name__ for kind in type(error).__mro__], str(error)
+def _described(error: BaseException) -> tuple[list[str], str, tuple[str, ...]]:
+    rules = error.rules if isinstance(error, PolicyError) else ()
+    return [kind.__name__ for kind in type(error).__mro__], str(error), rules
 
 
-def _error_like(kinds: list[str], message: str) -> Exception:
+def _error_like(kinds: list[str], message: str, rules: list[str]) -> Exception:
     """An error of the speaker, as the nearest class of p2pfl or of Python that needs only a message."""
+    if rules:
+        return PolicyError(message, tuple(rules))
     for name in kinds:
         kind = vars(errors).get(name) or vars(builtins).get(name)
         if isinstance(kind, type) and issubclass(kind, Exception):

@@ -27,6 +27,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_modul
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from p2pfl import ConfigError, Group, InvalidTree, RankLost
+from p2pfl.errors import PolicyError
 from p2pfl.modules import meeting
 from p2pfl.modules.shards import write_part
 
@@ -54,7 +55,7 @@ def loop(group, model):
 
 @contextmanager
 def warned(*words):
-    """The speaker gives one warning about ranks for each of the words, and no other."""
+    """The speaker gives one note about ranks for each of the words, and no other."""
     handler = logging.handlers.BufferingHandler(10_000)
     logging.getLogger("p2pfl").addHandler(handler)
     with site() as group:
@@ -156,12 +157,12 @@ def copies_that_differ_are_named():
     for model in (network(differs=True), frozen, network(differs=True).state_dict()):
         with warned("values of 0.weight") as group:
             loop(group, model)
-    with warned("values of 0.weight", "trained w apart") as group:
+    with warned("values of 0.weight") as group:
         for name in "ab":
             group.start_from(network(differs=True).state_dict(), name=name)
-            group.average({"w": numbered(2, 2).numpy() + RANK})
-    with warned("trained w apart") as group:
-        group.average({"w": spread(numbered(2, 2) + RANK, SQUARE, Replicate(), Shard(0))})
+    for copy in (numbered(2, 2).numpy() + RANK, spread(numbered(2, 2) + RANK, SQUARE, Replicate(), Shard(0))):
+        with warned() as group, pytest.raises(PolicyError, match="trained w apart"):
+            group.average({"w": copy})
 
 
 def healthy_ranks_get_no_warning():

@@ -14,6 +14,7 @@ import sys
 import time
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -25,9 +26,11 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor
 
 from p2pfl import Group, InvalidTree, RankLost, SumLost, UserError
+from p2pfl.errors import PolicyError
 from p2pfl.group.loop.program import Program
 from p2pfl.modules import meeting
 from tests.group.members import once, until
@@ -42,8 +45,8 @@ def group_of(run, **options):
     return Group(peers=HOSTS, listen=HOSTS[SITE], folder=f"site{SITE}", run=run, **options)
 
 
-def alone(run):
-    return Group(peers=HOSTS[SITE], listen=HOSTS[SITE], run=run, masked=False)
+def alone(run, **options):
+    return Group(peers=HOSTS[SITE], listen=HOSTS[SITE], run=run, masked=False, **options)
 
 
 def network(dtype=torch.float32):
@@ -178,7 +181,7 @@ def trees_keep_their_kinds():
         for each in group.rounds({"weight": weight}, 1):
             with torch.no_grad():
                 weight.fill_(2 * SITE)
-            each.average(weight=1 + (RANK == 3))
+            each.average(weight=1 - RANK % 2)  # only the first rank knows the count
     assert ((weight.full_tensor() if SITE == 0 else weight) - 2).abs().max() < 0.1
 
 
@@ -201,12 +204,35 @@ def a_lost_mean_gives_each_rank_its_own_weights_back():
     assert each.number == 0 and seen[1].equal(seen[0] + 1) and whole(model)["1.bias"].equal(seen[0])
 
 
-def ranks_that_train_apart_are_warned():
-    model = network()
-    with alone("apart") as group:
-        for each in group.rounds(model, 2):
-            train(model, torch.optim.SGD(model.parameters(), 0.1), SITE, slice(RANK % 2, None, 2))
-            each.average()
+def ranks_that_differ_all_stop():
+    def run(model, weight, **options):
+        with alone("apart", **options) as group:
+            for each in group.rounds(model, 2):
+                train(model, torch.optim.SGD(model.parameters(), 0.1), SITE, slice(RANK % 2, None, 2))
+                each.average(weight)
+
+    for model, weight, words in ((network(), 1, "trained 1.bias apart"), (parallel(network()), 1 + RANK % 2, "1, 2,")):
+        with pytest.raises(PolicyError, match=words) if SITE < 2 else nullcontext() as raised:
+            run(model, weight)
+        assert SITE == 2 or raised.value.rules == ("unequal_ranks",)
+        run(model, weight, accept="unequal_ranks")
+
+
+def optimizers_of_shards_are_found():
+    def run(name, count):
+        model = parallel(network())
+        kind = partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.Adam, process_group=OWN)
+        optimizer = (kind if SITE == 1 else torch.optim.Adam)(model.parameters(), lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        with alone(name, folder=f"site{SITE}") as group:
+            for each in group.rounds(model, count):
+                train(model, optimizer, SITE, slice(None))
+                each.average()
+                scheduler.step()
+        return whole(model)
+
+    run("continued", 2)
+    torch.testing.assert_close(run("continued", 4), run("whole", 4))
 
 
 def waiting_outlasts_the_time_out_of_collectives():
@@ -305,7 +331,8 @@ if __name__ == "__main__":
         overlapped_rounds_give_each_rank_its_share,
         trees_keep_their_kinds,
         a_lost_mean_gives_each_rank_its_own_weights_back,
-        ranks_that_train_apart_are_warned,
+        ranks_that_differ_all_stop,
+        optimizers_of_shards_are_found,
         waiting_outlasts_the_time_out_of_collectives,
         all_ranks_get_each_error,
         lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),

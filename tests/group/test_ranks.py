@@ -20,9 +20,7 @@ def test_sites_with_fsdp2_ddp_and_one_process_train_wait_and_fail_as_three_membe
     hosts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     codes, outputs = run_job("tests.group.ranked_job", 5, tmp_path, *hosts)
     assert codes == [0, 0, 0, -signal.SIGKILL, 0], "\n".join(outputs)
-    assert [output.count("pass the weights 1, 2,") for output in outputs] == [0, 0, 1, 0, 0]
-    assert [output.count("have trained 1.bias apart") for output in outputs] == [1, 0, 1, 0, 0]
-    assert sum(output.count("apart, and only") for output in outputs) == 2
+    assert not any("would count" in output for output in outputs)  # it is raised or accepted
     assert [output.count("is 1 round older") for output in outputs] == [1, 0, 0, 0, 0]
     assert not any("different values" in output for output in outputs)
 

@@ -30,7 +30,7 @@ class Training:
         self.folder = folder
         self.fails_at = fails_at
         self.stops_at = stops_at
-        self.options = {"local": [self.optimizer, self.net[2]], **options}
+        self.options = {"local": [self.net[2]], **options}
 
     def loss(self, x: Tensor, step: int) -> Tensor:
         if step == self.fails_at:
@@ -98,13 +98,13 @@ def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
 @pytest.mark.costly
 @pytest.mark.pairings
 @both
-@pytest.mark.parametrize("keeps_scheduler", [False, True], ids=["moved scheduler", "local scheduler"])
+@pytest.mark.parametrize("is_named", [False, True], ids=["found", "named"])
 def test_a_restart_with_a_local_optimizer_and_head_changes_no_bit(
-    train: Any, keeps_scheduler: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    train: Any, is_named: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def start(group: Any, fails_at: int = -1) -> Tensor:
         training = Training(tmp_path, fails_at=fails_at)
-        training.options["local"] += [training.scheduler] * keeps_scheduler
+        training.options["local"] += [training.optimizer, training.scheduler] * is_named
         weights: Tensor = train(training, group())
         return weights
 
@@ -125,8 +125,7 @@ def test_a_trainer_is_not_warned_of_dropped_changes(
     train: Any, overlap: bool, stops_at: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     train(Training(tmp_path, stops_at=stops_at, overlap=overlap), alone(tmp_path)())
-    expected = ("has ended before round 4",) if stops_at > 0 else ()
-    assert [each for each in warnings_in(caplog) if not any(words in each for words in expected)] == []
+    assert warnings_in(caplog) == []
 
 
 @both

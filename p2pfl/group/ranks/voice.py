@@ -6,14 +6,15 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
 from p2pfl.errors import ConfigError, UserError
 from p2pfl.group.loop.stay import ProcessEntry
-from p2pfl.group.status.notices import RanksDiffer, UnequalWeights
 from p2pfl.group.status.pooled import PooledHistory, PooledResult
+from p2pfl.node.events import Note
 from p2pfl.node.waits.outlasting import outlast_cancellations
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.vectors import Vector
@@ -57,7 +58,7 @@ class SiteVoice:
         self._speaker = speaker
         self._loop = asyncio.get_running_loop()
         self._cancelled: threading.Event | None = None  # during a call
-        self._has_told_of_weights = False
+        self._finding: tuple[str, str] | None = None  # the cause and the cure of a stop, during a call
 
     async def together(self, call: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         """Make a call, which may use `spoken`. A cancellation waits until all ranks know, so they stay in step."""
@@ -70,6 +71,7 @@ class SiteVoice:
             return await seen_through(call(), self._cancelled)
         finally:
             self._cancelled = None
+            self._finding = None
 
     async def spoken(self, call: str, work: Callable[[ProcessEntry[Any]], Awaitable[Any]], weight: float = 1) -> Any:
         """Once all ranks have come, the speaker does the work. All get its result as JSON keeps it, or its error."""
@@ -96,6 +98,8 @@ class SiteVoice:
         entry = self._speaker
         assert entry is not None, "only the speaker works"
         try:
+            if self._finding is not None:  # only the speaker has the gate, and its error reaches all ranks
+                (await entry.admitted()).noise.gate.stop("unequal_ranks", *self._finding)
             result = await work(entry)
             node = entry.node
             known = entry.members, entry.leader, entry.step, entry.contributors, entry.counted
@@ -109,19 +113,25 @@ class SiteVoice:
             news.set_exception(error)
 
     def copies(self) -> RankCopies:
-        """New checks of the ranks' copies. They run on any thread, and warn through the speaker's node."""
+        """New checks of the ranks' copies. They run on any thread, and the next `spoken` raises their stop."""
         from p2pfl.modules.copies import RankCopies  # noqa: PLC0415 - needs torch
 
-        return RankCopies(self.ranks, lambda sentence: self._loop.call_soon_threadsafe(self._warn, sentence))
+        return RankCopies(self.ranks, partial(self._loop.call_soon_threadsafe, self._note), self._stop)
 
-    def _warn(self, sentence: str) -> None:
-        assert self._speaker is not None, "only the speaker warns"
-        self._speaker.node.emit(RanksDiffer(sentence))
+    def _note(self, sentence: str) -> None:
+        if self._speaker is not None:
+            self._speaker.node.emit(Note(sentence))
+
+    def _stop(self, cause: str, cure: str) -> None:
+        self._finding = cause, cure
 
     def _compare(self, weights: list[float]) -> None:
-        if self._speaker is not None and len(set(weights)) > 1 and not self._has_told_of_weights:
-            self._has_told_of_weights = True
-            self._speaker.node.emit(UnequalWeights(tuple(weights)))
+        if not any(weights):  # nothing leaves, so the ranks may train what they like
+            self._finding = None
+        elif any(each not in (weights[0], 0) for each in weights):  # a count may be known only to the first rank
+            listed = ", ".join(f"{each:g}" for each in weights)
+            cause = f"the ranks of this site pass the weights {listed}, and only the first one would count"
+            self._stop(cause, "pass the number of examples of the whole site on every rank")
 
 
 def _or_reason(read: Callable[[], int]) -> int | str:

@@ -49,6 +49,10 @@ class FoundOptimizers:
     def close(self) -> None:
         _listening.pop(weakref.ref(self), None)
 
+    def forget(self) -> None:
+        self.close()
+        self._kept = []
+
     def kept(self) -> dict[str, Any]:
         """The objects to save, by names that are the same at each start."""
         alive = [each for each in self._kept if each.optimizer() is not None]

@@ -99,12 +99,15 @@ class LocalState:
         """
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
+        found = self._objects.found
         if place.home is None:
+            if found is not None:  # DP-SGD charges the steps in a state that is kept
+                found.forget()
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
         self._first_settings = self._objects.settings()
-        if self._objects.found is not None:
-            self._objects.found.restore = self._restore_at_step
+        if found is not None:
+            found.restore = self._restore_at_step
         tensors = list(tensors)
         self._objects.note_devices(tensors)
 

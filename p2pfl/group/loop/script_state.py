@@ -43,7 +43,8 @@ class ScriptState:
         objects = LocalObjects(settings.local)
         self.model = shared_model(model, objects.personal())
         self.local = objects
-        self.needs_restoring = bool(objects) or any(map(is_torch, self.model.tensors()))
+        may_have_optimizer = self.model.module is not None or any(map(is_torch, self.model.tensors()))
+        self.needs_restoring = bool(objects) or may_have_optimizer
         self._notices: deque[Event] = deque()  # from other threads, too
         self._local = LocalState(objects, ranks, self._notices.append) if self.needs_restoring else None
         self._changes = ChangeWatch(self.model)

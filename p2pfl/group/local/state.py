@@ -106,8 +106,6 @@ class LocalState:
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
         self._first_settings = self._objects.settings()
-        if found is not None:
-            found.restore = self._restore_at_step
         tensors = list(tensors)
         self._objects.note_devices(tensors)
 
@@ -163,6 +161,7 @@ class LocalState:
         """Note that the global model has got so many rounds."""
         if self._objects.found is not None:
             self._objects.found.round += 1
+            self._objects.found.restore = self._restore_at_step
         if self.is_round_in_vain:
             return
         if number > self._rounds and self._files is not None and not self._skips_rounds:

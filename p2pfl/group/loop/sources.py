@@ -11,18 +11,18 @@ from typing import NamedTuple
 
 from p2pfl.users_code import is_users_file
 
-__all__ = ["Source", "own_arguments", "own_sources", "source_at"]
+__all__ = ["SourceFile", "own_arguments", "own_sources", "source_at"]
 
 _OF_SETTINGS = (".yaml", ".yml", ".toml", ".ini")  # not .json, which is as often a file that the script writes
 
 
-class Source(NamedTuple):
+class SourceFile(NamedTuple):
     """A file with code or settings."""
 
     path: str
     digest: str
 
-    def is_edit_of(self, former: Source, number: int, former_number: int) -> bool:
+    def is_edit_of(self, former: SourceFile, number: int, former_number: int) -> bool:
         """Whether this file is the former one, except that it has `number` in one place or all that had the other."""
         content = Path(self.path).read_bytes()
         new, old = b"%d" % number, b"%d" % former_number
@@ -37,7 +37,7 @@ def own_arguments() -> list[str]:
     return sys.argv[1:] if file and is_users_file(file) else []
 
 
-def own_sources() -> dict[str, Source]:
+def own_sources() -> dict[str, SourceFile]:
     """The user's modules that are imported so far, and the settings files among the arguments, by name.
 
     A job covers a whole folder instead. Here, that would let an edit of any other script bar a finished run.
@@ -56,7 +56,7 @@ def _own_files() -> Iterator[tuple[str, str]]:
             yield argument, argument.rpartition("=")[2]
 
 
-def source_at(path: str) -> Source | None:
+def source_at(path: str) -> SourceFile | None:
     """The file as it is now; None if it cannot be read."""
     try:
         status = Path(path).stat()
@@ -66,8 +66,8 @@ def source_at(path: str) -> Source | None:
 
 
 @lru_cache(maxsize=10_000)  # a script may enter a group for each of many folds
-def _source(path: str, stamp: tuple[int, int]) -> Source:
-    return Source(path, _digest(Path(path).read_bytes()))
+def _source(path: str, stamp: tuple[int, int]) -> SourceFile:
+    return SourceFile(path, _digest(Path(path).read_bytes()))
 
 
 def _digest(content: bytes) -> str:

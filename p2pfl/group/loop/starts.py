@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from p2pfl.errors import JournalError
-from p2pfl.group.loop.sources import Source, own_arguments, own_sources, source_at
+from p2pfl.group.loop.sources import SourceFile, own_arguments, own_sources, source_at
 from p2pfl.journal.disk import Folder
 from p2pfl.node.events import Note
 from p2pfl.node.node import Node
@@ -37,7 +37,7 @@ class _LastStart:
     run: str
     """Its id, since a folder that is partly deleted may get another run."""
     arguments: list[str]
-    sources: dict[str, Source]
+    sources: dict[str, SourceFile]
     counts: list[int] = field(default_factory=list)
     """Those of the script's loops, once the run has finished."""
     is_finished: bool = False
@@ -74,7 +74,7 @@ class ScriptStarts:
             return None
         return last if last is not None and last.run == self._run else None
 
-    def _is_edited(self, name: str, former: Source) -> bool:
+    def _is_edited(self, name: str, former: SourceFile) -> bool:
         return name in self._sources and self._sources[name].digest != former.digest
 
     @property

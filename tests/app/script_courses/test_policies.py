@@ -286,8 +286,17 @@ def test_the_root_of_a_hierarchy_is_no_member_of_a_sum(monkeypatch):
 
 
 def test_the_table_has_each_rule_that_forbids_something():
-    only_allow = {"single_rows", "values", "code", "seeds", "unequal_sums", "site_statistics", "epsilon_delta"}
-    only_allow.add("may_be_left_out")
+    only_allow = {
+        "accept",
+        "single_rows",
+        "values",
+        "code",
+        "seeds",
+        "unequal_sums",
+        "site_statistics",
+        "epsilon_delta",
+    }
+    only_allow |= {"may_be_left_out", "accept"}
     in_table = {name for case in BREACHES.values() for name in case.policy} | {"sessions_per_hour"}
     assert {rule.name for rule in dataclasses.fields(p2pfl.Policy)} == in_table | only_allow
 

@@ -204,7 +204,7 @@ class TransferLearning(_Images):
 
 
 class SuperConvergence(_Images):
-    """One cycle up to a high rate, with mixup, label smoothing and a residual branch that begins at zero."""
+    """One cycle up to a high rate, with mixup, a branch that begins at zero, and scaled scores, or it would diverge."""
 
     rounds = 4
 
@@ -220,7 +220,7 @@ class SuperConvergence(_Images):
             share = torch.rand(()).item()
             mixed = share * x + (1 - share) * x.flip(0)
             labels = functional.one_hot(y, 4) * share + functional.one_hot(y.flip(0), 4) * (1 - share)
-            scores = self.model.head((mixed + self.model.branch(mixed)).flatten(1))
+            scores = 0.125 * self.model.head((mixed + self.model.branch(mixed)).flatten(1))
             self.descend(self.optimizer, functional.cross_entropy(scores, labels, label_smoothing=0.1))
             self.schedule.step()
 

@@ -4,7 +4,7 @@ No single figure proves that. An update far larger than the model is healthy for
 far larger than the others' is healthy for a newcomer. So the update must dwarf the model, and one more thing must hold:
 
 - its steps have diverged (`Trail.overshoots`), or
-- several means have given the model its scale, or
+- several means have given the model its scale, and the update dwarfs the site's earlier ones too, or
 - its mean shows that the others' updates are far smaller. Only this comes after the update has left.
 """
 
@@ -28,6 +28,7 @@ _PARAMETERS = 10  # times the model; healthy updates of a trained one stay below
 _STATISTICS = 30  # times the model's; a variance grows with the square, so that is inputs over 5 times as large
 _ABOVE_OTHERS = 40  # targets that are 20 times as large give about 20
 _SCALING_MEANS = 3  # with fewer, a warm-up from zeros would look like a jump
+_FEWEST = 64  # entries; in a smaller model, the sites' updates may cancel to nearly zero
 _CURE = "check the scale of this site's inputs, and its learning rate"
 
 
@@ -68,6 +69,7 @@ class AccidentCheck:
         self._parameters = _Part("parameters", [at for at in floats if at not in spared], _PARAMETERS)
         self._statistics = _Part("running statistics", [at for at in floats if at in running], _STATISTICS)
         self._first_norms: dict[str, float] = {}  # by part
+        self._peaks: dict[str, float] = {}  # of this site's updates, by part
         self._suspects: list[_Suspect] = []  # of the last update
 
     def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, has_diverged: bool) -> None:
@@ -82,12 +84,15 @@ class AccidentCheck:
             ratio = _norm(change) / size if size else 0  # a model of zeros has no scale
             found = f"in round {round + 1}, this site has changed the {part.name} by {ratio:.3g} times their size"
             has_scale = round >= _SCALING_MEANS and size != self._first_norms.get(part.name)
+            peak = self._peaks.get(part.name)  # None after a restart, and for a newcomer
+            is_jump = len(before) >= _FEWEST if peak is None else _norm(change) > part.limit * peak
             if has_diverged and part is self._parameters and ratio > _DIVERGED:
                 self._gate.stop("large_update", f"{found}, in steps that diverge", _CURE)
-            elif has_scale and ratio > part.limit:
+            elif has_scale and is_jump and ratio > part.limit:
                 self._gate.stop("large_update", f"{found}, which would ruin the global model", _CURE)
             elif ratio > part.limit:
                 self._suspects.append(_Suspect(part, before, change))
+            self._peaks[part.name] = max(peak or 0, _norm(change))
 
     def check_mean(self, after: TreeBytes, own: MeanShare) -> None:
         """Judge the last update by the global model that it has led to. Raises PolicyError.

@@ -381,6 +381,14 @@ class BeginsLate(LargeTargetsEverywhere):
             super().train(round)
 
 
+class Cancels(_Regression):
+    """The sites pull in opposite directions, so the model ends far smaller than any update."""
+
+    def prepare(self):
+        super().prepare()
+        self.y = self.x[:, :4] * (-1) ** self.index + 0.01 * self.y
+
+
 class Newcomer(_Regression):
     """The model fits all other sites already."""
 

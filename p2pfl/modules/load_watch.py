@@ -90,7 +90,8 @@ class LoadWatch:
             if probe.has_gone_back():
                 return (
                     f"this round's training has begun at this site's earlier weights of {name!r}, undoing the mean",
-                    "resume no checkpoint within the loop, and load the model into any copy at the start of each round",
+                    "resume no checkpoint within the loop, and load the model into any copy, such as master weights, "
+                    "at the start of each round",
                 )
             optimizer, copy = probe.undoing()
             if copy:

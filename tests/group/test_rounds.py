@@ -269,7 +269,7 @@ async def test_a_member_that_falls_behind_gets_the_groups_results_and_is_told_so
         model, seen = {"w": 0.0}, []
         async for each in group.rounds(model, 12):
             await asyncio.sleep(90 if (number, each.number) == (3, 3) else 5)
-            model["w"] += 1000 if (number, each.number) == (3, 3) else 1
+            model["w"] += 20 if (number, each.number) == (3, 3) else 1
             await each.average()
             seen.append((each.number, each.counted, await group.sum(1), group.counted))
         return model["w"], seen

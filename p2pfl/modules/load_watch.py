@@ -42,12 +42,16 @@ class LoadWatch:
         self._rounds = 0
         self._is_closed = False
         self._is_in_place = is_in_place
-        self._is_taken = True  # since the last update
+        self._is_taken = True  # since the last update, like the next
+        self._is_assigned = False
         self._token = object()
         _script.set(self._token)  # `group.rounds` makes the watch, in the task or thread that trains
 
     def note_taken(self) -> None:
         self._is_taken = True
+
+    def note_assigned(self) -> None:
+        self._is_assigned = True
 
     @contextmanager
     def loading(self, leaves: Mapping[str, Any]) -> Iterator[None]:
@@ -73,6 +77,7 @@ class LoadWatch:
             probe.end()
         undoing = None if self._is_closed else self._undoing()
         self._is_taken = self._is_in_place
+        self._is_assigned = False
         copies = [probe.moved_copies() for probe in probes]
         # A local head may have the shape of one shared matrix, but not its values, nor the shapes of all.
         has_trained_copy = any(map(any, copies)) or (len(copies) > 1 and all(copies))
@@ -81,7 +86,7 @@ class LoadWatch:
         return TrainingFacts(undoing, has_trained_copy, sum(probe.overshoots() for probe in probes) >= least)
 
     def _undoing(self) -> tuple[str, str] | None:
-        if not self._is_taken:
+        if self._is_assigned and not self._is_taken:
             return (
                 "this round's training has not begun at the global model, since JAX's arrays cannot be loaded in place",
                 "take them from round.state at the start of each round",

@@ -62,6 +62,13 @@ class FoundOptimizers:
     def has_stepped(self, state: Any) -> bool:
         return isinstance(state, OptimizerState) and state.optimizer() in self._stepped
 
+    def check_twins(self) -> None:
+        """A restart could swap the states of two that look alike. Plain SGD has none."""
+        for state in filter(self.has_stepped, self._twins):
+            optimizer = state.optimizer()
+            if (optimizer.state or state.schedulers) and optimizer not in self._named:
+                self.problem = f"two {type(optimizer).__name__} optimizers look alike", "name both in local="
+
     def covers(self, value: Any) -> bool:
         """Whether it is saved here, or only passes its calls on to one that is, as the wrappers of accelerate do."""
         parts = [*self._scaler.values(), *(part for each in self._kept for part in each.parts())]
@@ -104,11 +111,6 @@ class FoundOptimizers:
                 self._kept.append(state)
                 for group, rate in zip(optimizer.param_groups, rates, strict=True):
                     group.update(rate)  # the round has set it already, as a trainer with a new scheduler does
-            if state in self._twins and optimizer not in self._named:
-                self.problem = (
-                    f"two {type(optimizer).__name__} optimizers look alike",
-                    "name both in local=",
-                )
         state, rounds = self._stepped[optimizer]
         if len(rounds) == 1 and self.round not in rounds:
             self._note_outliving(state)

@@ -153,6 +153,7 @@ class LocalState:
             return
         if self._last_save_ended == 0:  # from then on, each save finds out
             self._objects.pack_found(Packer())
+        found.check_twins()
         if found.problem is not None:
             cause, cure = found.problem
             gate.stop("unsaved_state", f"{cause}, so a restart would lose its state", cure)

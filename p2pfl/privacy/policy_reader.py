@@ -12,6 +12,7 @@ import msgspec
 
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.policy import MIN_ROWS, Policy
+from p2pfl.privacy.words import SWITCHES
 from p2pfl.text import decode_text, toml_value
 
 __all__ = ["POLICY", "example_rule", "policy_of", "read_policy", "rule_name"]
@@ -21,7 +22,7 @@ POLICY = Path("policy.toml")
 """The policy of the working folder. It counts unless --policy names another file."""
 
 
-def read_policy(named: str | Path | None = None) -> dict[str, Any]:
+def read_policy(named: str | Path | None = None, *, is_of_script: bool = False) -> dict[str, Any]:
     """The rules in a policy file, by the names of Policy's fields, and its path as `policy`.
 
     Without a name, this reads policy.toml if it exists. Raises ConfigError: a rule that is not understood is never
@@ -44,6 +45,9 @@ def read_policy(named: str | Path | None = None) -> dict[str, Any]:
         policy = policy_of(given)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
+    # A script's weight need not count rows, and a word that is accepted in a file must do the same as `accept=`.
+    if is_of_script and given and {*map(rule_name, given)} <= {"accept", "may_be_left_out", *SWITCHES}:
+        policy = dataclasses.replace(policy, min_rows=None)
     return {"policy": path, **dataclasses.asdict(policy)}
 
 

@@ -1,18 +1,21 @@
 """Decides what may leave a script that trains with `RecordNoise`, in a group or in a course.
 
-A model leaves only after its steps are charged. Anything else is outside of the epsilon: it gets one warning, or is
-refused if the site's policy demands noise.
+A model leaves only after its steps are charged. A training that voids the epsilon stops at the gate. A value beside
+the model may be public, so it gets one note. A policy that demands noise refuses both.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from p2pfl.errors import ConfigError, JournalError, PolicyError, PrivacySpent, require
 from p2pfl.journal.disk import Folder
+from p2pfl.privacy.gate import Gate
+from p2pfl.privacy.plain_opacus import PlainOpacus
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import NO_GUARANTEE, UNCOVERED, WEAK_EPSILON
 from p2pfl.text import joined
@@ -25,15 +28,10 @@ __all__ = ["ONE_PROCESS", "NoisyTraining", "RecordGuard", "checked_noise"]
 ONE_PROCESS = "RecordNoise cannot count the steps of several ranks; train in one process at this site"
 _PLAIN_UPDATES = "updates without RecordNoise"
 _NO_METRICS = "keep such numbers at this site; it has the global model, and can measure that by itself"
-_PLAIN_OPACUS = (
-    "this model is trained with Opacus, whose epsilon does not hold here: anybody who knows the script's seed can "
-    "subtract its noise, and its accountant begins at zero after a restart; make one p2pfl.RecordNoise before the "
-    "loop, and pass it as noise="
-)
 _ONLY_STEPS = (
     "make one RecordNoise before the loop, let only its optimizer learn, and step on each batch, even if empty"
 )
-_OF_TRAINING = ("parameters", "personal", "training")  # the kinds of warnings after which the model has no epsilon
+_OF_TRAINING = ("parameters", "personal", "training")  # the kinds of findings after which the model has no epsilon
 
 
 @runtime_checkable
@@ -60,20 +58,20 @@ def checked_noise(noise: object) -> NoisyTraining | None:
     raise ConfigError(f"noise is a {type(noise).__name__}; pass p2pfl.RecordNoise(optimizer, loader, epsilon=...)")
 
 
-def _is_trained_by_opacus(named: Iterable[tuple[str, Any]]) -> bool:
-    """Its optimizer marks the parameters, and its wrapper the names in a state dict."""
-    return any(hasattr(tensor, "summed_grad") or name.startswith("_module.") for name, tensor in named)
-
-
 class RecordGuard:
-    """That of one script in one run. Without a `RecordNoise`, all may leave unless the policy demands one."""
+    """Decides what one script may send in one run."""
 
-    def __init__(self, policy: Policy, tell: Callable[[str], object]) -> None:
-        """`tell`: gets the sentence of each warning."""
+    def __init__(
+        self, policy: Policy, gate: Gate, note: Callable[[str], object], warn: Callable[[str], object]
+    ) -> None:
+        """`note` and `warn`: get sentences for the user."""
         self.noise: NoisyTraining | None = None
         self._policy = policy
-        self._tell = tell
-        self._told: set[str] = set()  # the kinds of warnings
+        self._gate = gate
+        self._note = note
+        self._warn = warn
+        self._opacus = PlainOpacus(gate, partial(self._say, "opacus"))
+        self._told: set[str] = set()  # the kinds of sentences
         self._earlier_values = ""  # the words for some that have left before there was noise
         self._steps_sent = 0  # `noise.steps` at the last mean
         self._module: Any = None
@@ -105,7 +103,8 @@ class RecordGuard:
     def check_model(self, shared: Mapping[str, Any], others: Iterable[Any]) -> None:
         """Call it before the first weights leave. `others`: the site's further tensors. Raises PolicyError."""
         if (noise := self.noise) is None:
-            self._check_without_noise("this model", shared.items())
+            self._check_without_noise("this model")
+            self._opacus.watch(shared.items())
             return
         noise.begin_loop(shared.values())
         outside = {name: leaf for name, leaf in shared.items() if not noise.trains(leaf)}
@@ -133,13 +132,17 @@ class RecordGuard:
         if self.noise is not None:
             self.noise.begin_training(module)
 
-    def mark_if_plain(self, home: Path) -> bool:
+    def mark_if_plain(self, home: Path, *, had_noise: bool) -> bool:
         """Note in the run's folder that updates leave without noise, so that a later start claims no epsilon.
 
-        Returns whether this is the first of this start.
+        Returns whether this is the first of this start. Raises PolicyError if an earlier start of the run had noise.
         """
         if self.noise is not None or self._earlier_values is _PLAIN_UPDATES:
             return False
+        if had_noise:
+            cause = "this run has begun with a RecordNoise, and an update without it would void its epsilon"
+            self._gate.stop("no_epsilon", cause, "pass noise= again")
+        self._check_opacus()  # an update that is stopped must leave no mark
         with suppress(JournalError):  # the round itself reports a broken disk
             Folder(home).store(UNCOVERED, _PLAIN_UPDATES.encode(), durable=False)
         return True
@@ -150,9 +153,8 @@ class RecordGuard:
         Raises PolicyError and JournalError.
         """
         if (noise := self.noise) is None:
-            if self._module is not None and _is_trained_by_opacus(("", each) for each in self._module.parameters()):
-                self._say("opacus", _PLAIN_OPACUS)
             if weight:
+                self._check_opacus()
                 self._earlier_values = _PLAIN_UPDATES
             return weight
         if what := noise.other_training():
@@ -170,7 +172,9 @@ class RecordGuard:
     def check_values(self, what: str, named: Iterable[tuple[str, Any]] = ()) -> None:
         """Call it before anything but the model leaves, such as a metric. It blocks. Raises UserError."""
         if self.noise is None:
-            self._check_without_noise(what, named)
+            self._check_without_noise(what)
+            if self._opacus.watch(named):
+                self._opacus.check()
             self._earlier_values = self._earlier_values or what
             return
         self._uncovered("values", what, _NO_METRICS)
@@ -199,14 +203,17 @@ class RecordGuard:
         if self.noise is not None and not self.charge(0):
             raise PrivacySpent(self.noise.budget.refusal)
 
-    def _check_without_noise(self, what: str, named: Iterable[tuple[str, Any]]) -> None:
+    def _check_without_noise(self, what: str) -> None:
         if self._policy.noise_rule:
             raise self._breach(
                 f"{what} would leave without noise; train with Opacus, pass noise=p2pfl.RecordNoise(...), and send "
                 "only the model"
             )
-        if _is_trained_by_opacus(named):
-            self._say("opacus", _PLAIN_OPACUS)
+
+    def _check_opacus(self) -> None:
+        if self._module is not None:  # a script may wrap it only within the loop
+            self._opacus.watch(self._module.named_parameters())
+        self._opacus.check()
 
     def _breach(self, how: str) -> PolicyError:
         """The error for something that breaks the rule that demands noise."""
@@ -217,11 +224,15 @@ class RecordGuard:
     def _uncovered(self, kind: str, what: str, cure: str) -> None:
         if self._policy.noise_rule:
             raise self._breach(f"the epsilon does not cover {what}; {cure}")
+        cause = f"the epsilon does not cover {what}"
         if kind in _OF_TRAINING and self.noise is not None:
+            self._gate.stop("no_epsilon", cause, cure)  # first, so that the mended script keeps its epsilon
             self.noise.budget.void(what)
-        self._say(kind, f"the epsilon does not cover {what}; {cure}")
+        else:
+            self._say(kind, f"{cause}; {cure}")
 
     def _say(self, kind: str, sentence: str) -> None:
         if kind not in self._told:
             self._told.add(kind)
-            self._tell(sentence)
+            tell = self._warn if kind == "spent" else self._note
+            tell(sentence)

@@ -17,6 +17,7 @@ Word = Literal[
     "local_average",
     "mixed_masks",
     "negative_variance",
+    "no_epsilon",
     "other_first_weights",
     "own_weights",
     "seeded_noise",

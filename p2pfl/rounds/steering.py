@@ -70,6 +70,8 @@ class Steering:
         """
         self.minority = 0
         """The sites in the mean with which this site of gossip has ended, if they are too few for a final model."""
+        self.check_share: Callable[[float], None] = lambda share: None
+        """See `SiteMinimums.check_share`."""
         self.why_no_hooks = ""
         """Continues a sentence about the optimizer's steps. Empty if p2pfl can hook into them."""
         self.watched = WatchedSteps()

@@ -55,6 +55,8 @@ class SiteMinimums:
     """Whether every member gets the sum, as with an elected leader. Any of them then stands for the server."""
     forbids_unequal_sums: bool = False
     """Whether the site stays out of a sum in which it would have nearly all the weight; see `admit_share`."""
+    check_share: Callable[[float], None] = field(default=lambda share: None)
+    """The gate of a script: raises PolicyError if the least share of the weight that the site may have is too large."""
     hosts: KnownHosts | None = None
     """The hosts that count in this sum among peers; None under a fixed server."""
     forbids_fallback: bool = False
@@ -148,7 +150,7 @@ class SiteMinimums:
         if share >= NEARLY_ALL:
             raise PolicyError(
                 f"weight is up to {share:.0%} of the total without the heaviest other member, which could nearly read "
-                "this member's value; pass a weight nearer to the others', or set unequal_sums in the policy",
+                "this member's value; pass a weight nearer to the others', or accept it with --accept unequal_sums",
                 ("unequal_sums",),
             )
 

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, InvalidTree, PolicyError, UserError
-from p2pfl.group.calls.call import WeightDominates
 from p2pfl.privacy.policy import Policy
 from p2pfl.sim.loop import run_virtual
 from p2pfl.sums.sliced import slicing
@@ -205,15 +204,6 @@ async def test_a_member_without_masks_is_not_admitted_to_a_masked_group():
     *sums, refused = await hosts.outcomes()
     assert sums == [3] * 3
     assert isinstance(refused, ConfigError) and "masked is False" in str(refused)
-
-
-async def test_a_member_with_nearly_all_the_weight_is_warned_once():
-    async def program(group, number):
-        return [await group.average(1.0, weight=1000 if number else 10**6) for _ in range(2)]
-
-    hosts = Hosts(3)
-    assert await hosts.run(program) == [[1.0, 1.0]] * 3
-    assert len(hosts.told(WeightDominates)) == 1
 
 
 @consenting

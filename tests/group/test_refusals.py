@@ -95,7 +95,7 @@ def test_a_state_has_only_flat_bytes(dtype, shape):
 
 
 async def test_a_member_that_has_not_measured_encodes_nothing():
-    vector = CallVector(None, Mock(), Mock(), None, None, b"", warns=False)
+    vector = CallVector(None, Mock(), Mock(), None, None, b"", Mock())
     with pytest.raises(AggregationAborted, match="without this site"):
         await vector.encoding(b"ranges")
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, MemoryNetwork, Node, Policy, PolicyError, Reveals, UserError
-from p2pfl.group.member.site_rules import RowsUncounted
+from p2pfl.node.events import Note
 from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ def test_every_rule_of_a_policy_has_been_considered():
 
 @pytest.mark.costly(but=["mine.toml"])
 @pytest.mark.parametrize("name", ["policy.toml", "mine.toml"])
-async def test_a_policy_file_binds_and_its_min_rows_is_a_warning(name, tmp_path, monkeypatch):
+async def test_a_policy_file_binds_and_its_min_rows_is_a_note(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).write_text('require = "secure-sum"')
     policy = None if name == "policy.toml" else name
@@ -61,7 +61,7 @@ async def test_a_policy_file_binds_and_its_min_rows_is_a_warning(name, tmp_path,
     assert isinstance(refused, PolicyError)
     hosts = Hosts(4, policy=policy)
     assert await hosts.run(add_one) == [4] * 4
-    assert hosts.troubles == [RowsUncounted(10)] * 4
+    assert not hosts.troubles and sum("min_rows" in each.sentence for each in hosts.told(Note)) == 4
 
 
 async def test_a_weight_stands_for_the_rows():
@@ -71,7 +71,7 @@ async def test_a_weight_stands_for_the_rows():
 
     hosts = Hosts(3, policy=Policy(min_rows=10))
     assert [each.rules for each in await hosts.run(pool)] == [("min_rows",)] * 3
-    assert RowsUncounted(10) not in hosts.troubles
+    assert not hosts.told(Note)
 
 
 @pytest.mark.parametrize("policy", ["missing.toml", {"min_cohort": 5}])

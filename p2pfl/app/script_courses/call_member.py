@@ -50,6 +50,7 @@ from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
 from p2pfl.sums.secagg import KEY_BYTES
+from p2pfl.sums.trees.ratios import RatioBlur
 
 __all__ = ["CallMember", "StageRouter"]
 
@@ -76,7 +77,7 @@ class CallMember(HoldingMember):
         self._claims = b""  # of the open call
         self._begun: BeginCall | None = None  # of the present session
         self._secret = signer_of(self._node).draw(KEY_BYTES)
-        self._has_dominated = False
+        self._ratios = RatioBlur()
         self._promises = meeting.home.read(_PROMISES, dict[str, str]) or {}  # the sites of each revealed sum
 
     def open(self, place: ScriptPlace, call: GroupCall, claims: bytes) -> None:
@@ -144,16 +145,15 @@ class CallMember(HoldingMember):
         floors = replace(self._floors, server="" if peer.id == self._node.id else peer.id, claims=self._claims)
         tree_sum = tree_sum_of(self._meeting.home.facts.run, request)
         client = Client(tree_sum.session, signer_of(self._node), floors)
-        vector = CallVector(self._node, call, tree_sum, client, floors, self._secret, warns=not self._has_dominated)
+        vector = CallVector(self._node, call, tree_sum, client, floors, self._secret, self._ratios)
         self._pledge = SessionPledge(client, vector, call.basis, call.basis, peer.id)
         self._begun = request
         return MemberKeys(client.advert.keys, client.advert.signature)
 
     def _leave(self) -> None:
-        if self._pledge is not None and isinstance(vector := self._pledge.vector, CallVector):
-            self._has_dominated |= vector.call.dominates
-            if isinstance(vector.call.outcome, P2pflError):  # its value cannot be added
-                self._fail(vector.call.outcome)
+        vector = None if self._pledge is None else self._pledge.vector
+        if isinstance(vector, CallVector) and isinstance(vector.call.outcome, P2pflError):  # its value cannot be added
+            self._fail(vector.call.outcome)
         super()._leave()
 
     def _fail(self, error: P2pflError) -> None:

@@ -75,7 +75,6 @@ class UpdateSender:
         self._hooks = hooks
         self._checks = checks
         self._unended = unended
-        self._has_only_masks = self._course.is_masked and self._course.shape.noise.plain
 
     # -- the update --------------------------------------------------------------------------------------------------
 
@@ -114,7 +113,7 @@ class UpdateSender:
 
     async def _check(self, round: TrainedRound, trained: TreeBytes) -> None:
         await offload(self._layout.numel, self._vector.check_update, trained)
-        await self._checks.check_update(trained, round.start, round.number, relies_on_masks=self._has_only_masks)
+        await self._checks.check_update(trained, round.start, round.number)
 
     async def _pool_weights(self, round: int, weight: float) -> SentUpdate:
         """The facts of an update that has not left yet. Only a course that `scales_changes` needs others' weights."""

@@ -19,13 +19,12 @@ from p2pfl.group.calls.commits import TreeSum
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.results import LoopEnd, LoopTerms, StepResult
 from p2pfl.group.calls.step_messages import Shortage
-from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.offload import on_thread_if
 from p2pfl.sums.encoding import Doubles, unpacked_ranges
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.masked.pledges import Promise
-from p2pfl.sums.minimums import NEARLY_ALL, SiteMinimums
+from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
 from p2pfl.sums.narrow import too_few_bits
 from p2pfl.sums.outliers import NO_NORMS, Excess, Norms, WeightedChange, excess_of
@@ -35,25 +34,12 @@ from p2pfl.sums.protocols.secagg_masks import EncodingPass
 from p2pfl.sums.secagg import KEY_BYTES, SessionStage, digest_of
 from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import converted, widened
+from p2pfl.sums.trees.ratios import RatioBlur
 from p2pfl.sums.trees.values import TreeAddend
 
-__all__ = ["CallVector", "GroupCall", "OutlierTest", "WeightDominates"]
+__all__ = ["CallVector", "GroupCall", "OutlierTest"]
 
 _WITHDRAWN = "this site has withdrawn its value"  # the leader is not told why
-_LEAST_UNPACKED = 1 - 2**-7  # of a range, which was rounded up to bfloat16
-
-
-@dataclass(frozen=True, slots=True)
-class WeightDominates(Trouble):
-    """This member has nearly all the weight of a masked mean. No peer is told."""
-
-    share: float
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: this site has up to {self.share:.0%} of the weight of the mean, so the mean nearly reveals this "
-            "site's value despite secure aggregation. Pass a weight nearer to those of the other sites"
-        )
 
 
 @dataclass(slots=True)
@@ -119,8 +105,6 @@ class GroupCall:
     """The program waits until this is set; see `GroupCaller._end`."""
     next_round: int | None = None
     """The answer to `join`; see RunRound."""
-    dominates: bool = False
-    """Whether it has nearly all the weight of its mean."""
     unequal: Collection[int] = ()
     """For a mean of buffers, the numbers of the leaves that differ among the members, as the ranges say."""
     check: Callable[[Collection[int]], Awaitable[None]] | None = None
@@ -210,8 +194,7 @@ class CallVector:
     minimums: SiteMinimums
     lasting_secret: bytes
     """The same for all calls of this member."""
-    warns: bool
-    """Whether to report a weight that dominates."""
+    ratios: RatioBlur
     cover: float | None = None
     """The others' weight without the heaviest, as the leader has sent it with the ranges; see sums/cover.py."""
     _measured: Measurement | None = None
@@ -269,12 +252,17 @@ class CallVector:
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
         with self._ending_call():
             self.minimums.admit_share(addend.weight, self.cover)
+            self.minimums.check_share(_least_share(own, float(unpacked[0])))
         if self.call.id.is_opening:
             self.call.unequal = encoding.unequal_leaves(unpacked)
         if self.call.check is not None:
             with self._ending_call():
                 await self.call.check(self.call.unequal)
-        self._note_share(_most_share(own, float(unpacked[0])))
+        blurred = None
+        if self.call.id.is_pooling:
+            # A number that is equal everywhere shows nothing, and stays exact.
+            unequal = encoding.unequal_leaves(unpacked)
+            blurred = self.ratios.blurred(signer_of(self.node), self.call.id.name, encoding.layout, addend, unequal)
 
         if not self._rounding:
             self._rounding = self._secret()
@@ -283,14 +271,15 @@ class CallVector:
         fitting, noise = fit_ranges(self.node, ranges, own.extents, self._rounding)
         size = encoding.size(ranges=ranges)
         usable = unpacked_ranges(fitting) if noise else unpacked
-        again = partial(self._pass, size, usable, self._rounding)
+        again = partial(self._pass, size, usable, self._rounding, blurred)
         first = again()
         return EncodingPass(first.words, self._checked(first.steps), again, noise)
 
-    def _pass(self, size: int, ranges: Doubles, secret: bytes) -> EncodingPass:
+    def _pass(self, size: int, ranges: Doubles, secret: bytes, blurred: TreeAddend | None) -> EncodingPass:
         encoding = self.sum.encoding
+        addend = self.call.addend if blurred is None else blurred
         words = self.sum.session.terms.ring.empty(size)
-        return EncodingPass(words, encoding.encoding_steps(words, self.call.addend, self.sum.base, ranges, secret))
+        return EncodingPass(words, encoding.encoding_steps(words, addend, self.sum.base, ranges, secret))
 
     def _checked(self, steps: Iterable[int | None]) -> Iterator[int | None]:
         """The same steps, which fail at their end if the script has taken its tensors back between two of them."""
@@ -321,17 +310,9 @@ class CallVector:
             self.call.outcome = ConfigError(refusal)
             raise AggregationAborted(_WITHDRAWN)
 
-    def _note_share(self, share: float) -> None:
-        if share < NEARLY_ALL:
-            return
-        self.call.dominates = True
-        if self.warns:
-            self.node.emit(WeightDominates(share))
 
-
-def _most_share(own: Measurement, blurred_total: float) -> float:
-    """The largest share of the weight that a member may have. Each other one has at most doubled its weight."""
+def _least_share(own: Measurement, blurred_total: float) -> float:
+    """The smallest share of the weight that a member may have. Blur and rounding only raise the others' weights."""
     weight = float(own.extents[0])
     own_blurred = weight * float(np.ravel(own.factors)[0])
-    others_blurred = blurred_total * _LEAST_UNPACKED - own_blurred
-    return weight / (weight + max(others_blurred, 0) / 2)
+    return weight / (weight + max(blurred_total - own_blurred, 0))

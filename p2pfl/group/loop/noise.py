@@ -20,7 +20,7 @@ from p2pfl.group.member.site_rules import RowRule
 from p2pfl.group.status.watching import GROUP_EPSILON
 from p2pfl.host.status.status import PrivacyAnswer, PrivacyStatus
 from p2pfl.journal.disk import Folder
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import Event, Note, Trouble
 from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
@@ -37,7 +37,7 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True, slots=True)
 class NoiseWarning(Trouble):
-    """The privacy budget is spent, or its epsilon does not cover all that leaves."""
+    """The privacy budget is spent."""
 
     sentence: str
 
@@ -69,8 +69,8 @@ class GroupNoise:
         self.is_spent = False
         """Whether the budget has kept the last update back. The end of the loop is then this site's own doing."""
         self._site = site
-        self._warnings: deque[str] = deque()  # from other threads, too
-        self._guard = RecordGuard(site.policy, self._warnings.append)
+        self._events: deque[Event] = deque()  # from other threads, too
+        self._guard = RecordGuard(site.policy, site.gate, self._note, self._warn)
         self._rows = RowRule(site.node, site.policy)
         self._round = 0
 
@@ -108,9 +108,11 @@ class GroupNoise:
         if self._guard.noise is None:  # otherwise the guard has counted the rows of the loader
             self._rows.check(weight)
         home = self._site.home
-        if weight and home is not None and self._guard.mark_if_plain(home) and (home / GROUP_EPSILON).exists():
-            spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
-            await Folder(home).write(GROUP_EPSILON, msgspec.json.encode(PrivacyStatus(spent=spent)))
+        if weight and home is not None and self._guard.noise is None:
+            had_noise = (home / GROUP_EPSILON).exists()
+            if self._guard.mark_if_plain(home, had_noise=had_noise) and had_noise:
+                spent = PrivacyAnswer("No guarantee", "The run has gone on without its RecordNoise.")
+                await Folder(home).write(GROUP_EPSILON, msgspec.json.encode(PrivacyStatus(spent=spent)))
         allowed = await self._guarded(lambda: self._guard.weight_of_update(self._round, weight))
         self.is_spent = bool(weight) and not allowed
         noise = self._guard.noise
@@ -164,6 +166,12 @@ class GroupNoise:
             with suppress(JournalError):  # the ledger has the steps
                 Folder(home).store(GROUP_EPSILON, content, durable=False)
 
+    def _note(self, sentence: str) -> None:
+        self._events.append(Note(sentence))
+
+    def _warn(self, sentence: str) -> None:
+        self._events.append(NoiseWarning(sentence))
+
     def _tell(self) -> None:
-        while self._warnings:
-            self._site.node.emit(NoiseWarning(self._warnings.popleft()))
+        while self._events:
+            self._site.node.emit(self._events.popleft())

@@ -15,7 +15,6 @@ from p2pfl.modules.load_watch import TrainingFacts
 from p2pfl.node.events import Note
 from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
-from p2pfl.sums.trees.disclosures import DisclosureWatch
 from p2pfl.sums.trees.layout import TreeBytes, TreeLayout, chunks_of
 
 __all__ = ["TrainingChecks"]
@@ -31,7 +30,6 @@ class TrainingChecks:
         self._training = TrainingFacts()
         self._has_changed = False  # in any update
         self._has_told_of_zero = False
-        self._disclosures = DisclosureWatch()
         self._trained: list[int]  # from `begin` on, like the next three
         self._variances: VarianceCheck
         self._masks: MaskCheck
@@ -48,9 +46,7 @@ class TrainingChecks:
         """They count only if an update follows. A site that sends nothing may train what it likes."""
         self._training = facts
 
-    async def check_update(
-        self, own: TreeBytes, start: TreeBytes, round: int, *, relies_on_masks: bool, skips_outliers: bool = False
-    ) -> None:
+    async def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, skips_outliers: bool = False) -> None:
         """Look at the trained model before it leaves. Raises PolicyError."""
         if self._training.undoing is not None:
             self._gate.stop("own_weights", *self._training.undoing)
@@ -62,8 +58,6 @@ class TrainingChecks:
             self._accidents.check_update(own, start, round, has_diverged=self._training.has_diverged)
         self._masks.check_update(own, start)
         self._variances.note_own(own)
-        if relies_on_masks:
-            await self._disclosures.check_rows(self._node, self._layout, own, start)
 
     def check_model(self, content: TreeBytes) -> None:
         """Look at the model that a round has given. Raises PolicyError."""

@@ -7,29 +7,25 @@ code or choosing seeds.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, PolicyError
-from p2pfl.node.events import Trouble
+from p2pfl.node.events import Note
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import read_policy
 
-__all__ = ["RowRule", "RowsUncounted", "checked_policy", "given_policy"]
+__all__ = ["RowRule", "check_share", "checked_policy", "given_policy"]
+
+_MOST_SHARE = 0.95  # One site with twenty times the rows of three others has 87 %, and is usual.
 
 
-@dataclass(frozen=True, slots=True)
-class RowsUncounted(Trouble):
-    """The policy has `min_rows`, and a value is about to leave whose weight is no number of rows."""
-
-    min_rows: int
-
-    def __str__(self) -> str:
-        return (
-            f"WARNING: the policy has min_rows = {self.min_rows}, but neither group.sum nor a weight of 1 or less "
-            "tells the rows behind a value; check them in your program, and set min_rows = 1 to end this warning"
-        )
+def check_share(gate: Gate, share: float) -> None:
+    """Stop a site that a masked mean would not hide. `share`: the least part of the weight that it may have."""
+    if share >= _MOST_SHARE:
+        cause = f"this site has at least {int(100 * share)} % of the weight, so the masked mean nearly shows its value"
+        gate.stop("unequal_sums", cause, "pass a weight nearer to those of the other sites")
 
 
 class RowRule:
@@ -38,10 +34,10 @@ class RowRule:
     def __init__(self, node: Node, policy: Policy) -> None:
         self._node = node
         self._min_rows = policy.min_rows or 1  # the default is for courses, which count the rows themselves
-        self._has_warned = False
+        self._has_told = False
 
     def check(self, weight: float) -> None:
-        """Raise PolicyError for too few rows. Warn once of the default weight or a fraction, which count nothing."""
+        """Raise PolicyError for too few rows. Tell once of the default weight or a fraction, which count nothing."""
         if not weight or weight >= self._min_rows or self._min_rows == 1:
             return
         if weight > 1:
@@ -50,9 +46,10 @@ class RowRule:
                 "number of rows, check those in your program and set min_rows = 1",
                 ("min_rows",),
             )
-        if not self._has_warned:
-            self._has_warned = True
-            self._node.emit(RowsUncounted(self._min_rows))
+        if not self._has_told:
+            self._has_told = True
+            rule = f"min_rows = {self._min_rows}"
+            self._node.emit(Note(f"{rule} is not checked for group.sum or a weight of 1 or less, which count no rows"))
 
 
 def checked_policy(given: Policy | str | Path | None, *, is_masked: bool, has_folder: bool) -> Policy:
@@ -92,6 +89,6 @@ def given_policy(path: object) -> Policy:
         return path
     if not (path is None or isinstance(path, str | Path)):
         raise ConfigError(f"policy is {path!r:.100}; pass a p2pfl.Policy, or the path of a policy.toml")
-    rules = read_policy(path)
+    rules = read_policy(path, is_of_script=True)
     rules.pop("policy", None)  # the path
     return Policy(**rules)

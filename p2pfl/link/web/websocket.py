@@ -48,6 +48,7 @@ from p2pfl.link.encrypted.handshake import (
     return_greeting,
     shake,
 )
+from p2pfl.link.encrypted.same_user import UserKey
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.encrypted.transfers import Transfers
 from p2pfl.link.revocation import Revocation
@@ -107,7 +108,12 @@ class WebSocketTransport:
         self.pages = Pages()
         self.limits = limits or LinkLimits()
         self._security = SecuritySettings(
-            identity=identity, trust=trust, network_key=network_key, network_name=network_name, caps=caps or {}
+            identity=identity,
+            trust=trust,
+            network_key=network_key,
+            network_name=network_name,
+            caps=caps or {},
+            user_key=UserKey() if network_key is None else None,
         )
         self._tls = tls
         self._established: dict[Any, SealedLink] = {}  # by their sockets, of type BinarySocket or AsgiSocket

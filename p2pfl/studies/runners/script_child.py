@@ -68,7 +68,7 @@ class _ServiceHost:
         transport_type = partial(ChildTransport, self._folder, plan.keys, addresses=self._addresses)
         run = options.run if own_folder == USUAL_FOLDER else f"{own_folder}-{options.run}".rstrip("-")
         policy = msgspec.convert(plan.policy, JobPolicy)
-        warnings = WarningLog(self._folder / WARNINGS, run, policy)
+        warnings = WarningLog(self._folder / WARNINGS, run)
         return replace(
             unplaced(options),
             name=plan.names[plan.seat],

@@ -18,7 +18,6 @@ from msgspec import Meta
 from p2pfl.errors import JournalError
 from p2pfl.group.status.notices import RoundAveraged
 from p2pfl.node.events import Bystander, Event, Observer
-from p2pfl.privacy.policy import Policy
 from p2pfl.studies.jobs.store import load, save
 from p2pfl.text import joined, one_line
 
@@ -28,20 +27,17 @@ MOST_WARNINGS = 200  # of one site in one job; it has one of each kind for each 
 # By the names of the events. `{sites}` stands for those that have warned; without it, the finding is about the run.
 _KINDS = {
     "RoundSatOut": "{sites} has sat out as an outlier",
-    "WeightDominates": "{sites} has nearly all the weight of a mean",
     "MeanLost": "a mean was lost, so the sites have trained that round further",
     "MeanMissed": "a mean lacks {sites}",
     "ResultIncomplete": "a pooled number lacks a site",
     "LoopLeftAlone": "{sites} has left the loop before the others",
     "LocalStateUnsaved": "the local state at {sites} is not saved, so a restart would lose it",
     "LocalStateDamaged": "a file with the local state at {sites} is damaged",
-    "NoiseWarning": "the privacy budget at {sites} is spent, or does not cover all that leaves",
+    "NoiseWarning": "the privacy budget at {sites} is spent",
     "RunForked": "the sites' results contradict each other",
     "HistoryIncomplete": "the curves at {sites} lack some numbers",
 }
 _UNKNOWN_KIND = "{sites} has a warning of an unknown kind; see training.log there"
-# These tell something of one site's own update or weight, which masks and noise are to hide.
-_ABOUT_OWN_DATA = ("WeightDominates",)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,19 +58,16 @@ def stored_warnings(file: Path) -> list[RunWarning]:
 class WarningLog(Bystander, Observer):
     """Keeps the warnings of one `Group` of a job's script in a file, for the site's service."""
 
-    def __init__(self, file: Path, run: str, policy: Policy) -> None:
+    def __init__(self, file: Path, run: str) -> None:
         self._file = file
         self._run = run
-        self._is_protected = bool(policy.sum_rules or policy.noise_rule)
         self._rounds = 0
 
     def push(self, event: Event) -> None:
         if isinstance(event, RoundAveraged):
             self._rounds = event.round
         kind = type(event).__name__
-        if kind not in _KINDS or event.level < logging.WARNING:
-            return
-        if not (self._is_protected and kind in _ABOUT_OWN_DATA):
+        if kind in _KINDS and event.level >= logging.WARNING:
             self._keep(kind)
 
     def _keep(self, kind: str) -> None:

@@ -217,9 +217,9 @@ def test_in_gossip_a_giant_is_refused_before_its_change_enters_its_own_model(mon
 @pytest.mark.costly
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("topology", ["star", "gossip"])
-def test_without_a_policy_a_giant_is_warned(topology, kind, monkeypatch, caplog):
-    tapped(topology, kind, BREACHES["unequal_sums with a giant"]._replace(policy={}), monkeypatch)
-    assert sum("% of the weight" in each for each in caplog.messages) == 1
+def test_without_a_policy_a_giant_stops(topology, kind, monkeypatch):
+    tap = tapped(topology, kind, Case({}, (100, 100_000, 100)), monkeypatch)
+    assert not tap.has_left and tap.error.rules == ("unequal_sums",)
 
 
 @pytest.mark.pairings

@@ -13,6 +13,7 @@ from p2pfl.crypto.identity import Identity
 from p2pfl.errors import LinkClosed, LinkError, LinkTruncated, RemoteProtocolError
 from p2pfl.link.base import CloseCode, Link, LinkLimits, error_of_close
 from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols, shake
+from p2pfl.link.encrypted.same_user import UserKey
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.trust import Open
 from p2pfl.link.web.asgi import AsgiSocket, Visit
@@ -83,7 +84,7 @@ async def linked(far: WebSocketTransport) -> AsyncIterator[tuple[Connection, Lin
         accepted = await connection.answers.get()
         assert accepted["type"] == "websocket.accept"
         assert not accepted["subprotocol"].endswith("bulk")
-        security, limits = SecuritySettings(identity=ALICE, trust=Open()), LinkLimits()
+        security, limits = SecuritySettings(identity=ALICE, trust=Open(), user_key=UserKey()), LinkLimits()
         offered = offered_subprotocols()
         handshake = Handshake(security, initiator=True, offered=offered, chosen=accepted["subprotocol"])
         near = SealedLink(connection, await shake(connection, handshake, limits, handshake.begin()), limits)

@@ -33,6 +33,7 @@ from p2pfl.errors import (
 from p2pfl.link.base import CloseCode, Link, LinkLimits
 from p2pfl.link.encrypted.channel import SecureChannel
 from p2pfl.link.encrypted.handshake import Handshake, SecuritySettings, offered_subprotocols
+from p2pfl.link.encrypted.same_user import UserKey
 from p2pfl.link.encrypted.sealed import SealedLink
 from p2pfl.link.tcp import congestion
 from p2pfl.link.trust import AllowList, Open, Tofu, TrustPolicy
@@ -142,7 +143,7 @@ async def proven(door: Door) -> AsyncIterator[tuple[aiohttp.ClientWebSocketRespo
     """A peer with a good identity and bad manners."""
     offered = offered_subprotocols()
     async with upgraded(door, *offered) as ws:
-        security = SecuritySettings(identity=MALLORY, trust=Open())
+        security = SecuritySettings(identity=MALLORY, trust=Open(), user_key=UserKey())
         handshake = Handshake(security, initiator=True, offered=offered, chosen=ws.protocol or "")
         await ws.send_bytes(handshake.begin())
         await ws.send_bytes(handshake.receive(await ws.receive_bytes()))

@@ -19,7 +19,6 @@ from p2pfl.sums.masked.member import AggregationLeft
 from p2pfl.sums.masked.messages import Reveal, Seeds
 from p2pfl.sums.secagg import Revealed
 from p2pfl.sums.thresholds import Resilience, ThresholdPlan, plan
-from p2pfl.sums.trees.disclosures import SumDiscloses
 from p2pfl.topology.families import build
 from tests.rounds.kit import Played, Roles
 from tests.rounds.staged import Staged
@@ -85,14 +84,6 @@ def test_it_is_federated_averaging_but_for_rounding(privacy: str, settings: dict
         assert played.metric("train_loss") == pytest.approx(reference.metric("train_loss"), abs=1e-3)
     assert played.metric("clipped") == [0.0, 0.0]
     assert not played.missing and not played.told(AggregationLeft)
-
-
-@pytest.mark.costly(but=["1.0-secagg"])
-@pytest.mark.parametrize("privacy", PRIVACY[1:])
-@pytest.mark.parametrize("fraction", [1.0, 0.8])
-def test_a_client_warns_once_of_a_sum_that_lacks_an_earlier_member(privacy: str, fraction: float) -> None:
-    played = fedavg(privacy=privacy, fraction=fraction, rounds=4).play()
-    assert max(len(played.told(SumDiscloses, seat)) for seat in range(7)) == (fraction < 1)
 
 
 @pytest.mark.parametrize("stage", ["enlist", "share", "mask", "confirm", "reveal"])

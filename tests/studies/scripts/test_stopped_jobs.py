@@ -97,20 +97,12 @@ async def test_a_job_that_was_continued_points_to_the_next_one(sites):
 # -- warnings ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("policy", "kinds"),
-    [
-        ({}, ["WeightDominates"]),
-        ({"require": "secure-sum"}, []),
-        ({"require": "noise"}, []),
-    ],
-)
-def test_a_site_that_protects_its_update_says_nothing_of_it(policy, kinds, tmp_path):
-    log = WarningLog(tmp_path / "warnings.json", "run", p2pfl.Policy(**policy))
+def test_a_site_keeps_one_warning_of_a_kind(tmp_path):
+    log = WarningLog(tmp_path / "warnings.json", "run")
     log.push(RoundAveraged(4, counted=True))
     for _ in range(2):
-        log.push(type("WeightDominates", (p2pfl.Trouble,), {})())
-    assert stored_warnings(tmp_path / "warnings.json") == [RunWarning(kind, "run", 4) for kind in kinds]
+        log.push(type("MeanLost", (p2pfl.Trouble,), {})())
+    assert stored_warnings(tmp_path / "warnings.json") == [RunWarning("MeanLost", "run", 4)]
 
 
 def test_the_warnings_of_several_sites_make_one_sentence_and_no_peer_writes_one():

@@ -72,7 +72,7 @@ async def test_a_forged_range_or_flag_gets_all_answers_and_a_total_of_noise(plac
 
     monkeypatch.setattr(TreeEncoding, "result", keep)
     forge(monkeypatch, place, number)
-    hosts = Hosts(4)
+    hosts = Hosts(4, accept="unequal_sums")  # a forged total weight would stop a member
     assert all(isinstance(end, SumLost) for end in await hosts.run(mean))
     assert len(hosts.told(RangesTooSmall)) == misfits and not hosts.told(AggregationLeft)
     assert np.histogram(totals[0], 4, (0, 2**32))[0].min() > len(totals[0]) / 5
@@ -101,7 +101,7 @@ async def test_members_do_not_commit_a_result_for_a_total_of_noise(way, monkeypa
 
     monkeypatch.setattr(TreeEncoding, "result", invent)
     forge(monkeypatch, 0, 3.5)
-    assert all(isinstance(end, SumLost) for end in await Hosts(4).run(mean))
+    assert all(isinstance(end, SumLost) for end in await Hosts(4, accept="unequal_sums").run(mean))
 
 
 async def test_attempts_at_one_call_have_one_blur_and_the_next_call_has_another(monkeypatch):

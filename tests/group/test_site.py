@@ -46,7 +46,16 @@ async def test_a_rule_that_the_group_cannot_keep_is_refused(rules, options, name
 
 
 def test_every_rule_of_a_policy_has_been_considered():
-    only_allow = {"single_rows", "values", "code", "seeds", "unequal_sums", "site_statistics", "epsilon_delta"}
+    only_allow = {
+        "accept",
+        "single_rows",
+        "values",
+        "code",
+        "seeds",
+        "unequal_sums",
+        "site_statistics",
+        "epsilon_delta",
+    }
     refused = {name for rules, _, _ in REFUSED for name in rules}
     assert {rule.name for rule in dataclasses.fields(Policy)} == {*refused, *only_allow, "min_rows", "may_be_left_out"}
 
@@ -61,7 +70,7 @@ async def test_a_policy_file_binds_and_its_min_rows_is_a_note(name, tmp_path, mo
     assert isinstance(refused, PolicyError)
     hosts = Hosts(4, policy=policy)
     assert await hosts.run(add_one) == [4] * 4
-    assert not hosts.troubles and sum("min_rows" in each.sentence for each in hosts.told(Note)) == 4
+    assert [isinstance(each, Note) and "min_rows" in each.sentence for each in hosts.troubles] == [True] * 4
 
 
 async def test_a_weight_stands_for_the_rows():

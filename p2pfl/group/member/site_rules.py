@@ -7,6 +7,8 @@ code or choosing seeds.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, PolicyError
@@ -15,10 +17,16 @@ from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.policy_reader import read_policy
+from p2pfl.sums.minimums import SiteMinimums
 
-__all__ = ["RowRule", "check_share", "checked_policy", "given_policy"]
+__all__ = ["RowRule", "check_share", "checked_policy", "gated", "given_policy"]
 
 _MOST_SHARE = 0.95  # One site with twenty times the rows of three others has 87 %, and is usual.
+
+
+def gated(minimums: SiteMinimums, gate: Gate) -> SiteMinimums:
+    """The minimums with `check_share`. A policy's own rule is stricter, and shows a cheating leader less."""
+    return minimums if minimums.forbids_unequal_sums else replace(minimums, check_share=partial(check_share, gate))
 
 
 def check_share(gate: Gate, share: float) -> None:

@@ -76,15 +76,9 @@ class CutWatch:
         self._has_dominated = False
 
     def weight(self, node: Node, round: int, total: float, weight: float) -> None:
-        """Check a node's share of a sum, in a round from 0. Raises AggregationAborted if a script's gate stops it."""
+        """Check a node's share of a sum, in a round from 0."""
         share = weight / max(total, weight)
-        if (steering := steering_of(node)) is not None:
-            try:
-                steering.check_share(share)
-            except PolicyError as error:
-                steering.on_refusal(error)
-                raise AggregationAborted("this site has withdrawn its update") from None  # the leader is not told why
-        elif share >= NEARLY_ALL and not self._has_dominated:
+        if share >= NEARLY_ALL and not self._has_dominated:
             self._has_dominated = True
             node.emit(SumDominated(round + 1, share))
 

@@ -84,6 +84,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         Trainer.__init__(self, learner, server, journal, secrecy.strategy, duties)
         self._secrecy = secrecy
         self._floors = floors or SiteMinimums()
+        self._journal = journal
         SumMember.__init__(self, Pledges(journal, self._floors, is_endless=self._duties.endless))
         self._cuts = CutWatch()
         self._lasting = b""  # see `PledgedUpdate.lasting`
@@ -281,7 +282,7 @@ class PledgedTrainer(Trainer, SumMember[ClientT]):
         weight = self._secrecy.weight(update.num_examples, is_cut=is_cut)
         trained, base = vectors
         given = SessionInput(trained, weight, update.loss, self._secrecy.seed(signer), base)
-        vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors)
+        vector = PledgedUpdate(server.node, self._secrecy, session, given, self._cuts, self._floors, self._journal)
         if self.outbox.release():
             vector.reread = partial(self._reread, base, found)
         self._pledge = SessionPledge(client, vector, found, session.model, server.id)

@@ -8,11 +8,14 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from p2pfl.errors import AggregationAborted, SessionOutdated
+from p2pfl.errors import AggregationAborted, PolicyError, SessionOutdated
+from p2pfl.journal.journal import Journal
 from p2pfl.node.node import Node
 from p2pfl.offload import offload
 from p2pfl.rounds.secure.cuts import CutWatch, admit_update
 from p2pfl.rounds.secure.session import SecAggContext, SessionInput
+from p2pfl.rounds.server.update_cache import UPDATE
+from p2pfl.rounds.steering import steering_of
 from p2pfl.sums.encoding import Doubles
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.misfits import fit_ranges
@@ -35,6 +38,7 @@ class PledgedUpdate:
     """None once its round is over."""
     cuts: CutWatch
     minimums: SiteMinimums
+    journal: Journal | None = None
     reread: Callable[[], Awaitable[Tensor]] | None = None
     """Reads the update from the journal. If it is set, the update leaves the memory when it is encoded."""
     lasting: bytes = b""
@@ -64,12 +68,26 @@ class PledgedUpdate:
             admit_update(self.node, self.minimums, given.weight, self.cover)
             clipped, excess = await offload(context.work if way.clip else 0, way.clipping, given.addend, ranges)
             self.cuts.clipping(self.node, round, way.clip, excess)
-            self.cuts.weight(self.node, round, way.total_weight(ranges), given.weight)
+            await self._check_share(given.weight, way.total_weight(ranges))
             ranges, noise = fit_ranges(self.node, ranges, self._extents, given.seed)
         if self.reread is not None and self.given is not None:
             self.given = replace(given, update=given.update.new_empty(0))
         steps = await offload(context.work, context.encoding, words, given, self.session, ranges, clipped)
         return EncodingPass(words, steps, noise=noise)
+
+    async def _check_share(self, weight: float, total: float) -> None:
+        """A course warns of a weight that dominates, and a script's gate stops it. Raises AggregationAborted."""
+        steering = steering_of(self.node)
+        if steering is None:
+            self.cuts.weight(self.node, self.session.round, total, weight)
+            return
+        try:
+            steering.check_share(weight / max(total, weight))
+        except PolicyError as error:
+            if self.journal is not None:  # or the mended script would offer the saved update, with its old weight
+                await self.journal.drop(UPDATE)
+            steering.on_refusal(error)
+            raise AggregationAborted("this site has withdrawn its update") from None  # the leader is not told why
 
     async def _input(self) -> SessionInput:
         if (given := self.given) is None:

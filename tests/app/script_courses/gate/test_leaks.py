@@ -47,7 +47,8 @@ def test_a_mended_script_keeps_its_epsilon():
     class Mended(StepBesideRecordNoise):
         culprits = ()
 
-    assert all(0 < each.options["noise"].spent < 50 for each in started_again(StepBesideRecordNoise, Mended, "peers"))
+    scripts = started_again(StepBesideRecordNoise, Mended, "peers")
+    assert not any(each.options["noise"].budget.uncovered for each in scripts)
 
 
 @pytest.mark.parametrize(("text", "rows"), [('accept = ["unequal_sums"]', None), ('require = "secure-sum"', 10)])

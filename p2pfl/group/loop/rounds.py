@@ -51,7 +51,7 @@ __all__ = ["GroupRound", "GroupRounds"]
 
 ModelT = TypeVar("ModelT")
 
-_FRAGMENTS_DROPPED = Note(
+_FRAGMENTS_DROPPED = (
     "this loop with overlap was left early, so parts of the model lack up to four rounds of training; to stop early "
     "and keep them, call group.finish() in place of break"
 )
@@ -435,7 +435,7 @@ class GroupRounds(Generic[ModelT]):
         travelling = left.travelling if isinstance(left, RoundTraining | RoundAveraging) else None
         has_fragments = isinstance(left, FragmentDue | RoundLost) and self._settings.overlap
         if has_fragments or travelling is not None:
-            self._emit(_FRAGMENTS_DROPPED)
+            self._emit(Note(_FRAGMENTS_DROPPED))
         if travelling is None:
             self._load(self._backend.common)
         else:

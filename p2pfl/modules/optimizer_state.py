@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import warnings
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from itertools import zip_longest
 from typing import Any
@@ -106,7 +106,7 @@ def text_of(value: Any) -> str:
     return re.sub(r" at 0x\w+", "", repr(fields or value))
 
 
-def _texts(settings: dict[str, Any]) -> dict[str, str]:
+def _texts(settings: Mapping[str, Any]) -> dict[str, str]:
     return {key: text_of(value) for key, value in settings.items() if key not in ("params", "optimizer")}
 
 

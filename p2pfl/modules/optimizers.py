@@ -35,6 +35,7 @@ class FoundOptimizers:
         self._named = [each for each in named if _is_optimizer(each)]
         self._stepped = weakref.WeakKeyDictionary[Optimizer, tuple[OptimizerState, set[int]]]()  # in these rounds
         self._others = weakref.WeakSet[Optimizer]()  # a simulation has many, and each steps often
+        self._kept: list[OptimizerState] = []
         self._search()
         if len(self._kept) > len({*map(self._key_of, self._kept)}):
             gc.collect()  # one of two that look alike may be garbage

@@ -6,7 +6,6 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
@@ -116,7 +115,7 @@ class SiteVoice:
         """New checks of the ranks' copies. They run on any thread, and the next `spoken` raises their stop."""
         from p2pfl.modules.copies import RankCopies  # noqa: PLC0415 - needs torch
 
-        return RankCopies(self.ranks, partial(self._loop.call_soon_threadsafe, self._note), self._stop)
+        return RankCopies(self.ranks, lambda note: self._loop.call_soon_threadsafe(self._note, note), self._stop)
 
     def _note(self, sentence: str) -> None:
         if self._speaker is not None:

@@ -159,7 +159,7 @@ def test_checksums_see_one_entry_and_a_regular_change_but_no_cast(dtype):
 
 @pytest.mark.smoke
 @pytest.mark.parametrize(("ending", "edited"), [("count", 0), ("count", 2), ("break", 2)])
-async def test_an_edit_after_the_mean_stops_the_site_unless_a_break_lets_it_stay(ending, edited):
+async def test_an_edit_after_the_mean_stops_the_site_or_gets_a_note_at_a_break(ending, edited):
     async def program(group, number):
         model = layers()
         async for each in group.rounds(model, 3 if ending == "count" else 9):
@@ -173,8 +173,8 @@ async def test_an_edit_after_the_mean_stops_the_site_unless_a_break_lets_it_stay
 
     hosts = Hosts(1, masked=False)
     (found,) = await hosts.run(program)
-    assert found == [3, 0] if ending == "break" else found.rules == ("dropped_change",) and "1.weight" in str(found)
-    assert hosts.troubles == []
+    assert found == [3, 3] if ending == "break" else found.rules == ("dropped_change",) and "1.weight" in str(found)
+    assert ["1.weight" in each.sentence for each in hosts.troubles] == [True] * (ending == "break")
 
 
 async def test_a_buffer_that_moves_after_the_mean_gets_one_note():

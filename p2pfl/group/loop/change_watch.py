@@ -29,10 +29,6 @@ class ModelEdit(NamedTuple):
     is_weight: bool
     """Otherwise it is a buffer, which a forward pass may have moved, as it does a codebook."""
 
-    @property
-    def can_stay(self) -> bool:
-        return self.is_weight and self.name != _WHOLE
-
 
 class ChangeWatch:
     """Finds changes until one of a weight is found. Its comparisons block."""

@@ -54,7 +54,6 @@ class ScriptState:
         self._round: _OpenRound | None = None
         self._edit: ModelEdit | None = None  # after the last mean
         self._has_told_of_buffer = False
-        self._keeps_edit = False
         self._dropped: Note | None = None  # when the loop was left
         self._has_told_of_score = False
 
@@ -77,9 +76,7 @@ class ScriptState:
             self._local.check_saved(gate)
 
     def load(self, form: FlatTree[Any], content: TreeBytes) -> None:
-        """Give the model these numbers, unless the script has left the loop with weights of its choice."""
-        if self._keeps_edit:
-            return
+        """Give the model these numbers."""
         self.model.load(form, content, self._changes.holder_of(content))
         self._changes.note_load(form, content)
 
@@ -145,11 +142,10 @@ class ScriptState:
         self._round = None
         edit = None if left is None else self._changes.edit()
         if left is not None and edit is not None and edit.is_weight:
-            # As in `model.load_state_dict(best); break`. With overlap, the rest of the model is this site's own.
-            self._keeps_edit = edit.can_stay and left.point == "averaged" and not self._has_overlap
-            cure = "call round.average() before break, or make it after the loop"
-            sentence = f"the loop was left in round {left.number + 1}, and the global model has replaced the change of"
-            self._dropped = None if self._keeps_edit else Note(f"{sentence} {edit.name}; to keep it, {cure}")
+            self._dropped = Note(  # `break` cannot raise, and the loop does end with a valid model
+                f"the loop was left in round {left.number + 1}, and the global model has replaced the change of "
+                f"{edit.name}; to keep it, make it before round.average() or after the loop"
+            )
         if self._local is not None and (left is None or left.point == "averaged"):  # else it may be in mid-step
             self._local.leave(has_averaged=left is not None)
         self._tell()

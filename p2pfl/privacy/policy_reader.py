@@ -12,7 +12,6 @@ import msgspec
 
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.privacy.policy import MIN_ROWS, Policy
-from p2pfl.privacy.words import SWITCHES
 from p2pfl.text import decode_text, toml_value
 
 __all__ = ["POLICY", "example_rule", "policy_of", "read_policy", "rule_name"]
@@ -46,7 +45,7 @@ def read_policy(named: str | Path | None = None, *, is_of_script: bool = False) 
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from error
     # A script's weight need not count rows, and a word that is accepted in a file must do the same as `accept=`.
-    if is_of_script and given and {*map(rule_name, given)} <= {"accept", "may_be_left_out", *SWITCHES}:
+    if is_of_script and {*map(rule_name, given)} == {"accept"}:
         policy = dataclasses.replace(policy, min_rows=None)
     return {"policy": path, **dataclasses.asdict(policy)}
 

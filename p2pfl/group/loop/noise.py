@@ -73,6 +73,7 @@ class GroupNoise:
         self._guard = RecordGuard(site.policy, site.gate, self._note, self._warn)
         self._rows = RowRule(site.node, site.policy)
         self._round = 0
+        self._kept_steps = 0  # the steps behind the stored epsilon
 
     async def adopt(self, noise: NoisyTraining | None) -> None:
         """Guard this training from now on; None: the last one."""
@@ -154,7 +155,9 @@ class GroupNoise:
             return await asyncio.to_thread(work) if blocks or is_charging else work()
         finally:
             self._tell()
-            if is_charging or (noise is not None and noise.budget.uncovered):
+            # Reading the optimizer's state may have charged the steps already.
+            if noise is not None and (is_charging or noise.budget.uncovered or noise.steps != self._kept_steps):
+                self._kept_steps = noise.steps
                 self._keep_epsilon()
 
     def _keep_epsilon(self) -> None:

@@ -331,7 +331,7 @@ def test_a_folder_does_not_silence_the_log_of_a_users_node(tmp_path, caplog, mon
 
     with caplog.at_level(logging.WARNING):
         run_virtual(scenario())
-    assert caplog.text.count("host3 is left out") == 3
+    assert caplog.text.count("host3 is missing") == 3
 
 
 async def fetched(port: int, path: str, **headers: str) -> tuple[int, str]:

@@ -193,6 +193,7 @@ class GroupRounds(Generic[ModelT]):
         if training is None:
             self.close()
             if self._round is None:  # the script has had no round at all, which its user may not expect
+                self._checks.check_model(self._backend.common.content)  # an earlier start may have stopped at this one
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
         self._script.check_saved(self._backend.gate)  # a scheduler may have stepped after the mean

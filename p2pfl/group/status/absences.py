@@ -47,7 +47,11 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
         "its model, its pytree or an argument of its call does not fit the run, or a number in it cannot be added",
         "its own error names the cause",
     ),
-    "policy": AbsenceWords("its policy refuses", "its policy refuses the sums of this group", "ask its operator"),
+    "policy": AbsenceWords(
+        "holds its value back",
+        "its policy or a check of its script holds its value back",
+        "its own error names the cause",
+    ),
     "disk": AbsenceWords("cannot save", "it cannot write to its folder", "check its disk"),
     "idle": AbsenceWords(
         "makes no call",
@@ -59,14 +63,14 @@ ABSENCE_WORDS: dict[AbsenceReason, AbsenceWords] = {
 
 @dataclass(frozen=True, slots=True)
 class HostLeftOut(Trouble):
-    """The group goes on without another host."""
+    """Another host adds nothing. The group waits for it, or goes on if it has consented."""
 
     host: str
     reason: AbsenceReason
 
     def __str__(self) -> str:
         words = ABSENCE_WORDS[self.reason]
-        return f"WARNING: {self.host} is left out, because {words.cause}; {words.advice}"
+        return f"WARNING: {self.host} is missing, because {words.cause}; {words.advice}"
 
 
 class AbsenceWatch:

@@ -116,7 +116,8 @@ class Trial:
         overlap, has_local = MODES[seed % len(MODES)]
         self.rng = random.Random(seed)
         self.rounds = rounds
-        self.hosts = Hosts(MEMBERS, folder, LATENCY, seed=seed)
+        accept = "dropped_change" if has_local else ()  # such a script trains after the mean
+        self.hosts = Hosts(MEMBERS, folder, LATENCY, seed=seed, accept=accept)
         self.sites = [Site(folder / str(n), self.rng, overlap=overlap, has_local=has_local) for n in range(MEMBERS)]
         ask = Program.ask
 

@@ -3,10 +3,12 @@
 import asyncio
 import math
 import runpy
+from functools import partial
 
 import pytest
 from opacus.accountants import PRVAccountant
 
+import p2pfl
 from tests.releases.kit import EIGHTH, unpacked
 
 pytestmark = [
@@ -18,6 +20,8 @@ pytestmark = [
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     monkeypatch.chdir(unpacked("noise", tmp_path, EIGHTH))
+    # One site of the stored run has voided its epsilon, and goes on only with that word.
+    monkeypatch.setattr(p2pfl, "Policy", partial(p2pfl.Policy, accept=("no_epsilon",)))
     return runpy.run_path("noise_program.py")["start"]
 
 

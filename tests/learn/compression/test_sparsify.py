@@ -2,6 +2,7 @@
 
 import math
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import torch
@@ -113,9 +114,11 @@ class Small(nn.Module):
 def test_low_rank_gives_back_what_is_of_low_rank_and_all_that_is_no_matrix():
     module = Small()
     layout = Layout.of(module)
+    # The rounding error grows with the matrices' condition, so they must not depend on the tests before this one.
+    randn = partial(torch.randn, generator=torch.Generator().manual_seed(0))
     with torch.no_grad():
-        module.linear.weight.copy_(torch.randn(10, 2) @ torch.randn(2, 20))
-        module.convolution.weight.copy_((torch.randn(12, 2) @ torch.randn(2, 27)).view(12, 3, 3, 3))
+        module.linear.weight.copy_(randn(10, 2) @ randn(2, 20))
+        module.convolution.weight.copy_((randn(12, 2) @ randn(2, 27)).view(12, 3, 3, 3))
     vector = flatten(module, layout)
     transform = chain(layout.numel, low_rank(2, layout))
     assert torch.allclose(there_and_back(transform, vector), vector, atol=1e-4)

@@ -19,9 +19,9 @@ from p2pfl.forks import abandon
 from p2pfl.group.blocking import BlockingRounds, LoopThread
 from p2pfl.group.calls.round_calls import calling_line
 from p2pfl.group.loop.entry import GroupEntry
-from p2pfl.group.loop.program import TreeCall, checked_name, checked_weight
+from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
-from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_patience
+from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_name, checked_patience, checked_weight
 from p2pfl.group.loop.stay import GroupStay, ProcessEntry
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import placed

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import cast
 
 from p2pfl.errors import PolicyError
 from p2pfl.journal.disk import Folder
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.words import Word
 
-__all__ = ["Gate", "stop_for", "stored_words"]
+__all__ = ["Gate", "stored_words"]
 
 _ACCEPTED = "accepted.txt"
+_SPOILT = "spoilt.txt"  # a word, a cause and a cure, each in a line
 
 
 class Gate:
@@ -34,17 +36,26 @@ class Gate:
         so a user can take a word back. Raises JournalError.
         """
         if not self.accepts(word):
-            raise stop_for(word, cause, cure)
+            raise PolicyError(f'{cause}; {cure}, or accept it with --accept {word} or accept="{word}"', (word,))
         if word in self._stored or self._home is None:
             return
         lines = "".join(f"{each}\n" for each in sorted({*self._stored, word}))
         Folder(self._home).store(_ACCEPTED, lines.encode())
         self._stored.add(word)
 
+    def stop_for_good(self, word: Word, cause: str, cure: str) -> None:
+        """`stop`, for a mean that is spoilt already. No mended script can undo that, so the run remembers it."""
+        if self._home is not None and not self.accepts(word):
+            Folder(self._home).store(_SPOILT, f"{word}\n{cause}\n{cure}".encode())
+        self.stop(word, cause, cure)
 
-def stop_for(word: Word, cause: str, cure: str) -> PolicyError:
-    """The error of a stop. Its `rules` has the word."""
-    return PolicyError(f'{cause}; {cure}, or accept it with --accept {word} or accept="{word}"', (word,))
+    def repeat_stop(self) -> None:
+        """Raise what `stop_for_good` has raised in an earlier start. Call it before the script gets a model."""
+        content = None if self._home is None else Folder(self._home).read(_SPOILT)
+        if content is not None:
+            word, _, sentence = bytes(content).decode(errors="replace").partition("\n")
+            cause, _, cure = sentence.partition("\n")
+            self.stop(cast("Word", word), f"in an earlier start, {cause}", cure)
 
 
 def stored_words(home: Path) -> tuple[str, ...]:

@@ -154,8 +154,8 @@ async def _script(place: Launched, command: list[str], output: LabelledOutput, l
         showing.cancel()
     if code:
         raise CourseError(
-            f"the script of site-{place.rank} has ended with the code {code}, so all are stopped; its lines above say "
-            "why, and the same command continues the run"
+            f"the script of site-{place.rank} has ended with the code {code}, so all are stopped; mend what its "
+            "lines above name, and the same command continues the run"
         )
 
 

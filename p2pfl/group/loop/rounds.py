@@ -37,9 +37,9 @@ from p2pfl.group.loop.phases import (
     RoundLost,
     RoundTraining,
 )
-from p2pfl.group.loop.program import ReadOnce, checked_weight, copy_tree
+from p2pfl.group.loop.program import ReadOnce, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
-from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.settings import LoopSettings, checked_weight
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.unshared import UnsharedWatch
 from p2pfl.group.status.notices import RoundAveraged
@@ -193,7 +193,6 @@ class GroupRounds(Generic[ModelT]):
         if training is None:
             self.close()
             if self._round is None:  # the script has had no round at all, which its user may not expect
-                self._checks.check_model(self._backend.common.content)  # an earlier start may have stopped at this one
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
             return None
         self._script.check_saved(self._backend.gate)  # a scheduler may have stepped after the mean

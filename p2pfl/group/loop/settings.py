@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from numbers import Real
@@ -10,13 +11,23 @@ from typing import Any, Literal, get_args
 import numpy as np
 
 from p2pfl.errors import require
+from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.privacy.record_guard import NoisyTraining
 from p2pfl.sums.narrow import NARROW_BITS, WIDE_BITS, too_few_bits
 
-__all__ = ["LoopSettings", "Outliers", "checked_bits", "checked_patience", "local_objects"]
+__all__ = [
+    "LoopSettings",
+    "Outliers",
+    "checked_bits",
+    "checked_name",
+    "checked_patience",
+    "checked_weight",
+    "local_objects",
+]
 
 Outliers = Literal["warn", "skip"]
+_LEAST_WEIGHT = 1e-12
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +71,19 @@ def checked_bits(bits: int, options: GroupOptions) -> int:
         refusal = too_few_bits("bits", bits, len(set(options.peers) - set(options.gone)))
         require(not refusal, refusal)
     return int(bits)
+
+
+def checked_weight(weight: float) -> float:
+    """The weight of a call, as a float. Raises ConfigError."""
+    require(weight == 0 or _LEAST_WEIGHT <= weight < math.inf, f"weight is {weight}; it must be 0 or a positive number")
+    return float(weight)
+
+
+def checked_name(field: str, name: object) -> str:
+    """The name of a call or of a run. Raises ConfigError."""
+    is_valid = isinstance(name, str) and len(name) <= MAX_NAME and name.isprintable()
+    require(is_valid, f"{field} is {name!r:.{MAX_NAME}}; it must be a text of at most {MAX_NAME} printable characters")
+    return str(name)
 
 
 def checked_patience(patience: float) -> float:

@@ -120,7 +120,8 @@ class ScriptStarts:
 
     def _refuse_change(self) -> None:
         if self._difference and not self._is_judged:
-            cause = f"this run has finished, so it would only return its old results, but {self._difference}"
+            limit = "" if self._can_grow else " and gets no further rounds in this topology"
+            cause = f"this run has finished{limit}, so it would only return its old results, but {self._difference}"
             self._gate.stop("changed_run", cause, "begin a new run with --run NAME at all sites")
             self._is_judged = True
 

@@ -43,7 +43,8 @@ class VarianceCheck:
         names = self._watch.made_negative(self._values(mean, self._watch.names))
         cure = "make it a buffer or give it the key running_var, so that momentum and bits spare it, in a new run"
         if variances := list(filter(is_named_variance, names)):
-            gate.stop("negative_variance", f"the mean has made the variance {joined(variances)} negative", cure)
+            cause = f"the mean has made the variance {joined(variances)} negative"
+            gate.stop_for_good("negative_variance", cause, cure)
         elif names:
             found = f"the mean has made {joined(names)} negative, which your training never has"
             return Note(f"{found}; if that is a variance, {cure}")
@@ -70,8 +71,7 @@ class MaskCheck:
         self._changed: list[int] = []  # in the last update
 
     def check_update(self, own: TreeBytes, start: TreeBytes) -> None:
-        """Raises PolicyError for a mask of `torch.nn.utils.prune` with fractions, as a restart of that run loads it."""
-        self._refuse_fractions(own, self._of_torch)
+        """Note the masks that this site has changed."""
         self._changed = list(self._changed_masks(own, start))
 
     def check_mean(self, mean: TreeBytes) -> None:
@@ -90,7 +90,7 @@ class MaskCheck:
     def _refuse_fractions(self, content: TreeBytes, masks: list[int]) -> None:
         if names := [self._layout.leaves[at].name for at in masks if _has_others(self._values(content, at))]:
             cause = f"the sites have pruned {joined(names, most=3)} differently, so the mean of 0 and 1 has fractions"
-            self._gate.stop("mixed_masks", cause, "prune the global model at the top of a round, in a new run")
+            self._gate.stop_for_good("mixed_masks", cause, "prune the global model at the top of a round, in a new run")
 
     def _values(self, content: TreeBytes, at: int, most: int | None = None) -> Vector:
         return values_of(self._layout.entries(content, at)[:most], self._layout.leaves[at].dtype)

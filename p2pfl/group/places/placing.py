@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import ConfigError, require
-from p2pfl.group.loop.program import checked_name
+from p2pfl.group.loop.settings import checked_name
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.member.site_rules import given_policy
 from p2pfl.group.places.job import job_host

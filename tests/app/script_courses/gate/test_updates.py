@@ -1,5 +1,7 @@
 """The stops that only a mean can prove, and a run that resumes after a stop; the rest is in rows_updates.py."""
 
+import asyncio
+
 import pytest
 import torch
 from torch.nn.utils import prune
@@ -61,6 +63,19 @@ async def test_a_restart_does_not_go_on_from_mixed_masks(tmp_path):
 
     for row in PrunesItsOwn, Mended:
         assert [each.rules for each in await Hosts(4, tmp_path).run(program_of(row))] == [("mixed_masks",)] * 4
+
+
+async def test_a_mended_script_does_not_go_on_from_a_mean_that_it_has_ruined(tmp_path):
+    hosts = Hosts(4, tmp_path)
+    for number in range(4):
+        hosts.start(number, program_of(UnscaledBeforeANorm))
+    for cause in "^this site has changed", "^in an earlier start.*new run":
+        with pytest.raises(PolicyError, match=cause):
+            await hosts.tasks[1]
+        hosts.start(1, program_of(Plain))
+    for task in hosts.tasks.values():
+        task.cancel()
+    await asyncio.wait(hosts.tasks.values())
 
 
 async def test_the_others_wait_for_a_stopped_site_and_its_mended_script_resumes(tmp_path):

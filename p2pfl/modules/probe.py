@@ -52,6 +52,7 @@ class TensorProbe:
         self._is_own = is_own
         self._copies: list[tuple[Tensor, Sample]] = []  # of its shape in another optimizer, and where they have begun
         self._is_in_place = False  # whether the tensor itself has got a gradient or a step
+        self._had_gradient = False  # the same for the round before
         self._seeks_copies = False
         self._trail: Trail = Trail(old, [old])
         self._holder: Callable[[], Optimizer | None] = lambda: None
@@ -69,6 +70,7 @@ class TensorProbe:
             self._stale = {} if is_brief else last._state()
             self._beginning.own = [*last._beginning.own, old][-_KEPT:]
             self._beginning.earlier = [*last._beginning.earlier, last._beginning.loaded][-_MODELS:]
+            self._had_gradient = last._is_in_place
             self._seeks_copies = not last._is_in_place
 
     def begin(self) -> None:
@@ -100,8 +102,9 @@ class TensorProbe:
     def has_gone_back(self) -> bool:
         """After `end`: whether the training has begun at this site's earlier weights."""
         beginning = self._beginning
-        if not beginning.starts and len(beginning.own) > 1:
-            # A trainer that resumes after its last epoch makes no step. A solver makes none either, but moves on.
+        if not beginning.starts and self._had_gradient:
+            # A trainer that resumes after its last epoch makes no step. A solver may rightly find the same weights
+            # again, but it has made no step in the round before either.
             now = self._read(self.tensor)
             if np.array_equal(now, beginning.own[-1]):
                 beginning.starts.append(now)

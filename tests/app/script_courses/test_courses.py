@@ -157,11 +157,20 @@ def test_an_edge_makes_several_of_the_scripts_rounds_in_one_of_the_course():
     assert seen[0] < 1.5 and (seen[1], final) == (4.5, 15)
 
 
-def test_both_sides_of_a_split_say_so_and_pool_without_the_first_host(tmp_path, caplog):
+def test_both_sides_of_a_split_say_so_and_pool_without_the_first_host(tmp_path):
+    def function():
+        counts = []
+        with p2pfl.Group() as group, pytest.raises(p2pfl.RoundsAbandoned, match="only 2 of 6"):
+            for round in group.rounds(w := np.zeros(1, np.float32), 3):
+                w += group.index
+                round.average()
+                counts.append(group.sum(1))
+        return w[0], counts
+
     settings = {"topology.family": "ring", "unmasked": True, **outage(tmp_path, "0,15,0", "3,15,0")}
-    results = run(counting, settings, 6, arguments=[3, lambda group, _: group.sum(1)], folder=tmp_path / "run").results
-    assert results[1][0] == results[2][0] != results[4][0] and "only 2 of 6" in caplog.text
-    assert all(results[site][1] == {0: 6, 1: 4, 2: 4} for site in (1, 2, 4, 5))
+    results = run(function, settings, 6, folder=tmp_path / "run").results
+    assert results[1][0] == results[2][0] != results[4][0]
+    assert all(results[site][1] == [6, 4, 4] for site in (1, 2, 4, 5))
     for site, description in ((1, "the last model of a minority"), (0, "this site's own model after round 1")):
         stored = stored_model(tmp_path / "run" / f"site-{site}" / "state")
         assert stored.description.startswith(description)

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -282,10 +283,11 @@ async def test_a_server_takes_only_the_run_that_it_names():
 async def test_a_server_says_if_all_sites_have_left_early():
     async def site(number):
         async with where.group("star", number, may_be_left_out=True) as group:
-            async for round in group.rounds(np.zeros(1, np.float32), 5):
-                await round.average()
-                if round.number == group.index < 2:  # the other two are too few for a masked mean
-                    break
+            with pytest.raises(p2pfl.RoundsAbandoned) if group.index >= 2 else nullcontext():
+                async for round in group.rounds(np.zeros(1, np.float32), 5):
+                    await round.average()
+                    if round.number == group.index < 2:  # the other two are too few for a masked mean
+                        break
 
     async with places("memory") as where, asyncio.TaskGroup() as tasks:
         for number in range(SITES):

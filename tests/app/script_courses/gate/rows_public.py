@@ -179,7 +179,7 @@ class TransferLearning(_Images):
     """A frozen body whose batch norm still runs, a new head, and the best weights after the loop."""
 
     def build(self):
-        with torch.random.fork_rng():
+        with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)
             body = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten())
             body(torch.randn(32, 1, 8, 8))

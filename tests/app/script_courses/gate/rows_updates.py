@@ -268,6 +268,16 @@ class Lora(Script):
         self.model = peft.get_peft_model(self.model, peft.LoraConfig(r=2, lora_alpha=1, target_modules=["0", "3"]))
 
 
+class SolvesInClosedForm(Script):
+    """Each round ends with the same weights as the one before, and no step shows where it has begun."""
+
+    def prepare(self):
+        self.model = nn.Linear(8, 4, bias=False)
+
+    def train(self, round):
+        self.model.weight.data.copy_(torch.linalg.solve(self.x.T @ self.x, self.x.T @ self.y).T)
+
+
 class Rewinds(Script):
     """All sites go back to the first weights, and later to the best round. One has most of the rows."""
 

@@ -33,8 +33,10 @@ class Policy:
     """The protection that a course must have. `secure-sum`: updates leave only as part of a sum over at least three
     sites besides the hub, or among peers besides the one that reads it. `all-sites`: the same, and the first sum has
     exactly the hosts that this site lists; only its own operator can leave one out later. `noise`: updates leave only
-    with differential privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too. Without
-    this rule, whoever collects the updates can see those of this site."""
+    with differential privacy, which in a script is RecordNoise; set epsilon_max or example_epsilon_max too."""
+    unmasked: bool = field(default=False, metadata={"example": True})
+    """Accept a course without secure aggregation, as two sites, a ring, a robust rule or a Flower app need. The server
+    or the neighbours then see this site's update. A course that has masks keeps them."""
     may_be_left_out: bool = field(default=False, metadata={"example": True})
     """Let a masked run go on while this site is missing, and let this site join one late. The sums with and without
     it then show the others its update and its weight. Without this consent, the run waits for it."""

@@ -25,10 +25,11 @@ Word = Literal[
     "site_statistics",
     "unequal_ranks",
     "unequal_sums",
+    "unmasked",
     "unsaved_state",
     "untrained_model",
 ]
-SWITCHES = ("single_rows", "site_statistics", "unequal_sums")
+SWITCHES = ("single_rows", "site_statistics", "unequal_sums", "unmasked")
 """The words that are rules of `Policy` too, so that `unequal_sums = true` means the same as accepting that word."""
 
 

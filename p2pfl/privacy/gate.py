@@ -30,13 +30,16 @@ class Gate:
         return word in self._policy.accepted
 
     def stop(self, word: Word, cause: str, cure: str) -> None:
-        """Raise PolicyError, unless the site accepts `word`. Call it before the value leaves.
-
-        The run records each word that it has needed, for those who later rely on its model. The record accepts nothing,
-        so a user can take a word back. Raises JournalError.
-        """
+        """Raise PolicyError, unless the site accepts `word`. Call it before the value leaves. See `record`."""
         if not self.accepts(word):
             raise PolicyError(f'{cause}; {cure}, or accept it with --accept {word} or accept="{word}"', (word,))
+        self.record(word)
+
+    def record(self, word: Word) -> None:
+        """Store a word that the run has needed, for those who later rely on its model. Raises JournalError.
+
+        The record accepts nothing, so a user can take a word back.
+        """
         if word in self._stored or self._home is None:
             return
         lines = "".join(f"{each}\n" for each in sorted({*self._stored, word}))

@@ -44,14 +44,12 @@ class Policy:
     """Harms that this site accepts. It stops before a wrong result or a leak, and that message names the word."""
     min_rows: int | None = field(default=None, metadata={"example": MIN_ROWS, "usual": True, "of_data": True})
     """The fewest distinct rows behind an update, a metric, a mean, or a value of a category that leaves this site. With
-    data.person, it counts persons. The default is 10. Every policy file sets it. Without a file or this option, a
-    course without secure aggregation only causes a warning."""
+    data.person, it counts persons. The default is 10. A script has none, unless it has a policy file."""
     person: str = field(default="", metadata={"example": "patient_id"})
     """The column of this site's table that names the person of each row. min_rows and epsilon then count persons, and
     the column never leaves. A course that does not have it as data.person is refused."""
     single_rows: bool = field(default=False, metadata={"example": True})
-    """Accept a course whose totals can show single rows, such as `boost` without noise. Otherwise a site with `require`
-    or `min_rows` refuses it, and any other site asks on a terminal."""
+    """Accept a course whose totals can show single rows, such as `boost` without noise."""
     columns: tuple[str, ...] = field(default=(), metadata={"example": ("age", "pressure", "diagnosis")})
     """The columns of this site's table that may be used. All others are left out. Without this rule,
     all may be used."""
@@ -145,7 +143,7 @@ class Policy:
     @property
     def row_rule(self) -> str:
         """The rule that forbids totals of single rows; empty if there is none, or if `single_rows` allows them."""
-        given = "min_rows" if self.min_rows is not None and self.min_rows > 1 else ""
+        given = "min_rows" if self.rows > 1 else ""
         return "" if self.single_rows else f'require = "{self.require}"' if self.require else given
 
     @property

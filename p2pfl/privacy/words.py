@@ -29,7 +29,7 @@ Word = Literal[
     "unsaved_state",
     "untrained_model",
 ]
-SWITCHES = ("single_rows", "site_statistics", "unequal_sums", "unmasked")
+SWITCHES: tuple[Word, ...] = ("single_rows", "site_statistics", "unequal_sums", "unmasked")
 """The words that are rules of `Policy` too, so that `unequal_sums = true` means the same as accepting that word."""
 
 

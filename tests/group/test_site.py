@@ -54,6 +54,7 @@ def test_every_rule_of_a_policy_has_been_considered():
         "seeds",
         "unequal_sums",
         "site_statistics",
+        "unmasked",
         "epsilon_delta",
     }
     refused = {name for rules, _, _ in REFUSED for name in rules}

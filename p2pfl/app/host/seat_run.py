@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
-from itertools import filterfalse
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.app.course.building.notes import attack_notes, compression_notes, data_notes, privacy_notes
@@ -19,7 +18,6 @@ from p2pfl.app.host.own_files import share_note
 from p2pfl.app.host.running import RunResult, report_result, run_roles
 from p2pfl.app.host.service.process import NodeProcess
 from p2pfl.app.host.site_data import SiteData, terms_of
-from p2pfl.app.policy.exposure import exposure_notes
 from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.app.runs.method_results import result_entries
 from p2pfl.data.schema import DataSchema
@@ -106,10 +104,10 @@ class SeatRun:
         config, exposed = self.setup.config, list[str]()
         if self.setup.data_of(self.seat) is not None:
             self.policy.tell_of_strangers(terms_of(config), SiteFacts(seat=self.seat))
-            rows = exposure_notes(terms_of(config))
-            is_covered = self.policy.has_own_noise and config.privacy.plain
+            has_accepted = self.options.unmasked and not terms_of(config).sums
+            is_covered = (has_accepted or self.policy.has_own_noise) and config.privacy.plain
             of_updates = [] if is_covered else privacy_notes(config)
-            exposed = [*of_updates, *filterfalse(self.policy.has_warned, rows)]
+            exposed = [*of_updates, *self.policy.row_notes(terms_of(config))]
         self.display.lines(self.setup.noise_warnings, "WARNING: ")
         self.display.lines((*of_code, *exposed, *attack_notes(config), *compression_notes(config), *of_data), "note: ")
 

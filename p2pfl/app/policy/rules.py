@@ -5,8 +5,9 @@ from __future__ import annotations
 import shlex
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
+from typing import Any
 
 from p2pfl.app.policy.exposure import exposures
 from p2pfl.app.policy.terms import Terms
@@ -14,14 +15,15 @@ from p2pfl.data.names import as_setting, in_order
 from p2pfl.errors import PolicyError
 from p2pfl.privacy.policy import Policy
 from p2pfl.privacy.spec import WEAK_EPSILON
+from p2pfl.privacy.words import SWITCHES, Word
 from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, SECAGG
 from p2pfl.sums.minimums import ALL_SITES, SiteMinimums
 from p2pfl.sums.thresholds import FEWEST_MASKED, MOST_COMPLETE, complete_threshold, plan
 from p2pfl.text import name_key
 
 __all__ = [
-    "Breach", "SiteFacts", "breaches", "columns_of", "consents", "drowning", "noise_suffices", "protection_of",
-    "refuse", "single_rows",
+    "Breach", "SiteFacts", "breaches", "columns_of", "consents", "drowning", "needed_words", "noise_suffices",
+    "protection_of", "refuse", "single_rows",
 ]  # fmt: skip
 
 _NOISE = 'require = "noise"'
@@ -93,13 +95,23 @@ class Breach:
     """Whether the site refuses the course. Otherwise it only warns."""
     finding: str = ""
     """For a rule that a person may lift: the sentence without its remedy."""
+    is_note: bool = False
+    """Whether it only reminds of a duty that nobody else can check, so that a healthy run has it too."""
 
 
 def breaches(policy: Policy, terms: Terms, site: SiteFacts) -> list[Breach]:
     """All rules of a policy that a course breaks at a site."""
     sums = terms.kind.own(sum_breaches)
-    checks = (_abilities, sums, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
+    checks = (_abilities, sums, _unmasked, _noise, _rows, single_rows, _person, _columns, _values, _neighbour_sums)
     return [breach for check in (*checks, _expressions, _absences, _all_sites) for breach in check(policy, terms, site)]
+
+
+def needed_words(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Word]:
+    """The accepted words without which this site would refuse a course that it takes part in."""
+    for word in SWITCHES:
+        without: dict[str, Any] = {"accept": (), word: False}
+        if word in policy.accepted and any(each.binding for each in breaches(replace(policy, **without), terms, site)):
+            yield word
 
 
 def refuse(found: Sequence[Breach]) -> None:
@@ -156,6 +168,18 @@ def _abilities(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach
         )
 
 
+def _unmasked(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
+    """Only the site itself can give up its masks. Vertical methods have a protection of their own."""
+    sends_update = site.trains and terms.family != "vertical" and terms.entry.sends != "nothing"
+    if not sends_update or terms.sums or policy.unmasked or policy.sum_rules:  # those rules have their own sentence
+        return
+    if terms.noise.mode != "ddp" and noise_suffices(policy, terms, site):  # a share of the noise hides nothing alone
+        return
+    finding = "this course has no secure aggregation, so others would see this site's updates"
+    cure = "choose a course with masks" if site.own_course else "ask the hub for a course with masks"
+    yield Breach("unmasked", f"{finding}; {cure}, or accept it with --unmasked", finding=finding)
+
+
 def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
     """FedGCN's sums are masked, but all terms of one may come from this site, and there may be only two."""
     if not (terms.partition.exchanges_sums and site.trains):
@@ -166,9 +190,6 @@ def _neighbour_sums(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[B
     shown = f"{given}, so other sites get sums of the features of as few as two nodes of this site"
     for rule in policy.sum_rules:
         yield Breach(rule, f"the policy has {rule}, but {shown}; {fix}, or remove the rule")
-    if terms.sums and policy.min_rows is None and not (policy.row_rule or policy.single_rows):
-        finding = f"the course has a masked sum, but {shown}"
-        yield Breach("min_rows", f"{finding}; {fix}, or allow it with --single-rows", finding=finding)
 
 
 def sum_breaches(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
@@ -341,34 +362,30 @@ def _rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         yield Breach("epsilon_max", drowned, binding=False)
     if policy.min_rows is None and noise_suffices(policy, terms, site):
         return
-    binding = policy.min_rows is not None or bool(terms.sums) or terms.kind.answers_questions
     for count, what, fix in terms.kind.own(rows_behind_each)(terms, site):
         if count < policy.rows:
-            own = f"allow it with --min-rows {max(1, int(count))}" if binding else "refuse it with --min-rows 10"
+            own = f"allow it with --min-rows {max(1, int(count))}"
             rows = f"{count:g} {'person' if terms.data_of(site.seat).person else 'row'}{'s' * (count != 1)}"
-            yield Breach("min_rows", f"min_rows is {policy.rows}, but {what} {rows}; {fix}, or {own}", binding)
+            yield Breach("min_rows", f"min_rows is {policy.rows}, but {what} {rows}; {fix}, or {own}")
 
 
 def single_rows(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
-    """A refusal or a warning for each way in which nodes that keep to the protocol would see single rows."""
-    if not site.trains or policy.single_rows:
+    """A refusal for each way in which nodes that keep to the protocol would see single rows."""
+    rule, is_default = policy.row_rule, policy.min_rows is None and not policy.require
+    # A vertical course works on matched rows by its nature, so only a rule that the user has set forbids it.
+    if not (site.trains and rule) or (is_default and terms.family == "vertical"):
         return
-    rule = policy.row_rule
-    in_the_clear = terms.kind.trains and not terms.sums  # then its update shows more than a guarded total
-    for each in exposures(terms, strict=bool(rule), trusts_noise=noise_suffices(policy, terms, site)):
+    for each in exposures(terms, strict=True, trusts_noise=noise_suffices(policy, terms, site)):
         allowed = policy.rows <= each.fewest_rows and not policy.require
-        if allowed or not each.is_honest or (each.spares_hub and site.seat == 0) or (each.guarded and in_the_clear):
+        if allowed or not each.is_honest or (each.spares_hub and site.seat == 0):
             continue
         ask = f"ask the hub {each.cure}, or " if each.cure else ""
         if each.needs_budget:
             cure = "set a budget with --example-epsilon-max" if terms.is_noisy else "ask the hub for more noise"
             ask = f"{cure}, or "
-        if rule:
-            finding = f"the policy has {rule}, but {each.sentence}"
-            yield Breach(rule, f"{finding}; {ask}allow it with --single-rows", finding=finding)
-        else:
-            own = "forbid it" if each.guarded else "refuse it"
-            yield Breach("single_rows", f"{each.sentence}; {ask}{own} with --min-rows {policy.rows}", binding=False)
+        finding = each.sentence if is_default else f"the policy has {rule}, but {each.sentence}"
+        sentence = f"{finding}; {ask}allow it with --single-rows"
+        yield Breach("single_rows" if is_default else rule, sentence, finding=finding)
 
 
 def _is_same_person(named: str, own: str) -> bool:
@@ -399,7 +416,8 @@ def _expressions(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Brea
         return
     setting = "data.where" if data.where else "data.derive"
     if site.own_code:
-        yield Breach(setting, f"your own code reads the data, so it must apply {setting} itself", binding=False)
+        own = f"your own code reads the data, so it must apply {setting} itself"
+        yield Breach(setting, own, binding=False, is_note=True)
     elif not (terms.noise.plain or site.own_course):
         risk = f"{setting} can make one row decide whether this site trains, which no noise hides"
         yield Breach(setting, f"{risk}; read the course, and give it yourself with --course FILE")
@@ -448,7 +466,7 @@ def _columns(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:
         )
     elif site.own_code:
         own = "your own code reads the data, so it must keep to the policy's columns itself"
-        yield Breach("columns", own, binding=False)
+        yield Breach("columns", own, binding=False, is_note=True)
 
 
 def _values(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]:

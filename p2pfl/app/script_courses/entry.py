@@ -63,7 +63,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
             not options.patience or self._course.can_be_patient,
             "patience is given, but this course waits for nobody, by its algorithm, deadline or quorum; leave it out",
         )
-        if options.masked and not self._course.is_masked:
+        if options.masked and not (self._course.is_masked or self._policy.unmasked):
             self._refuse_plain_updates()
         if self._course.shape.noise.plain:  # With the course's own noise, only `ScriptSeat.running` checks the policy.
             checked_policy(self._policy, is_masked=self._course.is_masked, has_folder=options.folder is not None)

@@ -96,6 +96,7 @@ class CoursePlace:
         """The options of a host with this site's policy, in the folder of this run. Raises ConfigError."""
         rules = {each.name: getattr(self.policy, each.name) for each in fields(Policy)}
         rules["min_rows"] = self.policy.min_rows or 1  # A weight need not be a number of rows.
+        rules["unmasked"] = self.policy.unmasked or not self.options.masked
         options = NodeOptions(
             identity=self.folder / MEMBER_KEY,
             name=self.options.name,

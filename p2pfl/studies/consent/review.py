@@ -29,6 +29,7 @@ __all__ = ["JobReview", "OpenRefusal", "check_offer", "course_of", "member_objec
 
 _DAY_SECONDS = 86400
 _APPROVABLE = ("single_rows", "site_statistics")  # the rules that a person may lift for one job
+_UNMASKED = Objection("course.privacy", "there are no masks, so another site would see what this site sends")
 _UNLIMITED_NOISE = (
     "the submitter has chosen the noise, and no budget of this site makes it strong enough; the result hides no small "
     "groups, so it can show single persons"
@@ -155,6 +156,9 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
         # Neither a study nor single_rows covers this: they are about the site that adds, and this is in the result.
         objections.append(Objection(terms.budget_rule, _UNLIMITED_NOISE))
         policy = replace(policy, single_rows=True)
+    if not (terms.sums or policy.unmasked or is_within_budget):  # a person may give this word for one job
+        policy = replace(policy, unmasked=True)
+        objections += [_UNMASKED] if local.seat or terms.flow != "tables" else []
     found = breaches(policy, terms, facts)
     for rule in _APPROVABLE:
         lifted: dict[str, Any] = {rule: True}
@@ -172,9 +176,6 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
     lifts = frozenset(objections)
     if terms.algorithm not in data.rules.methods:
         objections.append(Objection("methods", f"site.toml does not list {terms.algorithm}", "covered"))
-    if not terms.sums and not is_within_budget and (local.seat or terms.flow != "tables"):
-        unmasked = "there are no masks, so another site would see what this site sends"
-        objections.append(Objection("course.privacy", unmasked))
     sets = None if policy.epsilon_rules else replace(data.sets_of(local.config), job=record.id)
     if sets is not None:
         objections += data.rows.objections(sets)

@@ -53,7 +53,7 @@ def test_the_stricter_rule_holds(tmp_path, looser, stricter):
 
 
 def test_each_rule_that_a_group_keeps_has_a_stricter_value():
-    refused, idle = {"columns", "person"}, {"single_rows", "values", "code", "seeds", "site_statistics"}
+    refused, idle = {"columns", "person"}, {"single_rows", "values", "code", "seeds", "site_statistics", "unmasked"}
     own_key = "may_be_left_out"  # it stands in the script's table itself
     assert {each.name for each in dataclasses.fields(Policy)} == {*_STRICTER, *refused, *idle, own_key}
 

@@ -113,6 +113,10 @@ def app_breaches(policy: Policy) -> list[Breach]:
         Breach(rule, f"the policy has {rule}, but {_UNSEEN}; check the app's own protection, then remove the rule")
         for rule in (*policy.sum_rules, *noise, *policy.epsilon_rules)
     ]
+    if not (found or policy.unmasked):
+        shown = "p2pfl cannot mask the messages of a Flower app, so the hub would see this site's updates"
+        found.append(Breach("unmasked", f"{shown}; run the client in a masked course, or accept it with --unmasked"))
     if unchecked := ", ".join(filter(of_data.get, of_data)):
-        found.append(Breach(unchecked, f"{_UNSEEN}, so the app itself must keep to {unchecked}", binding=False))
+        duty = f"{_UNSEEN}, so the app itself must keep to {unchecked}"
+        found.append(Breach(unchecked, duty, binding=False, is_note=True))
     return found

@@ -35,6 +35,7 @@ from p2pfl.compute.daemons import Daemons
 from p2pfl.errors import CourseError
 from p2pfl.host.tracker_processes import tracked
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
 from p2pfl.wire.reveals import Reveals
 
 __all__ = ["AppHub", "AppSite", "Quorum"]
@@ -147,7 +148,7 @@ class AppSite:
         self._display.row("terms", text="\n".join(_TERMS), breaches=list(map(asdict, found)))
         await site.confirm(offered.accept(found))
         for breach in found:
-            self._joiner.policy.warn(breach.sentence)
+            self._joiner.policy.tell(breach)
 
     async def run(self) -> RunFolder:
         """Answer the ServerApp until it ends. Returns the run folder. Raises CourseError if either app has failed."""
@@ -158,6 +159,7 @@ class AppSite:
                 read = partial(_FlowerSite, self._joiner, self._project)
                 ready = await self._joiner.join(await self._offer(), read)
                 text, kept = ready.courier.course, ready.kept
+                Gate(self._options, kept.folder.path).record("unmasked")  # no site of an app joins without it
                 course = _app_course(text)
                 run_config = course.run_config_at(self._project)
                 seat, thread = kept.mark.seat, Daemons(1)

@@ -16,7 +16,8 @@ from p2pfl.app.host.joining.resume import begun, interrupted
 from p2pfl.app.host.joining.seats import Decline
 from p2pfl.app.host.service.process_options import SiteOptions
 from p2pfl.app.policy.disclosures import barred
-from p2pfl.app.policy.rules import Breach, SiteFacts, breaches, refuse, single_rows
+from p2pfl.app.policy.exposure import exposures
+from p2pfl.app.policy.rules import Breach, SiteFacts, breaches, needed_words, refuse
 from p2pfl.app.policy.search import AnnouncedTrial, trial_breaches
 from p2pfl.app.policy.strangers import strangers
 from p2pfl.app.policy.terms import Terms
@@ -24,11 +25,12 @@ from p2pfl.app.policy.terms_page import terms_page
 from p2pfl.app.runs.run_folder import RunMark, finished_trials
 from p2pfl.app.status.sent import SentRecord
 from p2pfl.app.terminal.console import Display
-from p2pfl.app.terminal.questions import can_ask, confirm
 from p2pfl.errors import ConfigError, LinkError, PolicyError, RemoteError
 from p2pfl.host.launched import Launched
 from p2pfl.learn.training.per_seat import HostTrain
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import Gate
+from p2pfl.privacy.words import Word
 from p2pfl.rounds.secure.all_sites import AllSites, allowed_nodes
 from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.minimums import SiteMinimums
@@ -62,6 +64,7 @@ class PolicyCheck:
     """The kinds of messages that a script's own calls add to those of the course."""
     sums_file: Path | None = None
     """The record of a script's masked sums, in its own folder; None: the host's, which all its courses share."""
+    _words: tuple[Word, ...] = field(default=(), init=False)  # those that the last review has needed
     _has_told_of_strangers: bool = field(default=False, init=False)
 
     def review(self, terms: Terms, site: SiteFacts, offered: CourseText | None = None) -> list[Breach]:
@@ -76,6 +79,7 @@ class PolicyCheck:
         site = replace(site, own_noise=self.has_own_noise, allowed=self._allowed)
         found = breaches(self.options, terms.with_train(self.own_train), site)
         if not any(breach.binding for breach in found):
+            self._words = tuple(needed_words(self.options, terms.with_train(self.own_train), site))
             kinds = self.node.dispatch.barred = barred(self.options, terms, trains=site.trains) - self.own_kinds
             requires_protection = None in kinds
             # The types of a course's own algorithm could not be told from those of the roles.
@@ -88,7 +92,7 @@ class PolicyCheck:
         """Raise PolicyError if the course breaks the policy, and print its warnings; see `review`."""
         refuse(found := self.review(terms, site))
         for breach in found:
-            self.warn(breach.sentence)
+            self.tell(breach)
         if site.seat is not None:
             self.tell_of_strangers(terms, site)
 
@@ -100,19 +104,23 @@ class PolicyCheck:
             self._has_told_of_strangers = True
             self.node.emit(event)
 
-    async def ask_user(self, terms: Terms, site: SiteFacts) -> None:
-        """On a terminal, ask before this site joins a course that shows single rows. Raises PolicyError for a no."""
-        shown = [breach.sentence for breach in single_rows(self.options, terms, site)]
-        if not shown or site.own_course or self.options.search or not can_ask(self.display):
-            return
-        for sentence in shown:
-            self.warn(sentence)
-        if not await confirm(self.display, "Take part all the same?"):
-            raise PolicyError("this site has not joined; --single-rows joins without the question", ("single_rows",))
+    def record_words(self, home: Path) -> None:
+        """Store the accepted words that the course needs in the folder of its run. Raises JournalError."""
+        for word in self._words:
+            Gate(self.options, home).record(word)
 
-    def has_warned(self, note: str) -> bool:
-        """Whether a warning has said this already."""
-        return any(note in sentence for sentence in self.warnings)
+    def row_notes(self, terms: Terms) -> list[str]:
+        """The ways in which a course that this site keeps to its rules still shows single rows, unless accepted."""
+        found = [] if self.options.single_rows else exposures(terms, strict=bool(self.options.row_rule))
+        return [each.sentence for each in found if each.is_honest]
+
+    def tell(self, breach: Breach) -> None:
+        """Print a breach that does not bind, unless it has been printed before."""
+        if not breach.is_note:
+            self.warn(breach.sentence)
+        elif breach.sentence not in self.warnings:
+            self.warnings.append(breach.sentence)
+            self.display.line(f"note: {breach.sentence}")
 
     def warn(self, sentence: str) -> None:
         """Print a warning, unless it has been printed before."""

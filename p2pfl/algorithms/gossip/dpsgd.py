@@ -89,7 +89,7 @@ def _strategy(context: SeatContext) -> tuple[Adapt, Pairing | None]:
 def _check(context: SeatContext) -> None:
     _strategy(context)
     if context.settings.privacy != "plain":
-        check_sums(context)
+        check_sums(context.settings, context.topology)
 
 
 def _roles_of(context: SeatContext) -> tuple[object, ...]:

@@ -8,16 +8,20 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
-from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.config import Config, is_course_of, to_mapping
+from p2pfl.app.course.default_masks import with_privacy
+from p2pfl.app.course.run_files import stored_tables
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.rules import refuse
 from p2pfl.app.policy.search import trial_breaches
+from p2pfl.app.runs.run_folder import searches_under_way
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.words import command_line
 from p2pfl.app.tuning.on_hosts import HubSearch, announced, check_course
 from p2pfl.app.tuning.options import Variants
 from p2pfl.app.tuning.record import Record, goal_entries
 from p2pfl.app.tuning.search import TrialSearch
+from p2pfl.errors import require
 
 __all__ = ["open_search"]
 
@@ -34,6 +38,11 @@ def open_search(options: NodeOptions, config: Config[Any]) -> Iterator[HubSearch
     code = first.code(to_mapping(config))
     for point in planned.points:
         refuse(trial_breaches(first, to_mapping(variants.config(point)), code, options.rows, {}))
+    if config.shape.masks_updates:  # masks change the code of a search, which would then silently begin anew
+        plain = with_privacy(variants.config(planned.points[0]), "plain")
+        for path, _ in searches_under_way(options.runs):
+            cure = "to resume it, add --unmasked at each site; another --seed begins a masked one"
+            require(not is_course_of(plain, stored_tables(path)), f"the search of {path} has no masks; {cure}")
     display = Display(as_json=options.json, total=0, bar=False, verbose=True)
     display.line(f"search of {first.trials} trials; each site accepts it by adding --search {code}")
     display.row("search", code=code, trials=first.trials)

@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.app.commands.init_options import InitOptions
-from p2pfl.app.commands.init_proposals import MASKED, TREES, WAIT_FOR_ALL, WITH_NOISE, Settings, name_of
+from p2pfl.app.commands.init_proposals import TREES, WAIT_FOR_ALL, WITH_NOISE, Settings, name_of
 from p2pfl.app.course.build import Setup
 from p2pfl.app.course.catalogue import DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import Config, to_mapping
+from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.policy.exposure import method_exposure
-from p2pfl.app.policy.rules import drowning
+from p2pfl.app.policy.rules import SiteFacts, breaches, drowning
 from p2pfl.app.policy.terms import Terms
 from p2pfl.data.specs import names_function
+from p2pfl.privacy.policy import Policy
 from p2pfl.text import aligned, one_line, toml_value
 
 __all__ = ["advice", "own_code"]
@@ -28,7 +30,7 @@ _TOLD = (
 _PUBLIC = ("data.ranges", "data.categories", "data.labels", "data.test_from", "data.image_range")
 _HOSTS = ("north", "south", "east", "west")  # as in the README
 _PORT = 7700
-_CONSENT = "--may-be-left-out"
+_WORDS = ("unmasked", "single_rows", "may_be_left_out")  # the rules that an option of the same name lifts
 
 
 def advice(options: InitOptions, settings: Settings, setup: Setup, data_notes: Sequence[str]) -> str:
@@ -37,10 +39,17 @@ def advice(options: InitOptions, settings: Settings, setup: Setup, data_notes: S
     notes = [*(f"{each.field} = {toml_value(each.value)}" for each in told), *data_notes]
     if setup.config.shape.all_add:
         notes.append(f"exact {WAIT_FOR_ALL}")
-    notes += _privacy_notes(settings, setup)
+    hosted, reason = (setup.config, "") if "course.privacy" in settings else with_masks(setup.config)
+    terms = Terms(to_mapping(hosted))
+    broken = {breach.rule for breach in breaches(Policy(), terms, SiteFacts())}
+    words = "".join(f" --{word.replace('_', '-')}" for word in _WORDS if word in broken)
+    if "unmasked" in broken:
+        why = f" ({reason})" if reason else ""
+        notes.append(f"this course has no masked sums{why}; each site accepts that with --unmasked")
+    notes += _privacy_notes(settings, setup, terms)
     text = "".join(f"note: {one_line(note)}\n" for note in notes)
     text += f"{options.folder / 'course.toml'} is written, with the reason for each setting. Next:\n\n"
-    text += _commands(options, setup.config)
+    text += _commands(options, hosted, words)
     if settings["course.name"] == name_of(options, of_table=True) and options.algorithm == DEFAULT_ALGORITHM:
         text += f"\nThis course trains a neural network. {TREES}\n"
     return text
@@ -52,24 +61,20 @@ def own_code(options: InitOptions) -> dict[str, str]:
     return {name: value for name, value in named.items() if isinstance(value, str) and names_function(value)}
 
 
-def _privacy_notes(settings: Settings, setup: Setup) -> Iterator[str]:
+def _privacy_notes(settings: Settings, setup: Setup, terms: Terms) -> Iterator[str]:
     """Notes on what the course shows: single rows, or with noise the values that it lists."""
-    terms = Terms(to_mapping(setup.config))
     name, noisy = terms.algorithm, not terms.noise.plain
-    if terms.settings.is_elected and not terms.sums:
-        unmasked = "this course has no masked sums, so peers see single updates"
-        if MASKED.field in settings and settings[MASKED.field].reason:
-            unmasked += "; course.toml says why"
-        yield unmasked
     if terms.absence_cause:
-        yield f"{terms.absence_cause}, so two sums can show a site's update; each site accepts that with {_CONSENT}"
+        shown = "two sums can show a site's update"
+        yield f"{terms.absence_cause}, so {shown}; each site accepts that with --may-be-left-out"
     if drowned := drowning(terms, max((table.units for table in setup.tables.values()), default=0)):
         yield drowned
-    if (exposure := method_exposure(terms)) is not None and exposure.is_honest:
+    if (exposure := method_exposure(terms)) is not None and exposure.is_honest and not exposure.guarded:
         other = (
             "--epsilon" if name in WITH_NOISE else "--algorithm boost --epsilon" * (entry_of(name).result == "trees")
         )
-        yield exposure.sentence + f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
+        instead = f"; p2pfl init {other} 1 writes a course with noise instead" * bool(other)
+        yield f"{exposure.sentence}; each site accepts that with --single-rows{instead}"
     if noisy and (taken := [each for each in _PUBLIC if each in settings and settings[each].reason]):
         yield (
             f"{', '.join(taken)}: what you did not give comes from your rows, and every site gets it with the course; "
@@ -77,8 +82,8 @@ def _privacy_notes(settings: Settings, setup: Setup) -> Iterator[str]:
         )
 
 
-def _commands(options: InitOptions, config: Config[Any]) -> str:
-    """The next commands, with what each of them does."""
+def _commands(options: InitOptions, config: Config[Any], words: str) -> str:
+    """The next commands, with what each of them does. `words`: the options by which a site accepts the course."""
     lines = []
     if options.folder != Path():
         lines.append((f"cd {shlex.quote(str(options.folder))}", ""))
@@ -86,9 +91,10 @@ def _commands(options: InitOptions, config: Config[Any]) -> str:
     if options.endless:
         simulate += " --course.no-endless --course.rounds 100"
     lines.append((simulate, "try it alone, in one process"))
-    own = _options_of_a_host(options, config)
+    own = _options_of_a_host(options, config) + words
     if not (options.peers or config.shape.settings.is_elected):
-        consent = f" {_CONSENT}" if config.shape.absence_cause and config.shape.settings.server_trains else ""
+        has_data = config.shape.settings.server_trains or config.shape.flow == "peers"
+        consent = words if has_data else " --unmasked" * ("--unmasked" in words)
         lines.append((f"p2pfl host course.toml{consent}", "start the course, and show the invitation for the others"))
         lines.append((f"p2pfl join INVITATION{own}", "on each of the other hosts"))
         return _commented(lines)
@@ -102,7 +108,7 @@ def _commands(options: InitOptions, config: Config[Any]) -> str:
 
 
 def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
-    """The options that name a host's own data, the code that it must allow, and its consent."""
+    """The options that name a host's own data, and the code that it must allow."""
     text = ""
     if options.data:
         text += f" --data {shlex.quote(Path(options.data[0]).name)}"
@@ -111,8 +117,6 @@ def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
         code.append(config.data.tokenizer)
     if code:
         text += f" --code {shlex.join(code)}"
-    if config.shape.absence_cause:
-        text += f" {_CONSENT}"
     return text
 
 

@@ -28,6 +28,7 @@ _FEW_ROWS = 2000  # of all sites
 _REGRESSION_DECAY = 24  # for one row
 _MEASURED = 3 * MIN_ROWS  # rows or persons that a site should hold out
 _ASKED_FOR = ("course.name", ENDLESS.field, ELECTED.field)  # so they stay, whatever an algorithm refuses
+_HOSTS = "The number of hosts. Hosts mask their updates where they can, which needs three sites with data."
 _TASK = Decision("data.task", "regression", "The labels are numbers, so the model predicts a number.")
 
 
@@ -39,7 +40,7 @@ def fitting(settings: Settings, options: InitOptions) -> tuple[Settings, Setup, 
     """
     whole = dict(settings)
     if options.nodes or "topology.file" not in settings:  # a file has its own number
-        whole["topology.n"] = Decision("topology.n", options.nodes or _nodes(settings), "The number of hosts.")
+        whole["topology.n"] = Decision("topology.n", options.nodes or _nodes(settings), _HOSTS)
     try:
         setup, notes = _prepared(with_topology(from_mapping(tables_of(whole))))
         return whole, setup, [*data_notes(setup), *setup.noise_warnings, *notes]
@@ -78,12 +79,10 @@ def _is_about(error: ConfigError, names: Collection[str]) -> bool:
 
 
 def _nodes(settings: Settings) -> int:
-    """The number of nodes for the files that are given: one for each, and a server if it does not train."""
-    if "data.files" not in settings:
-        return SITES
+    """The number of nodes: one for each file, or enough for masks, and a server if it does not train."""
     traits = ALGORITHMS[settings["course.name"].value].traits
     idle = traits is not None and traits.server and "course.server_trains" not in settings
-    return len(settings["data.files"].value) + idle
+    return (len(settings["data.files"].value) if "data.files" in settings else SITES) + idle
 
 
 def _prepared(config: Config[Any]) -> tuple[Setup, list[str]]:

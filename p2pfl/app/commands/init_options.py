@@ -43,7 +43,7 @@ class InitOptions:
     algorithm: str = DEFAULT_ALGORITHM
     """A name from docs/reference/algorithms.md, or ./mine.py:NAME; boost is recommended for tables."""
     nodes: int | None = None
-    """The number of nodes, including the server if there is one; by default 3, or one for each file."""
+    """The number of nodes, including the server if there is one; by default enough for masks, or one for each file."""
     open: bool = False
     """Let nodes join and leave at any time."""
     endless: bool = False

@@ -245,6 +245,8 @@ def _opened(settings: Settings, nodes: int | None) -> Settings:
     switch, least = _OF_OPEN
     if MASKED in settings.values():
         least = replace(least, value=nodes or FEWEST_MASKED)
+    elif not is_gossip:  # enough for the masks that hosts take by default
+        least = replace(least, value=nodes or FEWEST_MASKED + (ALL_TRAIN.field not in settings))
     if ENDLESS.field not in settings:
         switch = replace(switch, reason=f"{switch.reason}\n{_SOON_OVER}")
     if is_gossip or ELECTED.field in settings:

@@ -10,6 +10,8 @@ from typing import Any, Literal
 
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, check_config, written_tables
+from p2pfl.app.course.default_masks import with_masks
+from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.options import parse_course
 from p2pfl.app.course.typed_tables import typed_table
 from p2pfl.app.host.own_files import READING, with_own_files, with_reading_of
@@ -130,6 +132,10 @@ class LocalData:
     """Whether this host's course file and options say nothing about data."""
     lacks_scheme: Hidden[bool] = field(default=False, kw_only=True)
     """Whether this host's course file and options name no partition.scheme."""
+    lacks_privacy: Hidden[bool] = field(default=False, kw_only=True)
+    """Whether they name no course.privacy for a training."""
+    why_unmasked: Hidden[str] = field(default="", kw_only=True)
+    """The reason why such a course cannot have masks."""
     of_job: Hidden[OwnExport | None] = field(default=None, kw_only=True)
     """In a submitted job: the site's whole mapping. The node then has the course, but its user has not written it."""
     drop: tuple[str, ...] = ()
@@ -250,7 +256,14 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         raise ConfigError(
             "this node has neither --listen nor --peers, so it could never connect; give one, such as --listen :7700"
         )
-    return replace(hosting.node, tuning=hosting.tuning), *_own_course(hosting, written_tables(Path(course)), arguments)
+    written = written_tables(Path(course))
+    config, data = _own_course(hosting, written, arguments)
+    is_named = names_setting(written, "course", "privacy") or last_value("--course.privacy", arguments)
+    if config.shape.flow in ("server", "peers") and not is_named:
+        # A word in the policy only consents. If it chose the course, hosts with one file and command would differ.
+        config, reason = (config, "") if values_of("--unmasked", arguments) else with_masks(config)
+        data = replace(data, lacks_privacy=True, why_unmasked=reason)
+    return replace(hosting.node, tuning=hosting.tuning), config, data
 
 
 def _own_course(hosting: Hosting, written: Mapping[str, Any], arguments: list[str]) -> tuple[Config[Any], LocalData]:

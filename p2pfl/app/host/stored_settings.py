@@ -16,6 +16,7 @@ from p2pfl.app.course.config import (
     to_mapping,
     with_settings,
 )
+from p2pfl.app.course.default_masks import with_privacy
 from p2pfl.app.course.identity import differences, flat_settings
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.course.run_files import given_settings, stored_tables
@@ -49,6 +50,8 @@ def with_stored_defaults(
         if stored.course.name != config.course.name:
             continue
         given = data.as_in_run(config, stored)
+        if data.lacks_privacy and stored.shape.settings.names_privacy:  # a run never gains or loses its masks
+            given = with_privacy(given, stored.shape.settings.privacy)
         begun = _with_defaults_of(given, stored, given_settings(path))
         if course_hash(begun) == course_hash(stored):
             if changed := differences(to_mapping(begun), to_mapping(given)):

@@ -254,8 +254,10 @@ def _absences(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]
     if terms.absence_cause and site.trains and policy.require != "all-sites" and not consents(policy, terms, site):
         yield Breach(
             "may_be_left_out",
-            f"{terms.absence_cause}, so comparing two masked sums can show this site's update; change the course, or "
-            "consent with --may-be-left-out" + " or Group(may_be_left_out=True)" * site.own_code,
+            f"{terms.absence_cause}, so comparing two masked sums can show this site's update; change the course, run "
+            "it without masks by --unmasked at the hub and each site, or consent with --may-be-left-out"
+            + " or Group(may_be_left_out=True)"
+            * site.own_code,
         )
 
 

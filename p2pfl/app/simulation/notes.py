@@ -20,6 +20,7 @@ from p2pfl.node.events import Event, UpdateMissing
 from p2pfl.node.own_roles import RoleStopped
 from p2pfl.rounds.finish.events import ModelRefused, NotAgreed
 from p2pfl.rounds.secure.cuts import SumDistorted, SumDominated
+from p2pfl.rounds.secure_settings import PLAIN_NOTE
 from p2pfl.sim.report import Round, Unbalanced
 from p2pfl.tables.vertical.matching import CategoriesRare, ColumnsRefused, ColumnsSelected, IdsDiffer
 from p2pfl.text import log_line, one_line
@@ -41,7 +42,7 @@ def start_lines(setup: Setup) -> list[str]:
     notes = [
         *(code_notes(config) if _imports_code(config) else ()),
         *topology_notes(config),
-        *privacy_notes(config),
+        *(note for note in privacy_notes(config) if note != PLAIN_NOTE),  # a simulation has nobody to hide from
         *exposure_notes(Terms(to_mapping(config))),
         *attack_notes(config),
         *compression_notes(config),

@@ -132,7 +132,7 @@ class SummingMixer(Stepping):
     def __init__(self, context: SeatContext, steps: Adapt) -> None:
         """Raises ConfigError if the sums would reveal models."""
         settings, spec = context.settings, context.settings.secagg
-        check_sums(context)
+        check_sums(context.settings, context.topology)
         super().__init__(context.learner, settings, context.topology, steps, context.stop, context.journal)
         self._seat = context.learner.seat
         self._deadline = settings.deadline_seconds or None
@@ -523,11 +523,10 @@ def _packed_schema(size: int, bits: int) -> Schema:
     return (TensorSpec("packed", "u8", (packed_bytes(size, bits),)),)
 
 
-def check_sums(context: SeatContext) -> None:
+def check_sums(settings: Any, topology: Schedule) -> None:
     """Raise ConfigError if sums over neighbours would reveal the model of one of them."""
-    spec = context.settings.secagg
-    schedule: Any = context.topology  # which is frozen, and so can be looked up
-    _refuse_leaks(schedule, context.settings.rounds, spec.colluders, spec.window)
+    schedule: Any = topology  # which is frozen, and so can be looked up
+    _refuse_leaks(schedule, settings.rounds, settings.secagg.colluders, settings.secagg.window)
 
 
 @lru_cache(maxsize=64)

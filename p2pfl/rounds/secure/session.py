@@ -43,7 +43,7 @@ from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector, has_short_w
 from p2pfl.sums.vectors import words_schema
 from p2pfl.wire.tensor import Schema
 
-__all__ = ["SecAggContext", "SessionInput", "distributed", "script_basis"]
+__all__ = ["SecAggContext", "SessionInput", "checked_opening", "distributed", "script_basis"]
 
 _MAX_CLIENTS = 600  # per session; the list of members must fit into the head of a message
 _MAX_OPEN = 256  # per session of an open course
@@ -137,14 +137,9 @@ class SecAggContext:
         clients, trainers = len(seats), len(seats) - settings.rules.unseen_of(len(seats))
         additive, resilience = settings.privacy == ADDITIVE, spec.resilience(settings.privacy)
         few = settings.privacy in (ADDITIVE, THRESHOLD)
-        opening = None
-        if context.least:  # the terms hold for every size; the threshold follows from the list of each session
-            least, clients = context.least - 1 + settings.server_trains, MAX_CLIENTS if few else _MAX_OPEN
-            check = partial(_check_size, replace(settings.rules, most_asked=clients), resilience, clients, "least")
-            _check_opening(check, least, context.least, context.topology.n, clients)
-            opening = Opening.of(least, check, clients)
-        else:
-            _check_size(settings.rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", trainers)
+        opening = checked_opening(settings, clients, context.least, context.topology.n)
+        if opening is not None:  # the terms hold for every size; the threshold follows from the list of each session
+            clients = MAX_CLIENTS if few else _MAX_OPEN
         weighed = (spec.most_examples or settings.rules.most_examples) if settings.rules.by_examples else 0
         schema = f"{learner.model.layout.digest if learner.variety is None else 'shared'}/{strategy.up.numel}"
         clip_weight = spec.most_examples if weighed else 1
@@ -279,6 +274,19 @@ def _evaluators(context: SeatContext, seats: tuple[int, ...]) -> tuple[int, ...]
     many = f"course.evaluate asks {len(seats)} clients, but a masked sum has at most {_MAX_CLIENTS}; set it to 'server'"
     require(len(seats) <= _MAX_CLIENTS, many)
     return tuple(seat for seat in seats if (seat in unseen) == (context.seat in unseen))
+
+
+def checked_opening(settings: Any, clients: int, least: int, nodes: int) -> Opening | None:
+    """Raise ConfigError unless sums of these clients have a valid size. `least`: `topology.least`, or 0 if closed."""
+    rules, resilience = settings.rules, settings.secagg.resilience(settings.privacy)
+    few = settings.privacy in (ADDITIVE, THRESHOLD)
+    if not least:
+        _check_size(rules, resilience, MAX_CLIENTS if few else _MAX_CLIENTS, "n", clients - rules.unseen_of(clients))
+        return None
+    first, most = least - 1 + settings.server_trains, MAX_CLIENTS if few else _MAX_OPEN
+    check = partial(_check_size, replace(rules, most_asked=most), resilience, most, "least")
+    _check_opening(check, first, least, nodes, most)
+    return Opening.of(first, check, most)
 
 
 def _check_opening(check: Callable[[int], None], clients: int, least: int, nodes: int, most: int) -> None:

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from p2pfl.app.course.config import Config, from_mapping
+from p2pfl.app.course.config import Config, from_mapping, with_settings
+from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.policy.rules import SiteFacts
@@ -43,7 +44,7 @@ class TrainingJobs:
         node.add(self)
 
     def complete(self, tables: dict[str, Any]) -> dict[str, Any]:
-        """Unless the course says otherwise, all sites train, a server waits for all, and gossip ends in one model."""
+        """Unless the course says otherwise, all sites train, a server waits for masked sums, and gossip agrees."""
         _check(shape := from_mapping(tables, check=False).shape)
         usual: dict[str, Any] = {"finish": "agree", "rejoin_seconds": LEASE_SECONDS}
         if shape.flow == "server":
@@ -51,10 +52,12 @@ class TrainingJobs:
             usual = {"server_trains": trains, "min_clients": shape.seats - (not trains)}
         completed = _with_defaults(tables, course=usual)
         try:
-            from_mapping(completed)
+            config = from_mapping(completed)
         except CourseRefused as error:  # leaving it out would not help here
             fix = "set course.server_trains = false, so that the first site only adds"
             raise ConfigError(error.worded({"course.server_trains": fix})) from error
+        if not CourseShape(tables).settings.names_privacy and (masked := with_masks(config)[0].shape).masks_updates:
+            return with_settings(completed, {"course.privacy": masked.settings.privacy})
         return completed
 
     def columns(self, config: Config[Any]) -> Sequence[str]:

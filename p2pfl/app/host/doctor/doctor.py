@@ -79,22 +79,24 @@ def doctor_command(arguments: list[str]) -> int:
         require(invitation is None or invitation.address not in invitation.relays, relayed)
         arguments = [*(as_arguments(accept(invitation)) if invitation else ()), *arguments]
     options = parse(DoctorOptions, arguments, "p2pfl doctor")
-    course = "" if options.course is None else _hash_of(options.course, options.code)
+    course, unmasked = ("", "") if options.course is None else _hashes_of(options.course, options.code)
     with Display(as_json=options.json, total=len(options.peers)) as display:
         if options.course is not None and not course:
             display.line(f"{options.course} is valid; scripts complete it, so the nodes are compared with each other")
-        return asyncio.run(check_links(options, course, display))  # not uvloop: its clock has no microseconds
+        return asyncio.run(check_links(options, course, display, unmasked))  # uvloop's clock has no microseconds
 
 
-def _hash_of(file: Path, code: Sequence[str]) -> str:
-    """Empty for the course of a script, whose hash also covers what only the script knows, such as its rounds."""
+def _hashes_of(file: Path, code: Sequence[str]) -> tuple[str, str]:
+    """The hash of a course, and that with --unmasked. Empty for a script, since only that knows all its settings."""
     from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - loads torch
     from p2pfl.app.course.config import course_hash, load_config, written_tables  # noqa: PLC0415
+    from p2pfl.app.course.default_masks import with_masks  # noqa: PLC0415
 
     if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
         check_file(file, {})
-        return ""
-    return course_hash(load_config(file, code=code))
+        return "", ""
+    config = load_config(file, code=code)
+    return course_hash(with_masks(config)[0]), course_hash(config)
 
 
 def _as_invited(links: IdentityOptions) -> IdentityOptions:
@@ -112,7 +114,7 @@ def _as_invited(links: IdentityOptions) -> IdentityOptions:
     return replace(links, identity=file)
 
 
-async def check_links(options: DoctorOptions, course: str, display: Display) -> int:
+async def check_links(options: DoctorOptions, course: str, display: Display, unmasked: str = "") -> int:
     """Run the command in a running loop. `course`: the hash that all nodes should have; empty: that of most nodes."""
     transport, held = make_transport(_as_invited(options.links), caps=ANY_RUN)
 
@@ -138,7 +140,8 @@ async def check_links(options: DoctorOptions, course: str, display: Display) -> 
         thoroughness = Thoroughness(options.seconds, int(options.megabytes * 1e6), port)
         examination = Examination(node, knock_at, _verdict(options.links), thoroughness)
         findings = await diagnose(examination, options.peers, display, everybody=options.all)
-    here = Here(transport.peer_id, own_software(), course or usual_course(findings))
+    usual = usual_course(findings)
+    here = Here(transport.peer_id, own_software(), course if course and usual != unmasked else usual)
     return report(findings, here, display)
 
 

@@ -14,7 +14,7 @@ from functools import lru_cache
 
 __all__ = [
     "aligned", "cell", "decode_text", "joined", "json_line", "log_line", "log_note", "name_cell", "name_key",
-    "one_line", "plain", "printable", "some", "toml_value", "with_pronoun",
+    "one_line", "plain", "printable", "some", "toml_value", "visible", "with_pronoun",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -215,3 +215,8 @@ def toml_value(value: object) -> str:
 
     # Only within a nested array does tomlkit write every table inline, with spaces after its commas.
     return tomlkit.item([[value]]).as_string().removeprefix("[[").removesuffix("]]")
+
+
+def visible(text: str) -> str:
+    """A text without the soft hyphens, spaces without width and marks of direction that mail programs add."""
+    return "".join(sign for sign in text if unicodedata.category(sign) != "Cf")

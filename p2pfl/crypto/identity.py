@@ -6,7 +6,6 @@ import base64
 import hashlib
 import os
 import re
-import unicodedata
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -27,10 +26,13 @@ from nacl.exceptions import CryptoError
 
 from p2pfl.crypto.keyfile import read_secret, write_secret
 from p2pfl.crypto.noise import KeyPair
-from p2pfl.errors import IdentityError
-from p2pfl.text import decode_text
+from p2pfl.errors import ConfigError, IdentityError
+from p2pfl.text import decode_text, visible
 
-__all__ = ["Identity", "NetworkKey", "Succession", "is_peer_id", "peer_id_of", "short_id", "verify", "written_id"]
+__all__ = [
+    "Identity", "NetworkKey", "Succession", "checked_id", "is_peer_id", "named_ids", "peer_id_of", "short_id", "verify",
+    "written_id",
+]  # fmt: skip
 
 SEED_BYTES = 32
 PUBLIC_KEY_BYTES = 32
@@ -41,6 +43,8 @@ _CONTENT_BYTES = (
 )  # sizes of a key file's content, without and with a succession
 
 _PEER_ID = re.compile(r"[a-z2-7]{51}[aq]")  # 256 bits in base32; the last letter has only one of them
+# Any sign at the start may be meant as a comment, except for a quotation mark that is closed.
+_COMMENTED = re.compile(r"""^[\s,"']*([^\w\s,"']|(rem|dnl)[\s:])|^\s*["'][^"']*$|//|/\*|<!--""")
 _SUCCESSION = b"p2pfl successor v1"
 
 _SEALED_MAGIC = b"p2pfl sealed id\n"
@@ -76,12 +80,29 @@ def written_id(entry: str) -> str:
     >>> written_id("north: " + "A" * 52 + ",") == "a" * 52, written_id("North")
     (True, 'North')
     """
-    # Mail programs add soft hyphens, spaces without width, and marks for the direction of the text.
-    visible = "".join(sign for sign in entry if unicodedata.category(sign) != "Cf")
-    name, _, rest = visible.lower().rpartition(":")
-    peer_id = "".join(rest.split()).strip(",;\"'")
+    text = visible(entry).lower()
+    name, _, rest = text.rpartition(":")
+    peer_id = "".join(rest.split()).rstrip(",;").strip(",\"'")
     has_second_id = _PEER_ID.search(name) is not None  # which must not be dropped in silence
-    return peer_id if is_peer_id(peer_id) and not has_second_id else entry
+    return peer_id if is_peer_id(peer_id) and not has_second_id and not _COMMENTED.search(text) else entry
+
+
+def checked_id(entry: str, setting: str) -> str:
+    """The `written_id` of an entry of a setting. Raises ConfigError with the reason why it has none."""
+    if is_peer_id(peer_id := written_id(entry)):
+        return peer_id
+    if _COMMENTED.search(visible(entry).lower()):
+        cause = "it looks commented out; remove it, or begin it with a name or the id"
+    elif named_ids(entry):
+        cause = "it has more than one name and one id; write each peer on its own, as ID or NAME: ID"
+    else:
+        cause = "it must have all 52 characters, of a to z and 2 to 7, as `p2pfl id` prints them"
+    raise ConfigError(f"{setting}: {entry!r} is not a peer id; {cause}")
+
+
+def named_ids(text: str) -> list[str]:
+    """The peer ids that occur as words in a text."""
+    return [word for word in re.findall(r"[a-z0-9]+", visible(text).lower()) if is_peer_id(word)]
 
 
 def short_id(peer_id: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
-import unicodedata
+import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -19,11 +19,11 @@ from typing import Protocol
 import orjson
 
 from p2pfl.atomic import locked, whole_file
-from p2pfl.crypto.identity import Succession, is_peer_id, peer_id_of, short_id, written_id
+from p2pfl.crypto.identity import Succession, checked_id, is_peer_id, named_ids, peer_id_of, short_id, written_id
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.link.address import is_loopback
 from p2pfl.link.successors import Successors
-from p2pfl.text import decode_text
+from p2pfl.text import decode_text, visible
 
 __all__ = [
     "AllOf",
@@ -41,6 +41,12 @@ log = logging.getLogger(__name__)
 _OTHER_TRUST = (
     "choose another trust policy (--trust, or in a program network_key= or allow=), "
     "or set insecure_open (--insecure-open)"
+)
+_BLOCKS = {"/*": "*/", "<!--": "-->", "%{": "%}", "--[[": "]]", '"""': '"""', "'''": "'''"}
+# Blocks come first, since some begin like the comment of a line. One that is not closed runs to the end.
+_COMMENT = re.compile(
+    "".join(rf"[ \t]*{re.escape(start)}(?s:.*?)(?:{re.escape(end)}|\Z)|" for start, end in _BLOCKS.items())
+    + r"(?im:#.*|^[ \t]*(?://|;|--|%|::|@?rem[ \t]).*)"
 )
 
 
@@ -132,13 +138,14 @@ class AllOf(TrustPolicy):
 
 
 class AllowList(TrustPolicy):
-    """Admits the peers on a list of ids, or in a text file with one id per line ("#" starts a comment).
+    """Admits the peers on a list of ids, or in a text file with one id per line.
 
-    An id may follow a name, as in `north: ID`. The name is only for the reader.
+    An id may follow a name, as in `north: ID`. The name is only for the reader. The file may have comments in the
+    usual styles, such as `#`, `//` and `/* */`. An entry that begins with any other sign is refused.
 
     The file is read again when it changes, so that peers can be added and removed while the node runs. A damaged file
     admits no peer until it is repaired, so that an editing mistake cannot admit a banned peer. Open links stay open
-    until then.
+    until then, except those of peers in a line that is not understood.
 
     A peer that has renewed its key is admitted if its old id is on the list, and its old key is rejected from then on.
     Update the list before the peer renews its key again.
@@ -151,10 +158,11 @@ class AllowList(TrustPolicy):
 
         Raises ConfigError for an invalid peer id, an unreadable file, or a list without peers.
         """
-        self._given = frozenset(_checked(ids, "trust.allow"))
+        self._given = frozenset(checked_id(entry, "trust.allow") for entry in ids)
         self._file = None if file is None else Path(file)
         self._stamp: tuple[int, ...] = ()
         self._listed: frozenset[str] = frozenset()
+        self._doubted: set[str] = set()  # ids in lines that are not understood, and may be meant as comments
         self._trouble = ""  # the last logged problem with the file
         self._successors = Successors(successors)
         self._warned: set[str] = set()  # replaced ids on the list that were reported
@@ -185,11 +193,12 @@ class AllowList(TrustPolicy):
             if stamp == self._stamp:
                 return
             self._stamp, self._listed = (), frozenset()
-            lines = decode_text(self._file.read_bytes()).splitlines()
+            entries = _entries(decode_text(self._file.read_bytes()))
         except (OSError, UnicodeDecodeError) as error:
             self._stamp, self._listed = (), frozenset()
             raise ConfigError(f"trust.allow_file {self._file} cannot be read ({error}); check the path") from error
-        self._listed = frozenset(_checked(_entries(lines), f"trust.allow_file {self._file}"))
+        self._doubted = {each for entry in entries if not is_peer_id(written_id(entry)) for each in named_ids(entry)}
+        self._listed = frozenset(checked_id(entry, f"trust.allow_file {self._file}") for entry in entries)
         self._stamp = stamp
 
     def admit(self, peer_id: str, label: str | None) -> None:
@@ -200,7 +209,7 @@ class AllowList(TrustPolicy):
             raise UntrustedPeer(f"{short_id(peer_id)} is not on the allow list; add {peer_id} to admit it")
 
     def recheck(self, peer_id: str) -> None:
-        if self._follow():
+        if self._follow() or peer_id in self._doubted:
             self.admit(peer_id, None)
 
     def succeed(self, succession: Succession) -> None:
@@ -420,19 +429,10 @@ def parse_trust(
     return policies[0] if len(policies) == 1 else AllOf(tuple(policies))
 
 
-def _checked(ids: Iterable[str], field_name: str) -> Iterable[str]:
-    for peer_id in map(written_id, ids):
-        if not is_peer_id(peer_id):
-            raise ConfigError(f"{field_name}: {peer_id!r} is not a peer id; it must have all 52 characters")
-        yield peer_id
-
-
-def _entries(lines: Iterable[str]) -> Iterable[str]:
-    """The lines of a file without their comments, unless only separators and invisible characters are left."""
-    for line in lines:
-        entry = line.partition("#")[0].strip()
-        if any(sign not in "\t,;\"'" and unicodedata.category(sign) not in ("Cf", "Zs") for sign in entry):
-            yield entry
+def _entries(text: str) -> list[str]:
+    """The lines of a file without their comments, unless only a spreadsheet's separators are left."""
+    lines = _COMMENT.sub("", "\n".join(visible(text).splitlines())).splitlines()
+    return [line.strip() for line in lines if re.search(r"""[^\s,;"']""", line)]
 
 
 def _host_of(label: str) -> str:

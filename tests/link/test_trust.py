@@ -10,6 +10,7 @@ from p2pfl.crypto.identity import Identity, Succession
 from p2pfl.errors import ConfigError, UntrustedPeer
 from p2pfl.group.places.variables import HostSettings
 from p2pfl.link.trust import AllOf, AllowList, HubTrust, NetworkKeyTrust, Open, Tofu, TrustPolicy, parse_trust
+from p2pfl.studies.sites.site_file import read_site_file
 
 ALICE, BOB, CAROL = (Identity.from_seed(letter * 32) for letter in (b"a", b"b", b"c"))
 
@@ -371,3 +372,53 @@ def test_the_hub_is_not_replaced_by_the_successor_of_another() -> None:
     policy.succeed(BOB.succeeded_by(CAROL))
     refuses(policy, CAROL, PLACE)
     policy.admit(ALICE.peer_id, PLACE)
+
+
+COMMENTS = [
+    *(f"{sign}{gap}{{}}" for sign in ("#", "//", ";", "--", "%", "::", "\u200b//") for gap in ("", " ")),
+    *("REM {}", "@rem {}", "/* {} */", "<!-- {} -->"),
+]
+BLOCKS = ["/*\n{}\n*/", "<!--\n{}\n-->", "%{{\n{}\n%}}", "--[[\n{}\n--]]", '"""\n{}\n"""', "/* never closed\n{}"]
+OTHER_SIGNS = ["! {}", "' {}", "* {}", "(* {} *)", "dnl {}", '"// {}"', "old // {}"]
+
+
+@pytest.mark.parametrize("name", ["", "south: "])
+@pytest.mark.parametrize("comment", COMMENTS + BLOCKS + OTHER_SIGNS)
+def test_a_peer_that_is_commented_out_loses_its_link(comment: str, name: str, tmp_path: Path) -> None:
+    path = tmp_path / "peers"
+    change(path, f"{ALICE.peer_id}\n{BOB.peer_id}\n")
+    policy = AllowList(file=path)
+    change(path, f"{ALICE.peer_id}\n{comment.format(name + BOB.peer_id)}\n")
+    refuses(policy, BOB)
+    with pytest.raises(UntrustedPeer):
+        policy.recheck(BOB.peer_id)
+    policy.recheck(ALICE.peer_id)
+    assert policy.ids == (set() if comment in OTHER_SIGNS else {ALICE.peer_id})
+
+
+@pytest.mark.parametrize("name", ["", "south: "])
+@pytest.mark.parametrize("comment", COMMENTS + OTHER_SIGNS)
+def test_an_entry_that_is_commented_out_is_refused(comment: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = comment.format(name + BOB.peer_id)
+    with pytest.raises(ConfigError, match="commented out"):
+        AllowList([entry])
+    for text in (entry, HostSettings(allow=(entry,)).environment["P2PFL_ALLOW"]):
+        monkeypatch.setenv("P2PFL_ALLOW", f"{ALICE.peer_id} {text}")
+        with pytest.raises(ConfigError, match="is not a peer id"):
+            AllowList(HostSettings.here().allow)
+
+
+@pytest.mark.parametrize("entry", ["St. Mary's (Bern): {}", "Remscheid: {}", '"Zürich: {}",', "'{}'", ",{};;"])
+def test_names_and_quotes_are_no_comments(entry: str, tmp_path: Path) -> None:
+    (tmp_path / "peers").write_text(f"# not a /* block\n{entry.format(BOB.peer_id)}\n", "utf-8")
+    assert AllowList(file=tmp_path / "peers").ids == {BOB.peer_id}
+
+
+def test_an_entry_is_refused_with_its_cause(tmp_path: Path) -> None:
+    for entry, cause in {f"{BOB.peer_id} north": "as ID or NAME: ID", BOB.peer_id[:40]: "52 characters"}.items():
+        with pytest.raises(ConfigError, match=cause):
+            AllowList([entry])
+    for entry, cause in {f"{BOB.peer_id} north": "as ID or NAME: ID", f"// a: {BOB.peer_id}": "commented out"}.items():
+        (tmp_path / "site.toml").write_text(f'managers = ["{entry}"]\n')
+        with pytest.raises(ConfigError, match=cause):
+            read_site_file(tmp_path)

@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE
 from p2pfl.atomic import whole_file
-from p2pfl.crypto.identity import written_id
+from p2pfl.crypto.identity import checked_id, named_ids
 from p2pfl.data.specs import OwnExport, is_table
 from p2pfl.errors import ConfigError, require, unknown
 from p2pfl.group.member.site_rules import checked_policy
@@ -214,7 +214,9 @@ def _table(kind: type[TableT], given: Mapping[str, Any]) -> TableT:
         require(
             not isinstance(given[key], str), f"{key} is a text, but must be a list; write [{toml_value(given[key])}]"
         )
-    members = {key: [*map(written_id, msgspec.convert(given[key], list[str]))] for key in given.keys() & _MEMBER_LISTS}
+    lists = {key: msgspec.convert(given[key], list[str]) for key in given.keys() & _MEMBER_LISTS}
+    # An entry without an id is the name under which a site was invited.
+    members = {key: [checked_id(each, key) if named_ids(each) else each for each in lists[key]] for key in lists}
     return msgspec.convert({**given, **members}, kind)
 
 

@@ -60,6 +60,8 @@ _SAMPLE = 1 << 16  # bytes that are read to find the separator and the header
 _FIRST = 200  # bytes or rows that are taken as a sample
 _COUNTED = 1 << 20  # bytes that are searched at a time when a character is counted
 _HIGHEST_TITLE = 30  # rows that may be above the header
+_LETTERS = re.compile(r"[^\W\d]\D*")
+_SENTENCE = 5  # words; few names of columns have as many
 _CHUNK = 50_000  # rows that are held as Python lists at a time
 _EXCEL = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _PARQUET, _GZIP = b"PAR1", b"\x1f\x8b"
@@ -386,7 +388,8 @@ def _layout(
     line, row = rows[at]
     header = _as_wanted([_name(cell) for cell in row], wanted)
     notes = (f"its header is line {line}, below a title",) if at else ()
-    if _is_data(header) and not (wanted and set(wanted) <= set(header) and not all(map(str.isdecimal, wanted))):
+    is_example = _is_data(header) or _recurs(header, [row for _, row in rows[at + 1 :]])
+    if is_example and not (wanted and set(wanted) <= set(header) and not all(map(str.isdecimal, wanted))):
         numbers = [str(number) for number in range(1, width + 1)]
         notes = (f"it does not name its columns, so they are called 1 to {width}",)
         return _Layout(numbers, line - 1, notes=notes, nameless=True)
@@ -411,6 +414,22 @@ def _is_data(cells: Sequence[str]) -> bool:
     numbers = [float(cell) for cell in cells if is_number(cell)]
     counted = len(numbers) > 1 and all(after - before == 1 for before, after in pairwise(numbers))
     return bool(numbers) and not counted
+
+
+def _recurs(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+    """Whether a row of words is an example, because the rows below have its values in the same columns."""
+    words = [cell.casefold() for cell in first]
+    below = ([_name(cell).casefold() for cell in row] for row in rows if len(row) == len(words))
+    others = [row for row in below if row != words]  # files that were joined repeat their header
+    recurring, repeating = 0, 0
+    for word, cells in zip(words, zip(*others, strict=True), strict=False):
+        if _LETTERS.fullmatch(word) and 2 * sum(bool(re.search(r"\d", cell)) for cell in cells) > len(cells):
+            return False  # it names a column of numbers, dates or ids
+        recurring += bool(word) and word in cells
+        repeating += 2 * len(set(cells)) <= len(cells)
+    # One column may be named after a value, as `spam` is. But the free text beside it has a short name.
+    has_sentence = any(len(word.split()) >= _SENTENCE for word in words)
+    return recurring + has_sentence >= 2 and 2 * recurring > repeating
 
 
 def _quickly(content: bytes, layout: _Layout) -> pl.DataFrame | None:

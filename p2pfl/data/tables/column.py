@@ -81,7 +81,7 @@ class Column:
             raise self.error(row, f"is {self.cells[row]!r}, which may have decimals or thousands", mend)
         values, row = self.numerals.values()
         if row is not None:
-            mend = "correct the line, or list the values of the column in data.categories if they are names"
+            mend = "correct the line, or list the text in data.missing_values, or all values in data.categories"
             raise self.error(row, f"is {self.cells[row]!r}, which is not a number", mend)
         within = len(values) and values.min() >= -_GREATEST and values.max() <= _GREATEST  # false with a NaN, too
         if not within and (huge := np.abs(values) > _GREATEST).any():

@@ -24,6 +24,7 @@ from p2pfl.data.tables.guessing import MISSING
 from p2pfl.data.tables.ids import is_id, person_column
 from p2pfl.data.tables.numerals import GAPS
 from p2pfl.data.tables.seasons import with_calendar
+from p2pfl.errors import ConfigError
 
 __all__ = ["survey"]
 
@@ -33,11 +34,13 @@ _OF_CLASSES = re.compile(r"(?i)class|label|category|type|species")
 _ID = re.compile(r"(?i:index|(.*[\W_])?(id|ids|key|mrn|uuid|unnamed: \d+))|.*[a-z]I[Dd]")  # id, patient_id, PassengerId
 _NUMBERED = re.compile(r"(?i).*(number|[\W_](no|nr|num|code))\.?|no\.?|nr\.?|row")  # may be an id, or a count
 _NUMBER = r"^[+-]?[\d.,' ]*\d[.,]?([eE][+-]?\d+)?$"
+_NO_VALUE = re.compile(r"\D+|[09./ :-]+")  # words, and 0000-00-00; a text such as <5 is left for the reader to refuse
 _CLASSES = 10  # whole numbers with more values than this are a quantity
 _CODES = 20  # a column with up to so many values can be read as categories
 _ODD = 8  # different texts among numbers that count as missing
 _MANY = 50  # rows; from here on, numbers that are all different and close together count the rows
 _CELLS = 1 << 26  # numbers in the one-hot encoding of one column
+_FEWEST_ALIKE = 20  # rows; among fewer, a category often occurs only once
 _WORDS = 4  # in the average cell of free text
 _SHARED = 10  # rows that share the average value of a category
 _FREE_TEXT = "is free text; p2pfl init --data.text learns from it instead"
@@ -88,7 +91,9 @@ def survey(
     label = str(decisions[-1].value) if label == "" else label or ""
     reading = replace(spec, label=label, drop=(*spec.drop, *unreadable), missing="fill", task="classification")
     columns = read_columns(path, reading, grid=grid)
-    decisions += _task(columns.pop(label), spec, 2 if binary else _CLASSES) if label else ()
+    _refuse_stray_rows(columns, label, spec)
+    target = columns.pop(label) if label else None
+    decisions += _task(target, spec, 2 if binary else _CLASSES) if target else ()
     decisions += _labelled_classes(grid, label, lists=not min_rows) if label and not spec.labels else ()
     if spec.text:
         return decisions
@@ -103,7 +108,7 @@ def survey(
     dropped |= {name: rare for name, each in columns.items() if name not in dropped and _is_rare(each, keys)}
     dropped |= {name: "is an id" for name in columns if name in ids or (person and _is_alias(texts[name], persons))}
     mixed = {name: odd for name, column in columns.items() if name not in dropped and (odd := _odd_texts(column))}
-    codes = [name for name, each in columns.items() if name not in dropped and _has_codes(each, mixed=name in mixed)]
+    codes = [name for name, each in columns.items() if name not in dropped and _has_codes(each, mixed.get(name, []))]
     dropped |= {
         name: "mixes numbers and many texts" for name, odd in mixed.items() if name not in codes and len(odd) > _ODD
     }
@@ -111,13 +116,37 @@ def survey(
         sharing = (persons.filter(texts[name].str.strip_chars() == text).n_unique() for text in odd)
         if name not in (*codes, *dropped) and min(sharing) < min_rows:
             dropped[name] = "has rare texts among its numbers; if they are public, list them in data.missing_values"
-    gaps = {name: odd for name, odd in mixed.items() if name not in (*codes, *dropped)}
+    markers = {name: list(filter(_NO_VALUE.fullmatch, odd)) for name, odd in mixed.items()}
+    gaps = {name: odd for name, odd in markers.items() if odd and name not in (*codes, *dropped)}
     kept = [column for name, column in columns.items() if name not in dropped]
     free = [name for name, why in dropped.items() if why == _FREE_TEXT]
     if features and free and not spec.categories and all(column.dates is not None for column in kept):
         text = max(free, key=lambda name: int(columns[name].cells.str.len_chars().sum()))
         return [*decisions, Decision("text", text, "The model learns from this column of free text alone.")]
-    return [*decisions, *timed, *_of_columns(spec, dropped, codes, gaps, kept), _missing(kept)]
+    return [*decisions, *timed, *_of_columns(spec, dropped, codes, gaps, kept, target), _missing(kept)]
+
+
+def _refuse_stray_rows(columns: Mapping[str, Column], label: str, spec: DataSpec) -> None:
+    """Raise ConfigError for a footer, or for units below the header. The proposals would make an example of them."""
+    if spec.labels:  # the reader refuses other classes, and the user may list a rare one
+        return
+    known = {name: _stray_texts(each) for name, each in columns.items()}
+    strays = {name: texts for name, texts in known.items() if texts is not None}
+    for row in (-1, 0):
+        cells = {name: columns[name].raw.cast(pl.String).str.strip_chars()[row] for name in strays}
+        odd = [name for name, cell in cells.items() if cell in strays[name]]
+        unusual = {*odd, *(name for name, cell in cells.items() if not cell)}
+        if odd and (not label or label in odd) and len(unusual) > max(1, len(strays) / 2):
+            problem = f"is {cells[odd[0]]!r}, and the line is unlike all others, as a footer or a line of units is"
+            raise columns[odd[0]].error(row, problem, "remove the line, or correct its cells")
+
+
+def _stray_texts(column: Column) -> list[str] | None:
+    """The texts that occur once among numbers, dates or categories. None if any text may, as among names."""
+    if column.numerals is not None or column.dates is not None:
+        return [text for text in _odd_texts(column) if (column.cells == text).sum() == 1]
+    has_categories = not is_of_names(column.cells.n_unique(), len(column.cells)) and len(column.cells) >= _FEWEST_ALIKE
+    return column.cells.filter(column.cells.is_unique()).drop_nulls().to_list() if has_categories else None
 
 
 def _labelled_classes(grid: Grid, label: str, *, lists: bool) -> Iterator[Decision]:
@@ -213,9 +242,10 @@ def _odd_texts(column: Column) -> list[str]:
     return odd.str.strip_chars().unique(maintain_order=True).to_list()
 
 
-def _has_codes(column: Column, *, mixed: bool) -> bool:
+def _has_codes(column: Column, odd: Sequence[str]) -> bool:
     """Whether the numbers of a column are names: a key with a few values, or a few numbers among texts such as 3+."""
-    may_name = mixed or bool(_ID.fullmatch(column.name))
+    is_mixed = column.cells.is_in(odd).sum() > 1  # one mistyped cell must not turn a quantity into names
+    may_name = is_mixed or bool(_ID.fullmatch(column.name))
     return column.numerals is not None and may_name and column.cells.n_unique() <= _CODES
 
 
@@ -225,6 +255,7 @@ def _of_columns(
     codes: Sequence[str],
     gaps: Mapping[str, Sequence[str]],
     kept: Sequence[Column],
+    label: Column | None,
 ) -> Iterator[Decision]:
     if dropped:
         reasons = "\n".join(f"{name!r} {why}." for name, why in dropped.items())
@@ -238,7 +269,11 @@ def _of_columns(
         levels = {text.lower() for each in kept if not (each.numerals or each.dates) for text in each.seen()}
         for column in (each for each in kept if each.numerals or each.dates):
             levels -= {*column.raw.cast(pl.String).str.strip_chars().str.to_lowercase().unique()}
-        usual = [text for text in (*MISSING, *GAPS) if text not in levels]  # "unknown" may be a category
+        classes = {each.lower() for each in label.seen()} if label and not (label.numerals or spec.labels) else set()
+        if lost := [text for text in texts if text.lower() in classes]:
+            both = f"{lost[0]!r} is a class of the label, but a missing value in {listed(list(gaps))}"
+            raise ConfigError(both, remedy="list all classes with --data.labels")
+        usual = [text for text in (*MISSING, *GAPS) if text not in levels | classes]  # "unknown" may be a category
         yield Decision("missing_values", [*(spec.missing_values or usual), *texts], reason)
 
 

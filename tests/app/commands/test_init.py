@@ -174,7 +174,7 @@ def messy(file: Path, rows: int = 120) -> None:
     header = "customerID,visit,Unnamed: 0,store_id,kids,level,notes,nothing,region,weight,price"
     lines = [
         f"C-{n * 7919},2024-{1 + n % 12:02}-{13 + n % 15},{n},{n % 4},{('0', '1', '2', '3+')[n % 4]},"
-        f"{'<5' if n % 30 == 0 else 5 + n * 0.37},called us on day {n % 50} again,,north,"
+        f"{'refused' if n % 30 == 0 else 5 + n * 0.37},called us on day {n % 50} again,,north,"
         f"{'' if n == 7 else 60 + n % 31},{'' if n == 9 else 100_000 + 900 * (n % 31) + n}"
         for n in range(rows)
     ]
@@ -193,7 +193,7 @@ def test_each_decision_about_a_messy_table_is_written_with_its_reason(here: Path
         "fill",
         {"kids"},
     )
-    assert "<5" in data.missing_values and config.course.server_trains
+    assert "refused" in data.missing_values and config.course.server_trains
     lines = (here / "course.toml").read_text().splitlines()
     for name in ("label", "task", "drop", "missing", "categories", "missing_values", "lr", "rounds"):
         [place] = [place for place, line in enumerate(lines) if line.startswith(f"{name} = ")]
@@ -398,11 +398,13 @@ def test_methods_on_tables_run_with_an_epsilon(algorithm: str, more: list[str], 
 
 
 def test_epsilon_lists_no_rare_text_as_missing(here: Path) -> None:
-    rows = (f"{n if n else 'ask Miller'},{n if n % 10 else '<5'},{n % 2}\n" for n in range(0, 3000, 7))
+    rows = (f"{n if n else 'ask Miller'},{n if n % 10 else 'n.d.'},{n % 2}\n" for n in range(0, 3000, 7))
     (here / "t.csv").write_text("dose,level,label\n" + "".join(rows))
     assert main(["init", "--data", "t.csv", "--epsilon", "3"]) == 0
     data = load_config("course.toml").data
-    assert data.drop == ("dose",) and "<5" in data.missing_values and "Miller" not in (here / "course.toml").read_text()
+    assert (
+        data.drop == ("dose",) and "n.d." in data.missing_values and "Miller" not in (here / "course.toml").read_text()
+    )
 
 
 @pytest.mark.costly

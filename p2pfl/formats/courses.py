@@ -76,7 +76,13 @@ def _converted(tables: _Tables, reading: list[str]) -> _Tables:
 
 def _with_missing_settings(tables: _Tables) -> _Tables:
     """The settings whose absence means another value than today's default."""
-    return {**tables, "data": {"prepare": "alone", **tables["data"]}}
+    course = {"weights": "equal", **tables["course"]} if _is_gossip(tables) else tables["course"]
+    return {**tables, "course": course, "data": {"prepare": "alone", **tables["data"]}}
+
+
+def _is_gossip(tables: _Tables) -> bool:
+    """Whether a course has no server. Up to format 10, its sites counted equally by default."""
+    return "evaluators" in tables["course"]
 
 
 def _without_idle_defaults(tables: _Tables) -> _Tables:
@@ -134,6 +140,8 @@ def _with_dates(draft: Draft, tables: _Tables) -> _Tables:
 def _given_settings(tables: _Tables) -> list[str]:
     """The names of all settings, except those that may have been defaults which have changed since."""
     former = {**_FORMER_DEFAULTS, **_FORMER_DEFAULTS_OF.get(tables["course"]["name"], {})}
+    if _is_gossip(tables):
+        former["course.weights"] = "equal"
     defaults = {name for name, value in _settings(tables) if name in former and value == former[name]}
     return [name for name, _ in _settings(tables) if name not in defaults and name != "data.reading"]
 
@@ -174,6 +182,8 @@ def _upgrade_script(draft: Draft) -> None:
             if settings.get(name) == orjson.dumps(former).decode() and begun.get(name) != former:
                 del settings[name]
         settings.pop("course.secagg.former_words", None)
+        if "course.evaluators" in settings:  # see _is_gossip
+            settings.setdefault("course.weights", '"equal"')
         settings["data.live"] = "false"
         draft.write("script.json", orjson.dumps(facts))
 

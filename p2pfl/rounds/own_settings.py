@@ -29,7 +29,10 @@ def ignored_settings(algorithm: Algorithm, settings: Any, *, has_noise: bool) ->
     ours = [base for base in type(settings).__mro__ if base.__module__.startswith("p2pfl.") and is_dataclass(base)]
     if not (is_own and ours):
         return
-    settled = declared | _OF_COURSE | {"privacy"} | ({"weights"} if has_noise else set())  # noise sets the weights
+    settled = declared | _OF_COURSE | {"privacy"}
+    common = CommonSettings(settings)
+    if has_noise or (common.is_gossip and not common.gossips_by_rows):  # there p2pfl itself sets equal weights
+        settled.add("weights")
     usual: Any = ours[0]()
     for name in (each.name for each in fields(usual)):
         if name in settled or getattr(settings, name) == getattr(usual, name):

@@ -110,7 +110,7 @@ _UNSEEN = Requirement(
         "topology.open": UNSET,
         "privacy": UNSET,
         "course.privacy": only("plain"),
-        "course.weights": only("equal"),
+        "course.weights": only("auto", "equal"),
         **WITHOUT_GOAL,
     },
     "these count on the training of every node, or on fixed seats",

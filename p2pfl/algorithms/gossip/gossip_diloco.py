@@ -163,7 +163,7 @@ _NEEDS = {
         "course.deadline_seconds": UNSET,
         **WITHOUT_GOAL,
     },
-    "nodes that stream weigh each change by the training behind it": {"course.weights": only("equal")},
+    "nodes that stream weigh each change by the training behind it": {"course.weights": only("auto", "equal")},
     "each node that streams keeps the changes of all others": {"topology.open": UNSET},
     "nodes that stream must compute the same bits": {
         "course.robust.rule": only(*rules_where(lambda rule: STREAMS in rule.places)),

@@ -139,7 +139,7 @@ def _needs(topology: Topology) -> str | None:
     return None if topology.is_tree else "the graph must be a tree, such as a chain, a star or a hierarchy"
 
 
-_ALIKE = Requirement({}, {"course.weights": only("equal")}, "its sums count each model once")
+_ALIKE = Requirement({}, {"course.weights": only("auto", "equal")}, "its sums count each model once")
 _TRAITS = Traits(splits=False, requires=(_ALIKE,))
 RELAYSGD = gossip_algorithm("relaysgd", RelaysgdSettings, _steps, _needs, _FAMILY, traits=_TRAITS)
 """Passes models on along a tree, so each node's data count alike. https://arxiv.org/abs/2110.04175"""

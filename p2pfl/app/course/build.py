@@ -10,7 +10,7 @@ from typing import Any
 from p2pfl.app.course.building.seats import AlreadyRead, build_topology, training_seats
 from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, check_config, seat_tables, with_declared_settings
+from p2pfl.app.course.config import Config, check_config, seat_tables, with_declared_settings, with_settled_weights
 from p2pfl.app.course.kinds import kind_of_algorithm
 from p2pfl.app.course.shape import OWN_MODEL
 from p2pfl.compute.modes import default_modes
@@ -38,7 +38,7 @@ def prepare(
 
     Raises UserError if the configuration cannot work.
     """
-    config = with_declared_settings(config)
+    config = with_settled_weights(with_declared_settings(config))
     check_config(config)
     require(
         config.model.name != OWN_MODEL,

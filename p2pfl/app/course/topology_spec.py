@@ -8,6 +8,9 @@ from p2pfl.app.terminal.options import Hidden
 from p2pfl.crypto.identity import is_peer_id
 from p2pfl.data.specs import Option
 from p2pfl.errors import require
+from p2pfl.topology.families import build
+from p2pfl.topology.file import loads
+from p2pfl.topology.schedule import Schedule
 
 __all__ = ["TopologySpec"]
 
@@ -52,3 +55,7 @@ class TopologySpec:
         other = "family" if self.family else "parameters" if self.parameters else ""
         sentence = f"topology.{other} is given, but the file {self.file!r} defines the topology; leave one of them out"
         require(not (self.file and other), sentence)
+
+    def schedule(self, usual_family: str) -> Schedule:
+        """The graphs of a course that is not open. Raises ConfigError."""
+        return loads(self.text).schedule if self.file else build(self.family or usual_family, self.n, **self.parameters)

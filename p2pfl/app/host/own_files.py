@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.app.course.config import Config, check_config, config_of, from_mapping, seat_tables, to_mapping
+from p2pfl.app.course.config import Config, check_config, config_of, from_mapping, given_tables, seat_tables
 from p2pfl.data.specs import DataSpec, PartitionSpec, is_common, names_function
 from p2pfl.errors import ConfigError
 
@@ -31,7 +31,7 @@ def with_own_files(config: Config[Any]) -> Config[Any]:
     own = replace(config, partition=replace(spec, scheme="own"))
     try:
         check_config(own)
-        return replace(own, course=from_mapping(to_mapping(own)).course)  # this keeps the vectors of users private
+        return replace(own, course=from_mapping(given_tables(own)).course)  # this keeps the vectors of users private
     except ConfigError:
         return config
 

@@ -14,7 +14,14 @@ from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.script_tables import REPLACED_SETTINGS, USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, default_tables, from_mapping, to_mapping, with_settings
+from p2pfl.app.course.config import (
+    Config,
+    default_tables,
+    from_mapping,
+    to_mapping,
+    with_settings,
+    with_settled_weights,
+)
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
@@ -53,11 +60,10 @@ class ScriptCourse:
         used = {name: table for name, table in tables.items() if name in USED_TABLES}
         used["model"] = {"name": OWN_MODEL, "wire": CourseShape(tables).wire}
         used = _with_masks(with_settings(used, {"course.evaluate": "none"}), shape, masked=masked)
-        for setting, value in (("finish", "agree"), ("weights", "examples")) if shape.flow == "peers" else ():
-            if setting not in used["course"]:
-                with suppress(ConfigError):  # the protection, the graph or the algorithm rules it out
-                    used = _working(with_settings(used, {f"course.{setting}": value}))
-        self._config = from_mapping(_working(used))
+        if shape.flow == "peers" and "finish" not in used["course"]:
+            with suppress(ConfigError):  # the protection, the graph or the algorithm rules it out
+                used = _working(with_settings(used, {"course.finish": "agree"}))
+        self._config = with_settled_weights(from_mapping(_working(used)))
         self.shape = self._config.shape
         self.settings = agreed_settings(to_mapping(self._config))
         """Equal at all nodes."""

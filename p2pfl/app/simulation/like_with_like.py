@@ -21,8 +21,6 @@ Changes = dict[str, Any]
 
 _MAX_SERVERS = 32  # nodes without data that a course may need, such as those of a hierarchy
 _SAME_WORK = 1.1  # the largest ratio of two amounts of training that count as equal
-_SAME_SIZES = 0.05  # the largest `inequality` of sites whose weights hardly matter
-_BY_ROWS = {"course.weights": "examples"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +64,6 @@ def made_alike(contenders: Mapping[str, Contender]) -> dict[str, Changes]:
         return {label: {} for label in contenders}
     sites = max(len(config.data.files) or _sites(config) for config in configs.values())
     changes = {label: _for_sites(contender, sites) for label, contender in contenders.items()}
-    _weigh_alike(contenders, changes)
     evaluators = {label: config.shape.settings.evaluate for label, config in configs.items()}
     if not any(each in ("clients", "both") for each in evaluators.values()):
         return changes
@@ -79,26 +76,6 @@ def made_alike(contenders: Mapping[str, Contender]) -> dict[str, Changes]:
     # Clients would evaluate on the rows that they have trained on, which favours personal models.
     dealt = {label: own | {"partition.consistent": True} for label, own in changes.items()}
     return dealt if all(contender.takes(dealt[label]) for label, contender in contenders.items()) else changes
-
-
-def _weigh_alike(contenders: Mapping[str, Contender], changes: Mapping[str, Changes]) -> None:
-    """Add to the changes that gossip weighs unequal sites by their rows, if another course of the sweep does."""
-    configs = {label: contender.config(changes[label]) for label, contender in contenders.items()}
-    weighing = [label for label, config in configs.items() if _weighs_by_rows(config)]
-    peers = [label for label, config in configs.items() if config.shape.flow == "peers" and label not in weighing]
-    if not (weighing and peers):
-        return
-    from p2pfl.app.course.building.site_sizes import inequality  # noqa: PLC0415 - loads torch
-
-    if inequality(prepare(configs[weighing[0]], data=contenders[weighing[0]].data)) < _SAME_SIZES:
-        return
-    for label in peers:
-        if contenders[label].takes(changes[label] | _BY_ROWS):
-            changes[label].update(_BY_ROWS)
-
-
-def _weighs_by_rows(config: Config[Any]) -> bool:
-    return config.shape.kind.shares_model and config.shape.settings.weights == "examples"
 
 
 def _for_sites(contender: Contender, sites: int) -> Changes:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import product
 from typing import Any
 
-from p2pfl.app.course.config import Config, from_mapping, to_mapping, with_settings, with_topology
+from p2pfl.app.course.config import Config, from_mapping, given_tables, with_settings, with_topology
 from p2pfl.app.course.graph_seed import with_graph_seed
 from p2pfl.app.tuning.space import Choices, Point, Range, Space
 from p2pfl.errors import require
@@ -81,7 +81,7 @@ class Variants:
             )
         first = [[(name, value) for value in space[name].values] for name in _FIRST if name in space]  # type: ignore[union-attr]  # checked above: no ranges
         self._bases = {
-            pairs: to_mapping(read([part for name, value in pairs for part in (f"--{name}", str(value))]))
+            pairs: given_tables(read([part for name, value in pairs for part in (f"--{name}", str(value))]))
             for pairs in product(*first)
         }
         self._of_courses = {name for base in self._bases.values() for name in base["course"]}

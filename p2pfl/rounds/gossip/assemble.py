@@ -54,7 +54,7 @@ def mixer_of(context: SeatContext) -> type[Mixer]:
 def traits_of(steps: Adapt, model: Model, declared: Traits | None) -> Traits:
     """The traits of an algorithm once its strategy is known, which may give other things than was declared."""
     plain = type(steps.parts) is Payload and set(steps.parts.sizes.values()) == {model.layout.numel}
-    return replace(declared or Traits(server=False), splits=plain and not steps.apart, weighs=steps.averages)
+    return replace(declared or Traits(server=False), splits=plain and not steps.apart)
 
 
 def connected(topology: Topology) -> str | None:
@@ -94,6 +94,9 @@ def gossip_algorithm(
 
     def strategy(context: SeatContext) -> Adapt:
         found = steps(context)
+        # The default weights are chosen before a user's strategy exists.
+        own_weights = f"{name} has weights of its own, so it cannot weigh by rows; set course.weights to 'equal'"
+        require(found.averages or context.settings.weights != "examples", own_weights)
         check_seat(context, algorithm, traits_of(found, context.learner.model, algorithm.traits))
         check_robust_gossip(context)
         return layered(found, context, {Layer.PRIVATE_TENSORS: keeping})

@@ -1,6 +1,7 @@
-"""With course.weights = "examples", gossip among unequal sites aims at the fit of the pooled rows."""
+"""By default, gossip among unequal sites aims at the fit of the pooled rows."""
 
 import logging
+from dataclasses import dataclass
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from p2pfl.app.course.config import to_mapping
 from p2pfl.app.course.stored_rows import store_rows, stored_rows
 from p2pfl.app.policy.disclosures import barred
 from p2pfl.app.policy.terms import Terms
+from p2pfl.app.simulation.arguments import config_from
 from p2pfl.compute.inline import Inline
 from p2pfl.data.row_history import UsedRows
 from p2pfl.errors import ConfigError, ImpossibleValue
@@ -19,7 +21,11 @@ from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.journal import Journal
 from p2pfl.privacy.policy import Policy
+from p2pfl.rounds.gossip.assemble import gossip_algorithm
 from p2pfl.rounds.gossip.row_counts import RowCount, RowCounts
+from p2pfl.rounds.gossip.settings import MixingSettings
+from p2pfl.rounds.gossip.strategy import Adapt
+from p2pfl.rounds.payload import Payload
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, course, patients
 from tests.sweeps import full
@@ -50,7 +56,7 @@ def arguments(settings, sizes=SIZES, rounds=30):
 
 
 def trained(name, settings, **more):
-    return p2pfl.simulate(algorithm=name, **arguments(BY_ROWS | settings, **more))
+    return p2pfl.simulate(algorithm=name, **arguments(settings, **more))
 
 
 def slopes(outcome):
@@ -61,6 +67,14 @@ def slopes(outcome):
 def test_on_a_full_graph_every_node_has_the_model_of_a_server():
     served = trained("fedavg", {"course.server_trains": True}, rounds=3).params.item()
     assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([served] * 6, abs=1e-6)
+
+
+def test_by_default_a_full_graph_takes_the_mean_of_the_sites_by_their_rows():
+    expected = 0.0
+    for _ in range(3):
+        stepped = [expected - 0.1 * 2 * (expected - slope) for slope in SLOPES]
+        expected = sum(size * each for size, each in zip(SIZES, stepped, strict=True)) / sum(SIZES)
+    assert slopes(trained("dpsgd", {"topology.family": "full"}, rounds=3)) == pytest.approx([expected] * 6, abs=1e-6)
 
 
 @pytest.mark.costly
@@ -100,8 +114,8 @@ def test_other_methods_come_near_the_pooled_fit(name):
 
 @pytest.mark.costly
 def test_sites_of_one_size_keep_their_weights():
-    weighted, plain = (trained("dpsgd", {"course.weights": each}, sizes=[20] * 6) for each in ("examples", "equal"))
-    assert slopes(weighted) == pytest.approx(slopes(plain), abs=1e-6)
+    weighted, plain = (trained("dpsgd", {"course.weights": each}, sizes=[20] * 6) for each in ("auto", "equal"))
+    assert slopes(weighted) == slopes(plain)
 
 
 def test_a_ring_goes_on_without_a_site_that_never_tells_its_rows(tmp_path):
@@ -155,7 +169,32 @@ async def test_the_hashes_of_a_small_table_are_not_taken_for_a_count(tmp_path):
 )
 def test_a_course_that_cannot_weigh_by_rows_says_so(name, settings):
     with pytest.raises(ConfigError, match=r"course\.weights"):
-        trained(name, settings)
+        trained(name, BY_ROWS | settings)
+    config = config_from(None, name, None, settings | {"topology.n": 6})
+    assert to_mapping(config)["course"]["weights"] == "equal"
+    assert Reveals.ROW_COUNTS in barred(Policy(), Terms(to_mapping(config)))
+
+
+def test_an_option_may_still_rule_out_the_weights_of_a_loaded_course():
+    loaded = p2pfl.from_mapping({"course": {"name": "dpsgd"}, "topology": {"family": "full"}})
+    assert prepare(loaded).config.course.weights == "examples"
+    assert prepare(config_from(loaded, None, None, {"course.robust.rule": "median"})).config.course.weights == "equal"
+
+
+def test_a_strategy_of_a_user_that_does_not_average_is_told_to_count_sites_equally():
+    class Summing(Adapt):
+        averages = False
+
+    @dataclass(frozen=True)
+    class Settings(MixingSettings):
+        name: str = "mine"
+
+    def steps(context):
+        return Summing(Payload(context.learner.model, count=1))
+
+    mine = gossip_algorithm("mine", Settings, steps)
+    with pytest.raises(ConfigError, match=r"course\.weights to 'equal'"):
+        trained(mine, {})
 
 
 @pytest.mark.parametrize(("count", "around"), [(0, 1.0), (5, -1.0), (5, float("nan")), (1 << 60, 1.0)])
@@ -164,32 +203,31 @@ def test_an_impossible_count_is_refused(count, around):
         RowCount(count, around)
 
 
-@pytest.mark.parametrize(("weights", "is_barred"), [("equal", True), ("examples", False)])
+@pytest.mark.parametrize(("weights", "is_barred"), [("equal", True), ("examples", False), ("auto", False)])
 def test_a_host_tells_its_rows_only_if_the_terms_say_so(weights, is_barred):
     config = p2pfl.from_mapping({"course": {"name": "dpsgd", "weights": weights}})
     assert (Reveals.ROW_COUNTS in barred(Policy(), Terms(to_mapping(config)))) is is_barred
 
 
 @pytest.mark.parametrize(
-    ("name", "settings", "sizes", "noted", "advised"),
+    ("name", "settings", "sizes", "noted"),
     [
-        ("dpsgd", {}, SIZES, True, True),
-        ("pushsum", {}, SIZES, True, False),
-        ("dpsgd", BY_ROWS, SIZES, False, False),
-        ("dpsgd", {}, (20, 30, 20, 40, 20, 30), False, False),
-        ("fedavg", {"course.server_trains": True}, SIZES, False, False),
-        ("fedavg", {"course.server_trains": True, "course.weights": "equal"}, SIZES, False, False),
+        ("dpsgd", {"course.weights": "equal"}, SIZES, True),
+        ("pushsum", {}, SIZES, True),
+        ("dpsgd", {}, SIZES, False),
+        ("pushsum", {}, (20, 30, 20, 40, 20, 30), False),
+        ("fedavg", {"course.server_trains": True}, SIZES, False),
+        ("fedavg", {"course.server_trains": True, "course.weights": "equal"}, SIZES, False),
     ],
 )
-def test_a_note_names_the_objective_where_sizes_differ_much(name, settings, sizes, noted, advised, caplog):
+def test_a_note_names_the_objective_where_sizes_differ_much(name, settings, sizes, noted, caplog):
     with caplog.at_level(logging.WARNING, "p2pfl"):
         p2pfl.simulate(algorithm=name, **arguments(settings, sizes, rounds=1))
-    assert ("10 to 300 rows" in caplog.text, 'course.weights = "examples"' in caplog.text) == (noted, advised)
+    assert ("10 to 300 rows" in caplog.text) == noted
 
 
 def test_a_sweep_gives_gossip_the_objective_of_the_server(caplog):
     with caplog.at_level(logging.WARNING, "p2pfl"):
         found = p2pfl.sweep(algorithms=["fedavg", "dpsgd", "pushsum"], seeds=[0], **arguments({}, rounds=6)).outcomes
     assert found["dpsgd"][0].params.item() == pytest.approx(found["fedavg"][0].params.item(), abs=1e-5)
-    assert "sets course.weights = examples for dpsgd" in caplog.text
     assert "pushsum does not weigh them by their rows" in caplog.text

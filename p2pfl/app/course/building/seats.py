@@ -17,8 +17,6 @@ from p2pfl.data.specs import DataSpec, hub_folder, is_common, names_function
 from p2pfl.errors import ConfigError, require
 from p2pfl.rounds.open_seats import OpenSeats
 from p2pfl.sums.thresholds import FEWEST_MASKED
-from p2pfl.topology.families import build
-from p2pfl.topology.file import loads
 from p2pfl.topology.graph import OPEN, Topology
 from p2pfl.topology.schedule import Schedule
 
@@ -39,15 +37,12 @@ _MOST_PIXELS = 64 * 64  # with a scale of their own; the description that all ho
 def build_topology(config: Config[Any]) -> Schedule:
     """The graph of a course. Raises ConfigError if the algorithm cannot run on it."""
     spec, course = config.topology, ALGORITHMS[config.course.name]
-    topology: Schedule
     if spec.open and course.traits is not None and not course.traits.server:
         return Topology(((),) * spec.n, family=OPEN)
+    topology = spec.schedule(course.family)
     if spec.file:
-        topology = loads(spec.text).schedule
         sentence = f"topology.n is {spec.n}, and the file {spec.file!r} has {topology.n} seats; leave n out"
         require(spec.n in (TopologySpec().n, topology.n), sentence)
-    else:
-        topology = build(spec.family or course.family, spec.n, **spec.parameters)
     if problem := course.needs(topology.union):
         raise ConfigError(f"topology: {course.name} cannot run on {topology!r}: {problem}")
     if config.shape.settings.gossips_by_rows:

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import islice
-from typing import Any
 
-from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.building.setup import Setup
-from p2pfl.app.course.config import Config, check_config
-from p2pfl.errors import ConfigError
 from p2pfl.rounds.gossip.settings import GossipSettings
 
-__all__ = ["inequality", "objective_notes", "weights_advice"]
+__all__ = ["objective_notes"]
 
-_MUCH = 1 / 3  # of `inequality`, which two sites reach if one has five times the rows of the other
+_MUCH = 1 / 3  # of `_inequality`, which two sites reach if one has five times the rows of the other
 _SOME = 1000  # sites, whose sizes tell of all
 
 
-def inequality(setup: Setup) -> float:
+def _inequality(setup: Setup) -> float:
     """The share of all weight that would go to other sites if they counted by their rows, and not alike.
 
     It is 0 on a host that has only its own rows.
@@ -37,24 +32,10 @@ def objective_notes(setup: Setup) -> list[str]:
     config = setup.config
     if not isinstance(config.course, GossipSettings) or config.shape.settings.gossips_by_rows:
         return []
-    if setup.algorithm.streams(config.course, config.compress) or inequality(setup) < _MUCH:
+    if setup.algorithm.streams(config.course, config.compress) or _inequality(setup) < _MUCH:
         return []
     sizes = _sizes(setup)
-    note = (
+    return [
         f"the sites have {min(sizes):,} to {max(sizes):,} rows, but {setup.algorithm.name} does not weigh them by "
         "their rows, so it does not aim at the fit of the pooled rows"
-    )
-    return [note + weights_advice(config)]
-
-
-def weights_advice(config: Config[Any]) -> str:
-    """The end of a sentence, which says how this gossip course can weigh by rows; empty if it cannot."""
-    if not isinstance(config.course, GossipSettings):
-        return ""
-    try:
-        weighted = replace(config, course=replace(config.course, weights="examples"))
-        check_config(weighted)
-        build_topology(weighted)
-    except ConfigError:
-        return ""
-    return '; to weigh by rows, set course.weights = "examples"'
+    ]

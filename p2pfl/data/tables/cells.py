@@ -423,7 +423,8 @@ def _recurs(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     others = [row for row in below if row != words]  # files that were joined repeat their header
     recurring, repeating = 0, 0
     for word, cells in zip(words, zip(*others, strict=True), strict=False):
-        if _LETTERS.fullmatch(word) and 2 * sum(bool(re.search(r"\d", cell)) for cell in cells) > len(cells):
+        has_digits = 2 * sum(bool(re.search(r"\d", cell)) for cell in cells) > len(cells)
+        if has_digits and word not in cells and _LETTERS.fullmatch(word):
             return False  # it names a column of numbers, dates or ids
         recurring += bool(word) and word in cells
         repeating += 2 * len(set(cells)) <= len(cells)

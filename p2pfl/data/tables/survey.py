@@ -170,7 +170,7 @@ def _is_rare(column: Column, persons: pl.Series) -> bool:
 
 
 def _label(grid: Grid, left_out: Sequence[str]) -> Decision:
-    names = [name for name in grid.columns if name not in left_out] or ["label"]
+    names = [name for name, cells in grid.columns.items() if name not in left_out and cells.count()] or ["label"]
     usual = next((name for name in names if name.strip().lower() in _LABELS), None)
     reason = "has a usual name for it" if usual else "is the last one; if another is right, change it"
     return Decision("label", usual or names[-1], f"The column to predict. It {reason}.")

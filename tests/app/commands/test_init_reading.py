@@ -52,6 +52,12 @@ def test_words_without_a_header_keep_their_first_row_at_every_site(name: str) ->
         assert (spec.label, len(table.y), table.classes) == ("4", 120, ("ill", "well"))
 
 
+def test_a_first_row_may_have_a_word_among_bands_and_end_with_a_separator() -> None:
+    path = saved([["young", "left", "ill", None], *drawn(("young", "40-59", "60-79"), SIDES, STATES, [None])])
+    spec = proposed(path)
+    assert (spec.label, len(read_csv(path, spec).y)) == ("3", 121)
+
+
 def test_a_text_and_its_class_need_no_header() -> None:
     texts = [f"please call me {'again ' * count}soon" for count in range(1, 500)]
     assert read_grid(saved(drawn(("ham", "spam"), texts))).nameless

@@ -180,10 +180,14 @@ def free_port() -> int:
     return reservation.getsockname()[1]
 
 
-def places(home: Path) -> list[str]:
-    """Options that keep a node's files under `home`, which is made if it is not there."""
+def places(home: Path, *, unmasked: bool = True) -> list[str]:
+    """Options that keep a node's files under `home`, which is made if it is not there.
+
+    `unmasked`: whether the node also gives up the default masks, since most tests are not about privacy.
+    """
     home.mkdir(exist_ok=True)
-    return ["--identity", str(home / "identity.key"), "--runs", str(home / "runs"), "--run", "run"]
+    files = ["--identity", str(home / "identity.key"), "--runs", str(home / "runs"), "--run", "run"]
+    return ["--unmasked", *files] if unmasked else files
 
 
 Start = Callable[..., Awaitable[Running]]
@@ -203,9 +207,9 @@ async def execute(*options: str, module: str = "p2pfl.node", dev: bool = False) 
 
 
 @asynccontextmanager
-async def node(home: Path, *options: str, start: Start = launch) -> AsyncIterator[Running]:
-    """A node with an identity and run folders under `home`."""
-    running = await start(*options, *places(home))
+async def node(home: Path, *options: str, start: Start = launch, unmasked: bool = True) -> AsyncIterator[Running]:
+    """A node with an identity and run folders under `home`. `unmasked`: see `places`."""
+    running = await start(*options, *places(home, unmasked=unmasked))
     try:
         yield running
     finally:

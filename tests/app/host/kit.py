@@ -66,6 +66,7 @@ class Sites:
     def __init__(self, base: Path, config: Config[Any]) -> None:
         self.base, self.config, self.network = base, config, MemoryNetwork()
         self.listens = True
+        self.unmasked = True  # whether all sites accept a plain course; most tests are not about privacy
         self.lines: dict[str, list[str]] = {}
         self._signers: dict[str, IdentitySigner] = {}
         self._founding: dict[str, asyncio.Task[Enrolled]] = {}
@@ -96,7 +97,7 @@ class Sites:
         own = {"runs": self.base / name, "privacy_ledgers": self.base / name / "ledgers", "name": name}
         display = Display(as_json=False, total=1)
         display.line = self.lines.setdefault(name, []).append
-        given = NodeOptions(**{**own, "peers": () if name == "hub" else ("hub",), **options})
+        given = NodeOptions(**{**own, "unmasked": self.unmasked, "peers": () if name == "hub" else ("hub",), **options})
         local = LocalData(data) if isinstance(data, str) else data
         return Enrolment(node, given, self.config if name == "hub" else None, local, display)
 

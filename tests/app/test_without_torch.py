@@ -217,13 +217,13 @@ def test_a_site_that_trains_loads_torch_beside_its_event_loop(tmp_path: Path) ->
     for name in ("hub", "site"):
         (tmp_path / name).mkdir()
     words = ["node", "--course", "digits", "--topology.n", "2", "--course.rounds", "1", "--listen", "127.0.0.1:0"]
-    line, own = [sys.executable, "-c", run, *words], environment(tmp_path / "hub")
+    line, own = [sys.executable, "-c", run, *words, "--unmasked"], environment(tmp_path / "hub")
     with forking():  # only the site has to load torch itself
         hub = subprocess.Popen(line, cwd=tmp_path / "hub", env=own, stdout=subprocess.PIPE, text=True)
     with hub:
         try:
             address = next(found[0] for said in hub.stdout if (found := re.search(r"127\.0\.0\.1:[1-9]\d*", said)))
-            said = python(tmp_path / "site", watch + run, "node", "--peers", address)
+            said = python(tmp_path / "site", watch + run, "node", "--peers", address, "--unmasked")
         finally:
             hub.kill()
     assert re.findall(r"torch in (\w+)", said) == ["thread"]

@@ -95,7 +95,7 @@ class Cluster:
         home = self.home(name)
         home.mkdir()
         places = ("--identity", str(home / "identity.key"), "--runs", str(home / "runs"), "--name", name)
-        self._commands[name] = (*options, *places, *self._options)
+        self._commands[name] = (*options, *places, "--unmasked", *self._options)
         self.nodes[name] = await self._begin(*self._commands[name])
         return self.nodes[name]
 

@@ -76,7 +76,8 @@ def test_a_supervisor_stops_a_node_that_imports_its_algorithm(tmp_path, number, 
 def test_a_stopped_node_does_not_wait_for_its_data(tmp_path):
     (tmp_path / "hanging.py").write_text(HANGING)
     (tmp_path / "course.toml").write_text(COURSE)
-    with loading(tmp_path, sys.executable, "-m", "p2pfl", "host", "course.toml", "--listen", "127.0.0.1:0") as process:
+    host = ("host", "course.toml", "--listen", "127.0.0.1:0", "--unmasked")
+    with loading(tmp_path, sys.executable, "-m", "p2pfl", *host) as process:
         process.terminate()
         assert process.wait(60) == 0
 

@@ -60,7 +60,7 @@ class Site(LoggedHost):
 
     def start(self, *options: str) -> None:
         usual = ("--seat", str(self.seat), "--name", f"site-{self.seat}", "--network-key", "../network.key")
-        own = ("--code", "./slow.py:loss", "--privacy-ledgers", "ledgers", "--compare-alone", "never")
+        own = ("--code", "./slow.py:loss", "--privacy-ledgers", "ledgers", "--compare-alone", "never", "--unmasked")
         self.process.stdin.write(json.dumps([*options, *usual, *own]) + "\n")
         self.process.stdin.flush()
 

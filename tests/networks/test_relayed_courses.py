@@ -42,7 +42,7 @@ def test_a_course_needs_no_public_node(net: Internet, tmp_path: Path, kind: str)
     key = start(home, "key", "--for-relay").stdout.read().strip()
     net.site(0)  # no relay runs there
     start(net.site(1), "relay", key)
-    quick = ("--compare-alone", "never")
+    quick = ("--compare-alone", "never", "--unmasked")
     hub = start(home, "host", str(course), *quick, "--relay", "198.18.0.2:7700", "198.18.1.2:7700")
     assert any(line.startswith("others join") for line in hub.stdout)
     invitation = start(home, "invite").stdout.read().strip()

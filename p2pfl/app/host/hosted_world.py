@@ -107,7 +107,11 @@ class HostedWorld(World):
     def _options(self, number: int) -> NodeOptions:
         runs, ledgers = self._folder / f"runs-{number}", self._folder / f"privacy-{number}"
         peers = () if number == _HUB else (self.peer_id(_HUB),)
-        return NodeOptions(runs=runs, privacy_ledgers=ledgers, name=name_of(number), seat=number, peers=peers)
+        name = name_of(number)
+        # A simulated host has nobody to hide from, and its share of the digits may be small.
+        return NodeOptions(
+            runs=runs, privacy_ledgers=ledgers, name=name, seat=number, peers=peers, unmasked=True, min_rows=1
+        )
 
     def _node(
         self, number: int, life: int, transport: MemoryTransport, roles: tuple[object, ...]

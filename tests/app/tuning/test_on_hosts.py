@@ -115,6 +115,7 @@ class Hosts(AsyncExitStack):
         home = self.base / name
         home.mkdir(exist_ok=True)
         own = ["--identity", home / "key", "--runs", home / "runs", "--privacy-ledgers", home / "ledgers"]
+        own.append("--unmasked")  # two sites are too few for masks
         running = await launch(*options, *map(str, own), "--compute", "inline", "--compare-alone", "never")
         self.push_async_callback(running.stop)
         return running

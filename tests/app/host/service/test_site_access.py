@@ -203,12 +203,12 @@ async def test_each_command_refuses_the_course_of_another_author(hosts, way):
 @pytest.mark.preloaded(*NODE)
 async def test_a_hub_numbers_its_run_and_a_site_may_choose_it_by_its_file(tmp_path):
     (tmp_path / "course.toml").write_text('[course]\nname = "fedavg"\n[topology]\nopen = true\n')
-    async with asyncio.timeout(240), in_folder(tmp_path, "host", "--listen", "127.0.0.1:0"):
+    async with asyncio.timeout(240), in_folder(tmp_path, "host", "--listen", "127.0.0.1:0", "--unmasked"):
         await until(lambda: (tmp_path / ".p2pfl/invitation").exists(), seconds=120)
         shared, personal = invite(tmp_path), invite(tmp_path, "--name", "new")
         [run] = (tmp_path / "runs").iterdir()
         assert shared.since == personal.since == int(read_mark(run).run.partition("-")[2])
         of_another = replace(shared, address="hub.invalid:7700", hub=Identity.generate().peer_id)
-        options = ("--peers", shared.address, "--course", "course.toml", "--dry-run")
+        options = ("--peers", shared.address, "--course", "course.toml", "--dry-run", "--unmasked")
         async with in_folder(tmp_path, "join", of_another.text, *options) as site:
             assert await site.end() == 0, site.stderr

@@ -177,6 +177,8 @@ def _unmasked(policy: Policy, terms: Terms, site: SiteFacts) -> Iterator[Breach]
         return
     finding = "this course has no secure aggregation, so others would see this site's updates"
     cure = "choose a course with masks" if site.own_course else "ask the hub for a course with masks"
+    if terms.is_noisy:
+        cure = f"rely on its noise by a budget, with --{terms.budget_rule.replace('_', '-')}"
     yield Breach("unmasked", f"{finding}; {cure}, or accept it with --unmasked", finding=finding)
 
 

@@ -31,6 +31,7 @@ from p2pfl.learn.seeded import seed_generators
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.credentials.invitation import Invitation
 from p2pfl.node.node import Node
+from p2pfl.privacy.gate import stored_words
 from p2pfl.privacy.policy import Policy
 from p2pfl.sim.register import Register
 from p2pfl.wire.reveals import Reveals
@@ -369,8 +370,9 @@ def test_a_mean_that_overflows_is_left_out(project):
     ],
 )  # fmt: skip
 def test_a_demanded_protection_refuses_and_rules_about_data_warn(rule):
-    assert app_breaches(Policy()) == []
-    refusal, warning = app_breaches(Policy(**rule, min_rows=5, columns=("a",), person="id"))
+    assert [(each.rule, each.binding) for each in app_breaches(Policy())] == [("unmasked", True)]
+    assert app_breaches(Policy(unmasked=True)) == []
+    refusal, warning = app_breaches(Policy(**rule, unmasked=True, min_rows=5, columns=("a",), person="id"))
     assert refusal.binding and refusal.rule.startswith(*rule)
     assert not warning.binding and warning.rule == "min_rows, columns, person"
 
@@ -441,16 +443,17 @@ async def test_hosts_with_a_site_that_dies_and_one_that_refuses(project, tmp_pat
         hub = await start("hub", "flower", "host", app, "--listen", ":0", "--run-config", "step=2")
         await hub.row("course")  # the invitation is written
         assert Invitation.parse((tmp_path / "hub/.p2pfl/invitation").read_text()).since
-        join = ("flower", "join", str(tmp_path / "hub/.p2pfl/invitation"), app)
+        join = ("flower", "join", str(tmp_path / "hub/.p2pfl/invitation"), app, "--unmasked")
         strict = await start("strict", *join, "--require", "secure-sum")
         steady, frail = await start("steady", *join), await start("frail", *join, "--node-config", "dies-in=2")
         assert (await strict.end(), await frail.end()) == (2, 9)
         await hub.row("event", "require", event="SiteDeclined")
-        frail = await start("frail", "flower", "join", app)
+        frail = await start("frail", "flower", "join", app, "--unmasked")
         assert [await each.end() for each in (hub, steady, frail)] == [0, 0, 0], hub.stderr
         assert "Traceback" not in hub.stderr + steady.stderr + frail.stderr
     np.testing.assert_allclose(model("hub"), [[3 * 2 * 5 / 3] * 2])
     assert [(row["participants"], row["metrics"]["train_calls"]) for row in rounds("hub")] == [(2, 1), (2, 2), (2, 3)]
+    assert stored_words(Path("frail/runs/run")) == ("unmasked",)
     sent = rounds("frail", "sent.jsonl")
     assert [row["round"] for row in sent if row["what"] == Reveals.APP_MESSAGE.value] == [1, 2, 3]
     status = saved_status(Path("hub/runs/run"))

@@ -11,7 +11,10 @@ import pytest
 
 import p2pfl
 from p2pfl.app.course.building.notes import privacy_notes
-from tests.app.client.sites import Weights, adding, client, hub
+from p2pfl.errors import PolicyError
+from p2pfl.privacy.gate import stored_words
+from p2pfl.wire.reveals import Reveals
+from tests.app.client.sites import Weights, adding, client, hub, sent
 from tests.app.script_courses.test_trust import NOTED, WARNED
 
 pytestmark = [pytest.mark.slow, pytest.mark.sockets(patient=True)]
@@ -29,8 +32,8 @@ async def play(home: Path, course: str, *fits: Callable[..., Any], **options: An
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("course", "more"),
-    [("", ""), ('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
-    ids=["plain", "masked", "noise"],
+    [('privacy = "secagg"\nquorum = 0.9', ""), ("", '[privacy]\nmode = "cdp"\nepsilon = 8.0')],
+    ids=["masked", "noise"],
 )
 async def test_each_site_gets_the_notes_on_privacy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog, course: str, more: str
@@ -41,6 +44,33 @@ async def test_each_site_gets_the_notes_on_privacy(
     notes = privacy_notes(p2pfl.load_config(tmp_path / "course.toml"))
     assert notes
     assert [printed.count(f"note: {note}") for note in notes] == [3] * len(notes)
+
+
+PLAIN = COURSE.format(course='privacy = "plain"', more="")
+
+
+async def test_the_hubs_choice_of_no_masks_is_not_enough(tmp_path: Path) -> None:
+    async with hub(tmp_path, PLAIN) as (address, _):
+        with pytest.raises(PolicyError, match="--unmasked") as refusal:
+            await client(tmp_path, 1, address, adding, unmasked=False)
+    assert refusal.value.rules == ("unmasked",) and sent(tmp_path, 1) == {Reveals.REFUSAL}
+
+
+async def test_an_accepted_word_is_stored_and_prints_nothing(tmp_path: Path, capsys, caplog) -> None:
+    caplog.set_level("INFO")
+    async with hub(tmp_path, PLAIN.replace("n = 4", "n = 2").replace("rounds", "server_trains = true\nrounds")) as up:
+        await client(tmp_path, 1, up[0], adding, single_rows=True)
+        await up[1]
+    printed = "".join(capsys.readouterr()) + caplog.text
+    assert "privacy is plain" not in printed and "unmasked" not in printed
+    assert [stored_words(run.parent) for run in tmp_path.glob("*/runs/*/course.json")] == [("unmasked",)] * 2
+
+
+async def test_an_update_of_few_rows_stays_without_a_policy_file(tmp_path: Path) -> None:
+    async with hub(tmp_path, PLAIN.replace("n = 4", "n = 2")) as (address, _):
+        with pytest.raises(PolicyError, match="--min-rows 5"):
+            await client(tmp_path, 1, address, lambda weights: (weights, 5, {}))
+    assert Reveals.UPDATE not in sent(tmp_path, 1)
 
 
 @pytest.mark.costly

@@ -70,8 +70,8 @@ def test_notes_name_invitations_instead_of_an_allow_list(privacy: str) -> None:
 def test_a_site_that_demands_noise_does_not_let_its_held_out_rows_decide(stop: dict[str, Any]) -> None:
     course, limit = terms(3, DP_SGD, **stop), Policy(example_epsilon_max=5.0)
     assert broken(limit, course) == ["example_epsilon_max"]
-    assert broken(Policy(require="noise"), course, own_course=True) == ['require = "noise"']
-    assert not broken(Policy(), course) + broken(limit, course, own_course=True)
+    assert broken(Policy(require="noise", unmasked=True), course, own_course=True) == ['require = "noise"']
+    assert not broken(Policy(unmasked=True), course) + broken(limit, course, own_course=True)
     assert f"held-out rows, which course.{next(iter(stop))} uses" in page(course, 1)
     assert course.weaker_than(terms(3, DP_SGD), 10)
     for other in (terms(3, DP_SGD), terms(3, DP_SGD, coordinator="fixed", **stop)):

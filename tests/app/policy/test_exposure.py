@@ -34,10 +34,10 @@ SHOWING = [
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", STRICT)
 @pytest.mark.parametrize("course", SHOWING)
-def test_a_site_that_was_promised_more_refuses_single_rows_unless_it_allows_them(course, policy):
+def test_a_site_refuses_single_rows_unless_it_allows_them(course, policy):
     assert broken(policy, course, seat=1) == [*policy]
     assert not broken(policy | {"single_rows": True}, course, seat=1)
-    assert broken({}, course, seat=1) == ["single_rows?"]
+    assert broken({}, course, seat=1) == ["single_rows"]
 
 
 @pytest.mark.parametrize("course", [VERTICAL, {"course": {"name": "fedgc"}, "data": {"task": "contrastive"}}])
@@ -51,15 +51,16 @@ def test_noise_within_a_budget_needs_no_permission_and_lets_no_name_leave(policy
     assert not broken(policy, BOOST, NOISE, seat=1, rows=1000)
     assert broken(policy, BOOST, NOISE, seat=1, rows=20) == ["epsilon_max?"]  # the noise would drown so few
     assert {Reveals.SITE_NOTE, Reveals.PLAIN_SUMS} <= barred(Policy(**policy), terms(BOOST, NOISE))
-    assert "single_rows?" in broken({}, BOOST, NOISE, {"privacy": {"epsilon": 1e4}}, seat=1)
+    assert "single_rows" in broken({}, BOOST, NOISE, {"privacy": {"epsilon": 1e4}}, seat=1)
 
 
 @pytest.mark.parametrize(
     "parts", [[BOOST, {"course": {"name": "glm"}}], [BOOST, {"course": {"name": "cox"}}], [SUM, POOLED]]
 )
-def test_a_guarded_course_keeps_to_the_policy_and_warns_other_sites(parts):
+def test_a_guarded_course_keeps_to_the_policy_also_without_a_file(parts):
     assert not broken({"min_rows": 10}, *parts, seat=1)
-    assert broken({}, *parts, seat=1) == ["single_rows?"]
+    assert not broken({}, *parts, seat=1)
+    assert Policy().floors.forbids_single_rows and not Policy(single_rows=True).floors.forbids_single_rows
 
 
 def test_a_hub_need_not_fear_what_only_it_sees():

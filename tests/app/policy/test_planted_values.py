@@ -192,7 +192,7 @@ class Federation:
         own = {"identity": home / "key", "runs": home / "runs", "privacy-ledgers": home / "ledgers", "seat": seat}
         own |= {"name": f"site-{seat}", "listen": ":0", "data.source": home / f"{FILE}-{seat}.csv", "compute": "inline"}
         named = [word for name, value in own.items() for word in (f"--{name}", str(value))]
-        return host_command([*named, "--json", "--code", FIT, METRIC, *options])
+        return host_command([*named, "--json", "--unmasked", "--code", FIT, METRIC, *options])
 
     async def play(self, tables, *hub_options, own_code=None):
         """Run the hub and all sites to their end. `own_code`: the functions of a client in the last seat."""

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.app.host.site_data import terms_of
-from p2pfl.app.policy.rules import SiteFacts, breaches
+from p2pfl.app.policy.rules import SiteFacts, breaches, needed_words
 from p2pfl.app.policy.terms import Terms
 from p2pfl.data.dataset import Dataset
 from p2pfl.learn.training.batches import batches
@@ -20,6 +20,7 @@ from tests.app.host.kit import course
 pytestmark = pytest.mark.slow
 SUM = {"course": {"privacy": "secagg+consistency"}}
 HOOD = {"course": {"name": "dpsgd", "privacy": "secagg-hood"}, "topology": {"family": "full"}}
+USUAL = {"unmasked": False}
 CONSENT = {"may_be_left_out": True}
 ONE_ROW = {"train": {"batch_size": 1, "steps": 1}}
 UNEQUAL = {"nodes": {"2-3": {"train": {"lr": 1e-5}}}}
@@ -41,14 +42,47 @@ def terms(*parts: dict[str, Any]) -> Terms:
 
 
 def broken(policy: dict[str, Any], *parts: dict[str, Any], **site: Any) -> list[str]:
-    """The rules that bind, and with a question mark those that only warn."""
-    found = breaches(Policy(**policy), terms(*parts), SiteFacts(**site))
+    """The rules that bind, and with a question mark those that only warn. By default, with the word unmasked."""
+    found = breaches(Policy(**{"unmasked": True} | policy), terms(*parts), SiteFacts(**site))
     return [breach.rule.partition(" ")[0] + "?" * (not breach.binding) for breach in found]
 
 
 @pytest.mark.parametrize("tables", [{}, SUM, noisy("ldp"), noisy("cdp"), noisy("ddp"), UNEQUAL])
-def test_usual_courses_pass_without_a_policy(tables: dict[str, Any]) -> None:
+def test_usual_courses_need_no_other_word_than_unmasked(tables: dict[str, Any]) -> None:
     assert not broken({}, tables, seat=1, rows=100)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {},
+        noisy("cdp"),
+        noisy("ldp"),
+        {"course": {"name": "dpsgd"}},
+        {"course": {"name": "fedper"}},
+        {"course": {"robust": {"rule": "median"}}},
+        {"course": {"name": "glm", "privacy": "plain"}, "data": {"subsample": 1.0}},
+    ],
+)
+def test_only_the_site_itself_can_give_up_its_masks(tables: dict[str, Any]) -> None:
+    assert broken(USUAL, tables, seat=1) == ["unmasked"]
+    assert not broken({"unmasked": True}, tables, seat=1) + broken(USUAL | {"accept": ("unmasked",)}, tables, seat=1)
+    assert not broken(USUAL, tables, trains=False)
+    assert broken({"unmasked": True, "require": "secure-sum"}, tables, seat=1) == ["require"]
+
+
+@pytest.mark.parametrize("tables", [SUM, noisy("ddp"), VERTICAL, {"course": {"name": "local"}}])
+def test_a_course_that_shows_no_update_needs_no_word(tables: dict[str, Any]) -> None:
+    assert not broken(USUAL, tables, seat=1, rows=100)
+    assert not [*needed_words(Policy(unmasked=True, single_rows=True), terms(tables), SiteFacts(seat=1))]
+
+
+def test_noise_replaces_the_word_only_if_the_site_adds_it_and_has_a_say_in_it() -> None:
+    assert not broken(USUAL, noisy("ldp"), own_course=True) + broken(USUAL | {"epsilon_max": 9.0}, noisy("ldp"))
+    for tables in (noisy("cdp"), noisy("ldp", epsilon=1e6)):
+        assert broken(USUAL, tables, own_course=True) == ["unmasked"]
+    share = Terms({"course": {"name": "fedavg"}, "privacy": noisy("ddp")["privacy"]})  # as a lying hub may send it
+    assert [each.rule for each in breaches(Policy(epsilon_max=9.0), share, SiteFacts())] == ["unmasked"]
 
 
 @pytest.mark.parametrize(
@@ -163,7 +197,7 @@ def test_a_noisy_table_shows_single_rows_unless_the_site_limits_epsilon(name: st
         return [(each.rule, each.binding) for each in breaches(Policy(**policy), course, facts)]
 
     usual = noisy_table(name)
-    assert found(usual) == [("single_rows", False)]
+    assert found(usual) == [("single_rows", True)]
     assert found(usual, min_rows=10) == [("min_rows", True)]
     assert found(usual, require="noise") == [('require = "noise"', True)]
     assert not found(usual, min_rows=10, example_epsilon_max=4.0)
@@ -211,7 +245,7 @@ def test_members_of_a_sum_must_train_alike(sums: dict[str, Any], tables: dict[st
     ],
 )
 def test_too_few_rows_behind_an_update(tables: dict[str, Any], site: dict[str, int]) -> None:
-    assert broken({}, tables, **site) == ["min_rows?"]
+    assert broken({}, tables, **site) == ["min_rows"]
     assert broken({}, tables, SUM, **site) == broken({"min_rows": 10}, tables, **site) == ["min_rows"]
     assert not broken({"min_rows": 1}, tables, SUM, **site)
 

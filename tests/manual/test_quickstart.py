@@ -69,9 +69,6 @@ class Terminal:
         with chdir(self.folder):
             assert main(shlex.split(line)[1:]) == 0
 
-    def answer(self, line: str) -> None:
-        os.write(self._screen, f"{line}\n".encode())
-
     def see(self, pattern: str) -> str:
         """Wait until the terminal shows a line that matches; gives its first group, or all of it."""
         end = time.monotonic() + _SECONDS
@@ -106,7 +103,7 @@ def prepared(text: str, tables: list[str], folder: Path) -> list[Terminal]:
     return terminals
 
 
-def train(text: str, terminals: list[Terminal], *, is_asked: bool) -> str:
+def train(text: str, terminals: list[Terminal]) -> str:
     """Host and join as the page says, and wait until all have ended well. Gives the invitation."""
     first, *sites = terminals
     [host], [join] = commands(text, "host"), commands(text, "join")
@@ -115,12 +112,9 @@ def train(text: str, terminals: list[Terminal], *, is_asked: bool) -> str:
         processes = [started.enter_context(running(first, f"{here}{free_port()}"))]
         told = first.see(r"(p2pfl join p2pfl1.*)")
         invitation = told.split()[2]
-        assert told == join.replace("INVITATION", invitation)
-        processes += [started.enter_context(running(site, told)) for site in sites]
-        if is_asked:
-            for site in sites:
-                site.see(r"Take part all the same\?.*")
-                site.answer("yes")
+        typed = join.replace("INVITATION", invitation)
+        assert told == typed.removesuffix(" --single-rows"), "only the site itself gives that word"
+        processes += [started.enter_context(running(site, typed)) for site in sites]
         assert [process.wait(_SECONDS) for process in processes] == [0, 0, 0]
     return invitation
 
@@ -131,7 +125,7 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     [sample] = commands(SERVER, "sample")
     shortened = SERVER.replace("p2pfl init ", "p2pfl init --course.rounds 5 ")
     terminals = prepared(shortened, [f"{sample} --seed {seed}" for seed in range(3)], tmp_path)
-    train(SERVER, terminals, is_asked=False)
+    train(SERVER, terminals)
     assert len({terminal.see(r"final model (\w{32})") for terminal in terminals}) == 1
     assert all(terminal.see(r"verdict: .*") for terminal in terminals)
     first, _, last = terminals
@@ -150,7 +144,7 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
 @pytest.mark.sockets
 def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
     terminals = prepared(TREES, commands(TREES, "sample"), tmp_path)
-    invitation = train(TREES, terminals, is_asked=True)
+    invitation = train(TREES, terminals)
     assert len({terminal.see(r"result (\w{64})") for terminal in terminals}) == 1
     [verdict] = re.findall(r"^verdict: .*", TREES, re.MULTILINE)
     assert all(terminal.see(r"\s+".join(map(re.escape, verdict.split()))) for terminal in terminals)
@@ -176,15 +170,13 @@ def test_three_hosts_end_with_the_same_trees(tmp_path: Path) -> None:
 
 @pytest.mark.costly
 @pytest.mark.sockets
-def test_a_site_that_says_no_to_single_rows_sends_nothing(tmp_path: Path) -> None:
+def test_a_site_that_has_not_accepted_single_rows_sends_nothing(tmp_path: Path) -> None:
     hub, site = (Terminal(tmp_path / name) for name in ("hub", "site"))
     for terminal, table in zip((hub, site), commands(TREES, "sample"), strict=False):
         terminal.prepare(table)
     hub.prepare(commands(TREES, "init")[0])
-    with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as asked:
-        site.see(r"Take part all the same\?.*")
-        assert "single rows" in " ".join(site.text.split())
-        site.answer("no")
-        assert asked.wait(_SECONDS) == 2
+    with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as run:
+        site.see(r"single-rows")
+        assert run.wait(_SECONDS) == 2
     sent = [orjson.loads(line) for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines()]
     assert [each["what"] for each in sent] == [Reveals.REFUSAL.value] and not list(site.folder.glob("runs/*/"))

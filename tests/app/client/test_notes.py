@@ -11,7 +11,7 @@ import pytest
 
 import p2pfl
 from p2pfl.app.course.building.notes import privacy_notes
-from p2pfl.errors import PolicyError
+from p2pfl.errors import CourseError, PolicyError
 from p2pfl.privacy.gate import stored_words
 from p2pfl.wire.reveals import Reveals
 from tests.app.client.sites import Weights, adding, client, hub, sent
@@ -68,7 +68,7 @@ async def test_an_accepted_word_is_stored_and_prints_nothing(tmp_path: Path, cap
 
 async def test_an_update_of_few_rows_stays_without_a_policy_file(tmp_path: Path) -> None:
     async with hub(tmp_path, PLAIN.replace("n = 4", "n = 2")) as (address, _):
-        with pytest.raises(PolicyError, match="--min-rows 5"):
+        with pytest.raises(CourseError, match="--min-rows 5"):
             await client(tmp_path, 1, address, lambda weights: (weights, 5, {}))
     assert Reveals.UPDATE not in sent(tmp_path, 1)
 

@@ -30,6 +30,8 @@ class ColumnRule:
     """Without it, a cell such as 1,250 cannot be read."""
     dates: Literal["", "day-first", "month-first", "year-first"] = ""
     """Without it, a cell such as 01/02/2024 cannot be read."""
+    real: tuple[str, ...] = ()
+    """The doubts about this column that are unfounded; see doubts.py."""
 
     def __post_init__(self) -> None:
         require(len({*self.levels}) == len(self.levels), "levels has a value twice; keep one")

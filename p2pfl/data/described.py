@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from p2pfl.data.doubts import OwnScale
 from p2pfl.data.names import is_number
 from p2pfl.data.scaling import LARGE
 
@@ -39,6 +40,8 @@ class ColumnRead:
     """For numbers: whether the cells are dates, which are read as days since 1970."""
     codebook: str = ""
     """For a label whose codes count as a quantity: a hash of its value labels."""
+    scale: OwnScale | None = field(default=None, compare=False)
+    """For numbers that this site compares with those of all sites."""
 
     def describe(self, most: int = 8) -> str:
         """Describes the column's content, with up to `most` of its values.

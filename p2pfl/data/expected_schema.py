@@ -111,6 +111,7 @@ class ExpectedSchema:
             yield from self._other_columns(dataset, whose)
             yield from self._other_codes(dataset, whose)
             yield from self._other_labels(dataset, whose)
+            yield from self._other_units(dataset, whose) if kind.rows and kind.fills else ()
         elif kind.shape and not kind.fields and (len(kind.shape) == 1 or kind.scaling is not None or awaits_sum):
             are_images = len(kind.shape) == len(dataset.input_shape) == 3
             axes = 1 if are_images and kind.image_scale != "pixel" else None  # the model may accept any size
@@ -207,6 +208,19 @@ class ExpectedSchema:
             if not any(map(is_withheld, others)) and coded_differently(values, others):
                 differ = f"{whose} has {listed(values)} in {where}, but {self.whose} has {listed(others)}"
                 yield f"{differ}; code it alike, or list all values in {setting} if they mean different things"
+
+    def _other_units(self, dataset: Dataset, whose: str) -> Iterator[str]:
+        """The columns whose scale at this site is far from the pooled one."""
+        kind = self.kind
+        deviations = kind.scaling.divisors if kind.scaling else [0.0] * len(kind.fills)
+        pooled = dict(zip(kind.features, zip(kind.fills, deviations, strict=True), strict=True))
+        for column in dataset.columns:
+            name = matches([column.name], pooled).get(column.name, "")
+            if (own := column.scale) and (found := kind.label_scale if column.kind == "label" else pooled.get(name)):
+                mean, deviation = found
+                # Without a scaling, sites get no deviations. The distance from the pooled mean then stands in.
+                if own.is_far_from(mean, deviation or abs(mean) - own.size):
+                    yield f"in {whose}, {own.doubt}"
 
     def _other_labels(self, dataset: Dataset, whose: str) -> Iterator[str]:
         """The label, if its codes mean something else in these data, or if only one side has codes for classes."""

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.data.changes import DataRecord
+from p2pfl.data.doubts import OwnScale
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.input_columns import ExpressionInputs
 from p2pfl.data.names import matches
@@ -51,6 +52,8 @@ class SiteTable:
     """The `origins`, unless the table has all rows."""
     stated: int = field(default=0, kw_only=True)
     """Of a subset in a course with noise: the `units` of the whole table, so that no refusal tells its size."""
+    scales: Mapping[str, OwnScale] = field(default_factory=dict, kw_only=True)
+    """Of the columns that this site compares with those of all sites. No subset or expression changes them."""
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())).cells)

@@ -62,6 +62,8 @@ class NodeOptions(SiteOptions):
     column: tuple[str, ...] = field(default=(), kw_only=True)
     """THEIRS=MINE: the name that this host's table has for a column of the course. Letter case and spaces never
     matter. THEIRS:=EXPRESSION computes it from other codes or units, as in 'kg:=pounds * 0.4536'."""
+    real: tuple[str, ...] = field(default=(), kw_only=True)
+    """COLUMN=WORD: what looks like a fault in this host's table, but is none, as in bmi=-99. A stop names the word."""
     gone: tuple[str, ...] = ()
     """Nodes that will not return, for example because their key is lost. Give the first characters of their peer ids.
     On the hub, this frees their seats for others. After the first round, course.min_clients then

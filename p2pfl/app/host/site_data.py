@@ -102,7 +102,7 @@ class SiteData:
         def prepared() -> Setup:
             spec = SiteSpec.of(self._own(config), self.export(config, None if blank else seat))
             spec = replace(spec, first=like is None or (like.outline and not like.kind.shape))
-            spec = replace(spec, run_folder=str(folder or ""))
+            spec = replace(spec, run_folder=str(folder or ""), real=self.options.real)
             data = AlreadyRead(raw.dataset) if raw is not None and is_as_read(raw.dataset) else None
             nodes, table = dict(config.nodes), tables.name_of(seat)
             if tables.has_data(seat) and self.data.label:
@@ -128,7 +128,7 @@ class SiteData:
         """The course in `folder` with the data that this host has now. Raises UserError if they do not fit."""
         config = setup.config
         spec = replace(SiteSpec.of(self._own(config), self.export(config, seat)), first=False, run_folder=str(folder))
-        return setup.reread(replace(config, data=spec), seat)
+        return setup.reread(replace(config, data=replace(spec, real=self.options.real)), seat)
 
     def is_raw(self, setup: Setup) -> bool:
         """Whether the data of a course still wait for the joint preparation."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -144,14 +144,14 @@ class Column:
         reason = f"the text is {listed(spellings)}"
         return DataChange("read_as_missing", self.name, count, reason, "data.missing_values")
 
-    def warnings(self, values: npt.NDArray[np.float64]) -> tuple[str, ...]:
+    def warnings(self, values: npt.NDArray[np.float64], real: Collection[str] = ()) -> tuple[str, ...]:
         """Notes on numbers and dates that may not mean what they are read as. `values`: those that are not missing."""
         if self.dates is not None:
             return tuple(self.dates.notes(self.name))
         if self.numerals is None or not len(values):
             return ()
         unit = f"column {self.name!r} is read without its unit, {self.numerals.unit!r}; all hosts must have the same"
-        return (*number_notes(self.name, self.cells, values), *[unit] * bool(self.numerals.unit))
+        return (*number_notes(self.name, self.cells, values, real), *[unit] * bool(self.numerals.unit))
 
     def other_notes(self, codes: npt.NDArray[np.int64]) -> tuple[str, ...]:
         """A note on the values that `codes` has found no place for."""

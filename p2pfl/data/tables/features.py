@@ -36,6 +36,7 @@ from p2pfl.data.tables.one_hot import encoded_column, side_by_side
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
 from p2pfl.data.tables.seasons import calendar_columns
 from p2pfl.data.tables.spellings import spellings_of
+from p2pfl.data.tables.warnings import settled_scale
 from p2pfl.errors import ConfigError, LabelsNotClasses
 
 __all__ = [
@@ -117,7 +118,8 @@ def read_csv(path: Path, spec: DataSpec, grid: Grid | None = None) -> Table:
     y, classes = (np.zeros(len(lines), np.float32), ()) if label is None else labels_of(label, spec)
     if label is not None:
         codebook = "" if classes else label.declared.labels_hash
-        told[label.name] = ColumnRead(label.name, "label", classes, codebook=codebook)
+        scale = None if classes or label.dates else settled_scale(spec, label.name, y.astype(np.float64))
+        told[label.name] = ColumnRead(label.name, "label", classes, codebook=codebook, scale=scale)
         if len(classes) == 1:
             notes += (f"label {label.name!r} is {classes[0]!r} in all rows, so there is nothing to learn",)
     notes += tuple(note for column in told.values() for note in alike_notes(column))

@@ -7,11 +7,13 @@ from collections.abc import Mapping
 
 import polars as pl
 
-from p2pfl.data.id_names import MAYBE_PERSON, OF_PERSON, words_of
+from p2pfl.data.doubts import REPEATS, doubt_sentence, real_words
+from p2pfl.data.id_names import MAYBE_PERSON, OF_PERSON, names_patients, words_of
 from p2pfl.data.names import matches
-from p2pfl.data.specs import DataSpec
+from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.errors import ConfigError
 
-__all__ = ["is_id", "person_column", "repeating_id", "repeating_id_notes"]
+__all__ = ["is_id", "must_be_settled", "person_column", "repeating_id", "repeating_id_notes"]
 
 _OF_ID = re.compile(r"(.* )?(ids?|uuid)")
 _OF_GROUP = re.compile(
@@ -59,8 +61,14 @@ def repeating_id(columns: Mapping[str, pl.Series]) -> str:
     return person_column(texts)
 
 
+def must_be_settled(name: str, spec: SiteSpec) -> bool:
+    """Whether a repeating id stops a site. One that the course names, or one of raters or plans, only gets a note."""
+    is_named = matches([name], [*spec.own.sources(spec.person), *spec.own.sources(spec.group)])
+    return not is_named and bool(names_patients(name) or OF_PERSON.fullmatch(words_of(name)))
+
+
 def repeating_id_notes(columns: Mapping[str, pl.Series], spec: DataSpec) -> tuple[str, ...]:
-    """A note if persons seem to have several rows, and the course does not know. Dropped columns count too."""
+    """A note if persons seem to have several rows, also by a dropped column. On a host, it raises ConfigError."""
     if spec.person:
         return ()
     has_role = [*spec.label_columns, spec.time, spec.text_column, *spec.categories]
@@ -68,8 +76,10 @@ def repeating_id_notes(columns: Mapping[str, pl.Series], spec: DataSpec) -> tupl
         has_role.append(spec.group)
     taken = matches(filter(None, has_role), columns).values()
     name = repeating_id({name: cells for name, cells in columns.items() if name not in taken})
-    if not name:
+    if not name or REPEATS in real_words(spec, name):
         return ()
+    if isinstance(spec, SiteSpec) and spec.settles_doubts and not spec.own.dictionary and must_be_settled(name, spec):
+        raise ConfigError(f"{spec.source}: {doubt_sentence(name, REPEATS, has_dictionary=False)}")
     undrop = " in place of data.drop" * bool(matches([name], spec.drop))
     return (
         f"column {name!r} seems to name persons with several rows, so results may look better than they are; if it "

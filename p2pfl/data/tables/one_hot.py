@@ -11,13 +11,14 @@ import numpy.typing as npt
 
 from p2pfl.data.changes import DataChange, as_other
 from p2pfl.data.described import ColumnRead
+from p2pfl.data.doubts import real_words
 from p2pfl.data.names import coded_differently, listed, matches
 from p2pfl.data.persons import persons_by_code
 from p2pfl.data.specs import DataSpec
 from p2pfl.data.tables.column import Column, is_of_names
 from p2pfl.data.tables.dates import as_date
 from p2pfl.data.tables.guessing import is_categorical
-from p2pfl.data.tables.warnings import category_notes
+from p2pfl.data.tables.warnings import category_notes, settled_scale
 from p2pfl.errors import ConfigError
 
 __all__ = ["EncodedColumn", "encoded_column", "side_by_side"]
@@ -60,7 +61,10 @@ def encoded_column(column: Column, spec: DataSpec, persons: npt.NDArray[np.int64
         values = np.where(missing, _public_middle(name, spec) if column.is_cellwise else there.mean(), values)
     if column.dates is not None:
         told = replace(told, values=(as_date(there.min()), as_date(there.max())), date=True)
-    return EncodedColumn((name,), values.astype(np.float32), told, column.warnings(there), missing if gaps else None)
+    else:
+        told = replace(told, scale=settled_scale(spec, name, there))
+    notes = column.warnings(there, real_words(spec, name))
+    return EncodedColumn((name,), values.astype(np.float32), told, notes, missing if gaps else None)
 
 
 def side_by_side(encoded: Sequence[EncodedColumn], rows: int) -> npt.NDArray[np.float32]:

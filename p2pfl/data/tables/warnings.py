@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
 import polars as pl
 
+from p2pfl.data.doubts import TOTAL, OwnScale, doubt_sentence, own_scale, real_words
 from p2pfl.data.names import listed
+from p2pfl.data.specs import DataSpec, SiteSpec
+from p2pfl.errors import ConfigError
 
-__all__ = ["category_notes", "number_notes"]
+__all__ = ["category_notes", "number_doubts", "number_notes", "settled_scale"]
 
 Floats = npt.NDArray[np.float64]
 
@@ -22,10 +25,12 @@ _ID = re.compile(r"(?i:(.*[\W_])?(id|ids|index|nr|unnamed: \d+))|.*[a-z]I[Dd]") 
 _DAY = re.compile(r"(?i)date|datum|fecha|day$")
 _PERIOD = re.compile(r"(?i)year|month|week|day|hour|time|period")
 _SERIALS = (10_000, 60_000)  # the years 1927 to 2064, as spreadsheets count days
+_CODES = 3  # for missing values in one column, as -97, -98 and -99 for their causes
+_NINES = re.compile(r"-?9{2,}")
 _QUANTITY = re.compile(r"[<>≤≥~±$€£¥(]*\s*[+-]?\d")
 
 
-def number_notes(name: str, cells: pl.Series, values: Floats) -> Iterator[str]:
+def number_notes(name: str, cells: pl.Series, values: Floats, real: Collection[str] = ()) -> Iterator[str]:
     """Notes on a column of numbers. `cells` has them as written; `values` has those that are not missing."""
     whole = not (values[:_FIRST] % 1).any()
     if whole and len(values) >= _MANY and _numbers_rows(name, values):
@@ -44,16 +49,30 @@ def number_notes(name: str, cells: pl.Series, values: Floats) -> Iterator[str]:
             f"column {name!r} has numbers that differ only from their seventh digit on, which a model can hardly see; "
             "subtract the smallest of them from all, or list it in data.drop"
         )
-    for odd in {least, greatest}:
-        if (odd < 0 or re.fullmatch("9{2,}", f"{odd:.10g}")) and (count := _stands_apart(values, odd)):
-            yield (
-                f"column {name!r} has {odd:g} in {count} cells, far from all others; if it means a missing value, "
-                "list it in data.missing_values"
-            )
-    if len(values) > _MANY and values[-1] == greatest and np.count_nonzero(values) > _MANY // 2:
-        above = float(values[:-1].sum())
-        if np.isclose(above, greatest, rtol=1e-9, atol=0):
+    for word in number_doubts(values, real):
+        if word == TOTAL:
             yield f"column {name!r} ends with the sum of all cells above; remove the last line if it holds totals"
+        else:
+            found = f"has {word} in {np.isclose(values, float(word)).sum()} cells, far from all others"
+            yield f"column {name!r} {found}; if it means a missing value, list it in data.missing_values"
+
+
+def number_doubts(values: Floats, real: Collection[str]) -> list[str]:
+    """The words for a row of totals and for codes of missing values, without those that are settled as `real`."""
+    if len(values) <= _MANY:
+        return []
+    may_be_total = values[-1] == values.max() and np.count_nonzero(values) > _MANY // 2
+    words = [TOTAL] if may_be_total and np.isclose(values[:-1].sum(), values[-1], rtol=1e-9, atol=0) else []
+    words += (f"{code:.10g}" for code in _codes(values) if (values == code).sum() > 1)
+    return [word for word in words if word not in real]
+
+
+def settled_scale(spec: DataSpec, name: str, values: Floats) -> OwnScale | None:
+    """The `own_scale` of a column. Raises ConfigError for a doubt on a host; a standing site has looked before."""
+    if isinstance(spec, SiteSpec) and spec.settles_doubts and not spec.own.dictionary:
+        for word in number_doubts(values, real_words(spec, name)):
+            raise ConfigError(f"{spec.source}: {doubt_sentence(name, word, has_dictionary=False)}")
+    return own_scale(spec, name, values)
 
 
 def category_notes(name: str, values: Sequence[str]) -> Iterator[str]:
@@ -106,15 +125,15 @@ def _numbers_blocks(values: Floats) -> bool:
     return bool(np.bincount(np.diff(starts, append=len(values))).max() > len(starts) / 2)
 
 
-def _stands_apart(values: Floats, odd: float) -> int:
-    """The number of cells with the smallest or largest value, if it is far from all others; otherwise 0."""
-    first = values[:_FIRST]
-    if odd < 0 and ((first < 0) & (first != odd)).any():
-        return 0
-    others = values[values != odd]
-    count = len(values) - len(others)
-    if count < 2 or len(others) < _MANY or (odd < 0 and others.min() < 0):
-        return 0
-    span = float(others.max() - others.min())
-    distance = float(np.abs(others - odd).min())
-    return count if 0 < span < distance else 0
+def _codes(values: Floats) -> list[float]:
+    """The numbers that seem to stand for missing values: a few negative ones, or nines, far from all others."""
+    negative = np.unique(values[values < 0]).tolist()
+    low = negative if len(negative) <= _CODES else []
+    high = [top for top in [float(values.max())] if _NINES.fullmatch(f"{top:.10g}")]
+    others = values[~np.isin(values, low + high)]
+    if len(others) < _MANY or not (span := np.ptp(others)):
+        return []
+    is_low = any(_NINES.fullmatch(f"{code:.10g}") for code in low) or (len(low) == 1 and others.min() - low[0] > span)
+    # A long tail may end in a cap, as where all higher incomes are written as 99999.
+    reach = others.max() ** 2 / np.quantile(others[others > 0], 0.25) if others.max() > 0 else 0
+    return low * bool(is_low) + [top for top in high if top > max(reach, others.max() + span)]

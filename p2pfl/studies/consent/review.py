@@ -141,6 +141,8 @@ def review_course(node: Node, record: JobRecord, data: ServedData, runner: JobRu
             f"{setting} differs from its data dictionary, which no job can change; leave it out, or ask the site to "
             "correct its dictionary"
         )
+    withheld = course.privacy.plain and data.withheld(config)  # with noise, a refusal would show a cell
+    _demand(not withheld, f"it withholds {withheld} until it has settled a doubt, which `p2pfl publish` shows there")
     excess = excess_work(config.data, len(data.grid.lines))
     _demand(not excess, excess)
     local = LocalJob(

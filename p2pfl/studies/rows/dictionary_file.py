@@ -25,6 +25,7 @@ _HEAD = """\
 # levels, codes   the categories in order, and the numbers that stand for them: levels = ["no", "yes"], codes = [0, 1]
 # unit            as "mg/dl"
 # missing_values  texts that mean a missing value, besides an empty cell and the usual ones such as NA: ["-99"]
+# real            what looks like a fault, but is none: a value such as "-99", "scale", "total" or "repeats"
 # decimal         "." or ","
 # dates           "day-first", "month-first" or "year-first"
 
@@ -52,7 +53,7 @@ def read_dictionary(file: Path) -> DataDictionary | None:
         for name, entry in msgspec.convert(given.get("columns", {}), dict[str, Any]).items():
             place = f", column {name!r}"
             _check_keys(msgspec.convert(entry, dict[str, Any]), ColumnRule)
-            for key in entry.keys() & {"levels", "missing_values"}:  # people write -99 without quotation marks
+            for key in entry.keys() & {"levels", "missing_values", "real"}:  # people write -99 without quotation marks
                 entry[key] = list(map(str, msgspec.convert(entry[key], list[str | int | float])))
             columns[name] = msgspec.convert(entry, ColumnRule)
         place = ", person"

@@ -5,20 +5,24 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
 import polars as pl
 
 from p2pfl.data.column_rule import ColumnRule
+from p2pfl.data.doubts import REPEATS
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_column import SiteColumn
 from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.column import Column, is_of_names, is_total
 from p2pfl.data.tables.guessing import guessed_columns
+from p2pfl.data.tables.ids import repeating_id
 from p2pfl.data.tables.numerals import shown_decimal, shown_sign
 from p2pfl.data.tables.ruled import has_cells, read_by_rule, ruled_grid
+from p2pfl.data.tables.warnings import number_doubts
 from p2pfl.errors import ConfigError, require
 from p2pfl.studies.rows.dictionary_file import DataDictionary
 
@@ -63,6 +67,17 @@ class FrozenTable:
         columns = {name: each.column for name, each in read.items()}
         has_total = any(len(each.unreadable) and is_total(each.texts) for each in read.values())
         return cls(file, ruled_grid(file, cells, rules, read), dictionary, rules, mine, columns, misfits, has_total)
+
+    @cached_property
+    def doubts(self) -> list[tuple[str, str]]:
+        """Each doubt that is not settled, as a column and a word. All rows count, so no job can aim at a cell."""
+        unsettled = {name: self.grid.columns[name] for name, rule in self.rules.items() if REPEATS not in rule.real}
+        found = [(name, REPEATS)] if not self.person and (name := repeating_id(unsettled)) else []
+        for name, rule in self.rules.items():
+            if rule.type == "number":
+                cells = self.columns[name].cells
+                found += ((name, word) for word in number_doubts(cells[~np.isnan(cells)], rule.real))
+        return found
 
     def fault(self, name: str) -> str:
         """A sentence about the unreadable cells of a column; empty if it has none."""

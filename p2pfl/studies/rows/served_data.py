@@ -22,11 +22,12 @@ from p2pfl.app.host.options import LocalData, NodeOptions
 from p2pfl.app.host.site_data import SiteData
 from p2pfl.app.terminal.console import Display
 from p2pfl.data.column_rule import ColumnRule
+from p2pfl.data.doubts import REPEATS, TOTAL, doubt_sentence
 from p2pfl.data.names import listed, matches
 from p2pfl.data.site_table import Counts, SiteTable
 from p2pfl.data.specs import OwnExport, SiteSpec
 from p2pfl.data.tables.cells import Grid, read_grid
-from p2pfl.data.tables.ids import repeating_id
+from p2pfl.data.tables.ids import must_be_settled
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.status.words import counted
 from p2pfl.privacy.policy import Policy
@@ -255,7 +256,7 @@ class ServedData:
         frozen, file = self._frozen, self.dictionary_file.name
         kinds = Counter(rule.type for rule in frozen.rules.values())
         types = ", ".join(f"{kind}: {count}" for kind, count in kinds.items())
-        notes = [] if frozen.person else _person_notes(frozen.grid, file)
+        notes = [f"{doubt_sentence(*each, has_dictionary=True)}, and publish" for each in frozen.doubts]
         dropped = matches(self.rules.export.drop, frozen.rules).values()
         for name in frozen.rules:
             if name not in dropped and self.rules.policy.allows_column(name):
@@ -285,6 +286,15 @@ class ServedData:
         """The name of a setting of a submitter's course that disagrees with the dictionary; empty if all agree."""
         job = replace(SiteSpec.of(course.data), own=SiteSpec.of(localised.data).own)
         return differing_setting(job, self._own_columns(localised))
+
+    def withheld(self, config: Config[Any]) -> str:
+        """The part of the table that a localised course cannot have yet, in the study's names; empty if none."""
+        spec, doubts = SiteSpec.of(config.data), self._frozen.doubts
+        if any(word == TOTAL or (word == REPEATS and must_be_settled(name, spec)) for name, word in doubts):
+            return "its table"
+        doubted = {name for name, word in doubts if word != REPEATS} & self._own_columns(config)
+        columns = [name for name in self.offer().columns if matches(spec.own.sources(name), doubted)] if doubted else []
+        return f"the column {listed(columns)}" if columns else ""
 
     def _own_columns(self, config: Config[Any]) -> set[str]:
         """The columns of the file that a localised course reads."""
@@ -376,7 +386,7 @@ class ServedData:
         config = host_part(course, None, str(self.file), self.rules.policy.code)
         found = self.reader(config).export(config, seat)
         export = replace(self.rules.export, names=found.names, drop=found.drop, dictionary=self._frozen.rules)
-        return replace(config, data=SiteSpec.of(config.data, export))
+        return replace(config, data=replace(SiteSpec.of(config.data, export), real=()))
 
 
 def _bitmap(places: Counts, chosen: NDArray[np.bool_] | Counts, size: int) -> int:
@@ -394,12 +404,3 @@ def _misfit(old: FrozenTable, new: FrozenTable) -> str:
     """A sentence about a column that could be read before, and mostly cannot now; empty if there is none."""
     readable = matches(old.rules.keys() - old.misfits, new.rules).values()
     return next((new.fault(name) for name in new.rules if name in new.misfits and name in readable), "")
-
-
-def _person_notes(grid: Grid, dictionary: str) -> list[str]:
-    if not (column := repeating_id(grid.columns)):
-        return []
-    return [
-        f"column {column!r} seems to name persons with several rows; if it does, set it as person in {dictionary}, so "
-        "that min_rows and epsilon count persons"
-    ]

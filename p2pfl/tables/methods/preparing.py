@@ -8,6 +8,7 @@
     rare cells  for a regression with interactions, or with a site that forbids single rows: two sums; see rare_cells.py
     counts      a sum: missing cells, totals, counts of categories and of codings; see codings.py
     products    a sum of squared deviations from the mean
+    scales      each site names a column that may have another unit
     cells       only for a method that wants bins: a sum of counts in 4,096 cells for each column
 
 The outcome is a `Design`. The method's `TableLearner` takes over from there.
@@ -46,7 +47,7 @@ from p2pfl.tables.methods.codings import (
 )
 from p2pfl.tables.methods.levels import check_event
 from p2pfl.tables.methods.publishing import ColumnTotals, cells_and_shares
-from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of
+from p2pfl.tables.methods.questions import AskedColumn, Enquiry, SiteNames, names_of, summand_of, told_scales
 from p2pfl.tables.methods.rare_cells import COUNTING, cell_summand, check_own_cells, check_pairs, take_singles
 from p2pfl.tables.methods.records import OF_DROPPED, counted, other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
@@ -60,6 +61,7 @@ from p2pfl.tables.methods.totals import (
     take_counts,
     take_names,
     take_products,
+    take_scales,
 )
 from p2pfl.tables.sums.added import AddedRows
 from p2pfl.tables.sums.engine import table_algorithm
@@ -238,6 +240,8 @@ class PreparedMethod:
     def tell(self, question: bytes, table: SiteTable, min_rows: int) -> bytes:
         """The names of a site's columns, or of their frequent categories."""
         asked = msgspec.msgpack.decode(question[1:], type=_Preparation) if question[:1] == _PREPARING else None
+        if asked is not None and asked.enquiry is not None and asked.enquiry.stage == "scales":
+            return told_scales(asked.enquiry, table)
         if asked is None or (asked.enquiry is not None and asked.enquiry.stage != "names"):
             raise CourseError("this site tells only the names of its columns and categories without masks")
         if asked.enquiry is not None:
@@ -332,14 +336,18 @@ class PreparedMethod:
             assert not isinstance(total, Total), "the first question is no sum"
             return _question(self._with_columns(total))
         if not isinstance(total, Total):
-            if not ask_levels(known, total):
+            if known.asked.stage == "scales":
+                take_scales(known, total)
+            elif not ask_levels(known, total):
                 self._take_names(prepared, known, total)
         elif known.asked.stage == "levels":
             self._take_names(prepared, known, take_levels(known, total))
-        elif known.asked.stage == ("cells" if self.learner.wanted.bins else "products"):
+        elif known.asked.stage == "cells":
             return self._begin(prepared, known, total)
         else:
             self._take(prepared, known, total)
+        if known.asked.stage == "cells" and not self.learner.wanted.bins:
+            return self._begin(prepared, known, Total({}, {}))
         return _question(prepared)
 
     def _take_names(self, prepared: _Prepared, known: KnownTotals, told: Sequence[UnmaskedAnswer]) -> None:
@@ -389,6 +397,7 @@ class PreparedMethod:
                     column.mean = totals.centre  # the mean may be over other rows than the result
         else:
             take_products(known, total)
+            asked.stage = "cells" if self.is_dealt else "scales"
 
     def _with_columns(self, told: Sequence[UnmaskedAnswer]) -> _Prepared:
         sites = [decoded(each, _SiteColumns) for each in told]
@@ -415,9 +424,6 @@ class PreparedMethod:
             _check_classes(self.data.label, total.counts[self.data.label].tolist(), asked.min_rows, wanted.label)
 
     def _begin(self, prepared: _Prepared, known: KnownTotals, total: Total) -> Question:
-        if known.asked.stage == "products":
-            take_products(known, total)
-            total = Total({}, {})
         least, roles, changes = known.asked.min_rows, self._roles, known.changes
         found, counts, rows = {}, {}, known.rows[0]
         for column, totals in zip(known.asked.columns, known.totals, strict=True):
@@ -509,7 +515,7 @@ class PreparedMethod:
 def _question(state: _Prepared) -> Question:
     enquiry, encode = None if state.known is None else state.known.asked, msgspec.msgpack.encode
     asked = _Preparation(features=state.features, classes=state.classes, guarded=state.guarded, enquiry=enquiry)
-    summed = enquiry is not None and enquiry.stage != "names"
+    summed = enquiry is not None and enquiry.stage not in ("names", "scales")
     return Question(_PREPARING + encode(state), _PREPARING + encode(asked), summed, same_round=enquiry is not None)
 
 

@@ -24,7 +24,7 @@ from p2pfl.tables.summary.description import SiteStatistics, SiteSummary
 
 __all__ = [
     "MAX_CATEGORIES", "MAX_GROUPS", "OF_OCTAVES", "OF_PERSONS", "AskedColumn", "Enquiry", "NamedColumn", "SiteNames",
-    "names_of", "own_statistics", "selected_rows", "summand_of", "usual_values",
+    "names_of", "own_statistics", "selected_rows", "summand_of", "told_scales", "usual_values",
 ]  # fmt: skip
 
 MAX_GROUPS, MAX_CATEGORIES = 20, 200
@@ -76,7 +76,9 @@ class AskedColumn(Struct, kw_only=True):
 class Enquiry(Struct, kw_only=True):
     """A question. Sums have one vector for each column, with equally many entries for each group."""
 
-    stage: Literal["names", "levels", "spread", "extremes", "singles", "pairs", "counts", "products", "cells", "sites"]
+    stage: Literal[
+        "names", "levels", "spread", "extremes", "singles", "pairs", "counts", "products", "scales", "cells", "sites"
+    ]
     min_rows: int
     named: list[str] | None = None
     """The columns whose values may be named; None: all that the question is about."""
@@ -328,6 +330,15 @@ def _cells(asked: Enquiry, table: SiteTable, groups: Counts) -> Summand:
             shares = (shares_at(table.persons[there], own * size + at, asked.size * size) for at, size in grids)
             counts[OF_PERSONS + column.name] = np.hstack([each.reshape(asked.size, -1) for each in shares]).ravel()
     return Summand(counts)
+
+
+def told_scales(asked: Enquiry, table: SiteTable) -> bytes:
+    """The answer in the stage `scales`: a sentence on a column that may have another unit, without any number."""
+    for column in asked.measured:
+        for name in matches([column.name], table.scales).values():
+            if table.scales[name].is_far_from(column.mean or 0.0, column.deviation):
+                return table.scales[name].doubt.encode()
+    return b""
 
 
 def own_statistics(asked: Enquiry, table: SiteTable, by: str, least: int) -> SiteStatistics:

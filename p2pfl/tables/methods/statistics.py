@@ -46,12 +46,21 @@ from p2pfl.tables.methods.questions import (
     own_statistics,
     selected_rows,
     summand_of,
+    told_scales,
 )
 from p2pfl.tables.methods.records import other_values, sentences
 from p2pfl.tables.methods.screening import SCREENING, screening_summand, take_screening
 from p2pfl.tables.methods.shifted_codes import code_ranges, shift_notes
 from p2pfl.tables.methods.subset_levels import ask_levels, level_summand, take_levels
-from p2pfl.tables.methods.totals import KnownTotals, decoded, shared_columns, take_counts, take_names, take_products
+from p2pfl.tables.methods.totals import (
+    KnownTotals,
+    decoded,
+    shared_columns,
+    take_counts,
+    take_names,
+    take_products,
+    take_scales,
+)
 from p2pfl.tables.methods.weighing import (
     group_weights,
     positive_rows,
@@ -179,6 +188,8 @@ class Describing:
                 own = matches([weight], table.columns)[weight]
                 table = replace(table, columns={name: each for name, each in table.columns.items() if name != own})
             return msgspec.msgpack.encode(names_of(table, self.settings.by, least, asked.named))
+        if asked.stage == "scales":
+            return told_scales(asked, table)
         if asked.stage != "sites" or not self.settings.sites:
             raise CourseError("this site tells its own statistics only in a course with course.sites")
         return msgspec.msgpack.encode(own_statistics(asked, table, self.settings.by, least))
@@ -202,6 +213,7 @@ class Describing:
             take_products(known, total)
             if self.settings.weight:
                 known.weights = take_weights(known, total, self.settings.weight)
+            asked.stage = "cells" if self.is_dealt else "scales"
         else:
             known.result, asked.stage = _result(known, total, self.settings.by, self.settings.weight), "sites"
             if not self.settings.sites:
@@ -209,8 +221,10 @@ class Describing:
         return _question(known)
 
     def _take_told(self, known: _State, told: Sequence[UnmaskedAnswer]) -> None:
-        """Agree on the columns, and the next time on their categories."""
-        if not known.agreed:
+        """Agree on the columns, the next time on their categories, and at last on their scales."""
+        if known.asked.stage == "scales":
+            take_scales(known, told)
+        elif not known.agreed:
             sites = [[column.name for column in decoded(each, SiteNames).columns] for each in told]
             known.asked.named = list(shared_columns(sites, [])[0])
             known.agreed = True
@@ -228,7 +242,8 @@ class Describing:
 def _question(state: _State) -> Question:
     stage, encode = state.asked.stage, msgspec.msgpack.encode
     begins = stage in ("counts", "products", "cells")
-    return Question(encode(state), encode(state.asked), stage not in ("names", "sites"), same_round=not begins)
+    is_sum = stage not in ("names", "scales", "sites")
+    return Question(encode(state), encode(state.asked), is_sum, same_round=not begins)
 
 
 def _result(state: _State, total: Total, by: str, weight: str) -> Statistics:

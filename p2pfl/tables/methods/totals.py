@@ -33,10 +33,11 @@ from p2pfl.tables.methods.questions import (
     SiteNames,
 )
 from p2pfl.tables.sums.method import Question, TableMethod, UnmaskedAnswer
+from p2pfl.text import one_line
 
 __all__ = [
     "KnownTotals", "check_width", "decoded", "named_values", "shared_columns", "take_counts", "take_names",
-    "take_products",
+    "take_products", "take_scales",
 ]  # fmt: skip
 
 ToldT = TypeVar("ToldT")
@@ -217,6 +218,14 @@ def take_products(state: KnownTotals, total: Total) -> None:
                 matrix[one][other] = matrix[other][one] = value
         state.correlations.append(matrix)
     asked.stage = "cells"
+
+
+def take_scales(state: KnownTotals, told: Sequence[UnmaskedAnswer]) -> None:
+    """Raise CourseError if a site doubts a unit. It need not be the odd one, so the others cannot go on without it."""
+    if doubting := [each for each in told if each.content]:
+        sites = " and ".join(each.site for each in doubting if each.content == doubting[0].content)
+        raise CourseError(f"at {sites}, {one_line(doubting[0].content.decode(errors='replace'))}")
+    state.asked.stage = "cells"
 
 
 def _moments(count: int, sums: Sequence[Fraction], unit: float) -> tuple[float, float]:

@@ -14,9 +14,9 @@ VISITS = patients(0).with_columns(patient_id=pl.int_range(200) % 50)
 @pytest.mark.smoke
 async def test_a_site_is_told_until_it_names_the_person(tmp_path):
     async with in_memory(tmp_path, {"north": VISITS}) as sites:
-        assert NOTE in str(sites["north"].data["heart"].notes)
+        assert NOTE in " ".join(sites["north"].data["heart"].notes)
         await sites.configure("north", policy='person = "patient_id"')
-        assert NOTE not in str(sites["north"].data["heart"].notes)
+        assert NOTE not in " ".join(sites["north"].data["heart"].notes)
 
 
 def test_a_rehearsal_is_told(caplog):

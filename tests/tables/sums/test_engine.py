@@ -79,7 +79,7 @@ def test_a_sum_takes_one_round_trip_once_keys_are_agreed():
     ends = [
         done.virtual_seconds for done in simulate(replace(setup, config=replace(setup.config, network=fast))).rounds
     ]
-    assert np.diff(ends) == pytest.approx([2, 2, 2], rel=0.2)
+    assert np.diff(ends) == pytest.approx([2, 4, 2], rel=0.2)  # sites compare their scales after the second
 
 
 def crashing(setup, seat, event, roles):

@@ -17,6 +17,7 @@ from p2pfl.data.changes import outside_subset
 from p2pfl.data.column_uses import column_uses
 from p2pfl.data.dealing import Integers, RowKeys, deal_rows, ids_left_out, natural_notes
 from p2pfl.data.described import ColumnRead, alike_notes
+from p2pfl.data.doubts import real_words
 from p2pfl.data.expressions.cellwise import evaluator_of
 from p2pfl.data.held_out import RowUnits
 from p2pfl.data.id_names import FEWEST_PATIENTS
@@ -66,10 +67,25 @@ def site_tables(
     has_role = spec.group in (config.shape.settings.by, *config.shape.settings.strata)
     ids = () if has_role and not is_person else (spec.group,)
     used = {each: _without(course_table(config, _with_patients(config, table)), ids) for each, table in tables.items()}
+    if isinstance(spec, SiteSpec) and spec.settles_doubts:
+        used = {each: _settled(config, spec, tables[each], table) for each, table in used.items()}
     if spec.where and len(records := {table.record for table in tables.values()}) == 1:  # seats share one file's record
         record = records.pop().plus([outside_subset(sum(len(tables[each]) - len(used[each]) for each in used))])
         return {each: replace(table, record=record) for each, table in used.items()}
     return used
+
+
+def _settled(config: Config[Any], spec: SiteSpec, whole: SiteTable, used: SiteTable) -> SiteTable:
+    """A site's table with its `scales`. Raises ConfigError for a doubtful column that the course reads."""
+    from p2pfl.data.tables.warnings import settled_scale  # noqa: PLC0415 - loads polars
+
+    if spec.where and not spec.own.dictionary:  # it may leave out a code; but no job may aim at a standing site's rows
+        whole = whole.take(np.isin(whole.origins, used.origins))
+    read = {name: whole.columns[name] for name in matches([*used.columns, *spec.inputs], whole.columns).values()}
+    numbers = {name: each.cells for name, each in read.items() if each.values is None and not each.date}
+    scales = {name: settled_scale(spec, name, cells[~np.isnan(cells)]) for name, cells in numbers.items()}
+    factors = matches([config.shape.settings.weight, config.shape.settings.offset], scales).values()  # these may differ
+    return replace(used, scales={name: own for name, own in scales.items() if own and name not in factors})
 
 
 def _with_patients(config: Config[Any], table: SiteTable) -> SiteTable:
@@ -155,7 +171,7 @@ def whole_table(spec: DataSpec, frame: Any, names: Collection[str] | None = None
         if column.values and name not in listed:
             columns[name].refuse_total()
         if column.values is None and name != spec.group:
-            notes += columns[name].warnings(column.cells[~np.isnan(column.cells)])
+            notes += columns[name].warnings(column.cells[~np.isnan(column.cells)], real_words(spec, name))
         elif column.values and name not in listed and name != spec.group:
             notes += (*category_notes(name, column.values), *alike_notes(ColumnRead(name, "categories", column.values)))
     found |= ready

@@ -2,7 +2,7 @@
 
 A server with torch averages the models of two sites. Each site is a process `p2pfl client --fit FILE:FUNCTION` with its
 own examples, and loads neither torch nor any part of p2pfl that needs it. The protocol is the same as for other
-clients: the site receives a model, and sends back the result of its function.
+clients: the site receives a model, and sends back the result of its function. Masks need torch, hence `--unmasked`.
 """
 
 from __future__ import annotations
@@ -99,13 +99,13 @@ async def main(folder: Path) -> None:
     write_examples(folder)
     (folder / "course.toml").write_text(COURSE)
     second = "by_scikit_learn" if importlib.util.find_spec("sklearn") else "by_hand"
-    hub = await command(folder, "node", "--course", "course.toml", "--listen", ":0")
+    hub = await command(folder, "node", "--course", "course.toml", "--listen", ":0", "--unmasked")
     assert hub.stdout is not None
     address = json.loads(await hub.stdout.readline())["addresses"][0]
     sites = []
     for site, function in ((1, "by_hand"), (2, second)):
-        print(f"site {site}: p2pfl client --peers {address} --fit without_torch.py:{function}")
-        options = ("--peers", address, "--fit", f"{HERE}:{function}")
+        print(f"site {site}: p2pfl client --peers {address} --unmasked --fit without_torch.py:{function}")
+        options = ("--peers", address, "--unmasked", "--fit", f"{HERE}:{function}")
         sites.append(await command(folder / str(site), "client", *options))
     async for line in hub.stdout:
         row = json.loads(line)

@@ -40,6 +40,7 @@ services:
     command:
       - --course=/etc/p2pfl/course.toml
       - --topology.n=3
+      - --course.server-trains # secure aggregation needs three sites
       - --listen=0.0.0.0:7700
       - --network-key=/keys/network.key
       - --name=coordinator

@@ -42,6 +42,7 @@ spec:
             - --metrics-listen=0.0.0.0:9400
             - --course=/etc/p2pfl/course.toml
             - --topology.n=3
+            - --course.server-trains # secure aggregation needs three sites
             - --listen=0.0.0.0:7700
             - --name=hub
             - --network-key=/keys/network.key

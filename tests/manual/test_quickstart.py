@@ -113,10 +113,15 @@ def train(text: str, terminals: list[Terminal]) -> str:
         told = first.see(r"(p2pfl join p2pfl1.*)")
         invitation = told.split()[2]
         typed = join.replace("INVITATION", invitation)
-        assert told == typed.removesuffix(" --single-rows"), "only the site itself gives that word"
+        assert told == typed.removesuffix(" --single-rows"), "a site gives this word itself"
         processes += [started.enter_context(running(site, typed)) for site in sites]
         assert [process.wait(_SECONDS) for process in processes] == [0, 0, 0]
     return invitation
+
+
+def kinds_sent(site: Terminal) -> set[Reveals]:
+    lines = (line for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines())
+    return {Reveals(orjson.loads(line)["what"]) for line in lines}
 
 
 @pytest.mark.costly
@@ -126,6 +131,9 @@ def test_three_hosts_end_with_the_same_network(tmp_path: Path) -> None:
     shortened = SERVER.replace("p2pfl init ", "p2pfl init --course.rounds 5 ")
     terminals = prepared(shortened, [f"{sample} --seed {seed}" for seed in range(3)], tmp_path)
     train(SERVER, terminals)
+    for site in terminals[1:]:
+        sent = kinds_sent(site)
+        assert Reveals.MASKED_UPDATE in sent and not sent & {Reveals.UPDATE, Reveals.OWN_MODEL, Reveals.PLAIN_SUMS}
     assert len({terminal.see(r"final model (\w{32})") for terminal in terminals}) == 1
     assert all(terminal.see(r"verdict: .*") for terminal in terminals)
     first, _, last = terminals
@@ -175,8 +183,8 @@ def test_a_site_that_has_not_accepted_single_rows_sends_nothing(tmp_path: Path) 
     for terminal, table in zip((hub, site), commands(TREES, "sample"), strict=False):
         terminal.prepare(table)
     hub.prepare(commands(TREES, "init")[0])
-    with running(hub, f"p2pfl host --listen :{free_port()}"), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as run:
-        site.see(r"single-rows")
-        assert run.wait(_SECONDS) == 2
-    sent = [orjson.loads(line) for path in site.folder.rglob("sent.jsonl") for line in path.read_bytes().splitlines()]
-    assert [each["what"] for each in sent] == [Reveals.REFUSAL.value] and not list(site.folder.glob("runs/*/"))
+    host = f"p2pfl host --single-rows --listen :{free_port()}"
+    with running(hub, host), running(site, hub.see(r"(p2pfl join p2pfl1.*)")) as joining:
+        assert joining.wait(_SECONDS) == 2
+        site.see(r".*--single-rows.*")
+    assert kinds_sent(site) == {Reveals.REFUSAL} and not list(site.folder.glob("runs/*/"))

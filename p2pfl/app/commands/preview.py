@@ -14,6 +14,8 @@ from p2pfl.app.course.build import Setup, prepare
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
+from p2pfl.app.course.default_masks import with_masks
+from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.permission import code_notes, refuse_code_from_elsewhere
@@ -264,6 +266,8 @@ def check_command(arguments: list[str]) -> int:
             draw = check.draw_svg if options.to.suffix == ".svg" else check.draw
             options.to.write_text(draw(flow), encoding="utf-8")
         sys.stdout.write(f"drawn in {options.to}\n")
+    if config is not None and not names_setting(written_tables(Path(options.course)), "course", "privacy"):
+        config, _ = with_masks(config)  # the notes are about hosts
     rows = [] if config is None else exposure_notes(Terms(to_mapping(config)))
     for note in () if config is None else (*code_notes(config), *privacy_notes(config), *rows, *attack_notes(config)):
         sys.stdout.write(f"note: {one_line(note)}\n")

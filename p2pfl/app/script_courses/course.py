@@ -22,6 +22,7 @@ from p2pfl.app.course.config import (
     with_settings,
     with_settled_weights,
 )
+from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
@@ -33,7 +34,6 @@ from p2pfl.learn.arrays import ArrayLayout
 from p2pfl.learn.first_model import FirstModel
 from p2pfl.rounds.gossip.sampled import SamplingSettings
 from p2pfl.rounds.gossip.settings import GossipSettings
-from p2pfl.rounds.secure_settings import HOOD
 from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
 from p2pfl.topology.file import loads
@@ -200,12 +200,9 @@ def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:
         return tables
     if not masked:
         return tables
-    try:
-        require(shape.settings.names_privacy, f"{shape.algorithm} has none")
-        privacy = "secagg+consistency" if shape.flow == "server" else HOOD
-        return _working(with_settings(tables, {"course.privacy": privacy}))
-    except ConfigError as error:
-        reason = str(error)
+    config, reason = with_masks(from_mapping(tables, check=False))
+    if not reason:
+        return with_settings(tables, {"course.privacy": config.shape.settings.privacy})
     _working(tables)  # a mistake that --unmasked would not mend comes first
     if refusal := why_not_script(tables):
         raise ConfigError(refusal)

@@ -92,7 +92,7 @@ def test_a_drawing_of_another_kind_is_refused(capsys: pytest.CaptureFixture[str]
 
 @pytest.mark.slow
 def test_a_course_that_hides_nothing_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    for file, said in (("digits", True), ("secagg", False)):
+    for file, said in (("gossip", True), ("digits", False), ("secagg", False)):
         assert main(["check", str(EXAMPLES / f"{file}.toml")]) == 0
         assert ("note: privacy is plain" in capsys.readouterr().out) == said
 

@@ -106,7 +106,9 @@ def _is_outdated(tables: _Tables) -> bool:
 
 
 def _reading_of(data: _Tables) -> list[str]:
-    return [way for flag, ways in _READINGS.items() if data.get(flag, True) for way in ways]
+    flagged = [way for flag, ways in _READINGS.items() if data.get(flag, True) for way in ways]
+    is_own = data.get("files") or re.search(r"[/.{: ]", data.get("source", ""))  # a path, a function or "in memory"
+    return [*flagged, "none-missing"] if is_own else flagged  # up to format 10, which had no flag for it
 
 
 def _upgrade_run(draft: Draft) -> None:
@@ -163,7 +165,7 @@ def _upgrade_search(draft: Draft) -> None:
         flags: _Tables = dict.fromkeys(_READINGS, False)
         for trial in sorted(draft.path.glob("trial-*/course.json"))[:1]:
             flags = orjson.loads(trial.read_bytes())["data"]
-        reading = flags["reading"] if "reading" in flags else _reading_of(flags)
+        reading = flags["reading"] if "reading" in flags else _reading_of(tables["data"] | flags)
         search["course"] = _converted(tables, reading)
         draft.write("search.json", orjson.dumps(search, option=orjson.OPT_INDENT_2))
 

@@ -52,6 +52,12 @@ def test_later_runs_read_as_new_ones_do(tables, tmp_path):
     assert stored_course(tmp_path) == COURSE
 
 
+@pytest.mark.parametrize("source", ["patients.csv", "in memory"])
+def test_a_run_on_a_table_keeps_none_beside_yes_as_missing(source, tmp_path):
+    store(tmp_path, with_settings(in_format(10, COURSE), {"data.source": source}))
+    assert stored_course(tmp_path).data.reading == ("none-missing",)
+
+
 def test_a_course_that_a_user_has_written_in_json_is_no_old_run(tmp_path):
     store(tmp_path, {"course": {"name": "fedavg"}, "data": {"source": "digits"}})
     assert load_config(tmp_path) == from_mapping({"course": {"name": "fedavg"}})

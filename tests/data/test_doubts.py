@@ -49,6 +49,7 @@ def test_the_sites_with_the_smaller_numbers_see_another_unit(factor, rows):
 HONEST = {
     "children": lambda rng: [rng.integers(0, 18, 300), rng.normal(60, 17, 500), rng.normal(70, 12, 500)],
     "rare flag": lambda rng: [np.arange(5000) < 2, rng.random(500) < 0.5, rng.random(5000) < 0.5],
+    "zero or one": lambda rng: [rng.integers(0, 2, 100), rng.integers(0, 40, 100)],
     "constant": lambda rng: [np.full(100, 3), np.zeros(100), rng.normal(50, 20, 100)],
     "heavy tails": lambda rng: [rng.lognormal(0, 3, 300) for _ in range(5)],
     "one year": lambda rng: [rng.uniform(2020, 2021, 100), rng.uniform(1990, 2024, 100)],

@@ -32,15 +32,11 @@ def with_fault(fault):
 @pytest.mark.parametrize("name", ["glm", "fedavg"])
 @pytest.mark.parametrize("line", FAULTS)
 async def test_a_host_stops_until_it_has_the_line(tmp_path, capsys, name, line):
-    for folder in ("first", "second"):
-        (tmp_path / folder).mkdir()
     with pytest.raises(ExceptionGroup) as caught:
-        await hosted(tmp_path / "first", course(name), data=with_fault(FAULTS[line]))
+        await hosted(tmp_path, course(name), data=with_fault(FAULTS[line]))
     assert caught.group_contains((ConfigError, CourseError), match=f"--real '{line}'")
     capsys.readouterr()
-    hosts = await hosted(
-        tmp_path / "second", course(name), data=with_fault(FAULTS[line]), options={2: ["--real", line]}
-    )
+    hosts = await hosted(tmp_path, course(name), data=with_fault(FAULTS[line]), options={2: ["--real", line]})
     assert hosts[0].report
     assert "; if it" not in "".join(capsys.readouterr())
 

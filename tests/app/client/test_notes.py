@@ -49,6 +49,10 @@ async def test_each_site_gets_the_notes_on_privacy(
 PLAIN = COURSE.format(course='privacy = "plain"', more="")
 
 
+def stored(home: Path) -> list[tuple[str, ...]]:
+    return [stored_words(run.parent) for run in home.glob("*/runs/*/course.json")]
+
+
 async def test_the_hubs_choice_of_no_masks_is_not_enough(tmp_path: Path) -> None:
     async with hub(tmp_path, PLAIN) as (address, _):
         with pytest.raises(PolicyError, match="--unmasked") as refusal:
@@ -63,7 +67,7 @@ async def test_an_accepted_word_is_stored_and_prints_nothing(tmp_path: Path, cap
         await up[1]
     printed = "".join(capsys.readouterr()) + caplog.text
     assert "privacy is plain" not in printed and "unmasked" not in printed
-    assert [stored_words(run.parent) for run in tmp_path.glob("*/runs/*/course.json")] == [("unmasked",)] * 2
+    assert stored(tmp_path) == [("unmasked",)] * 2
 
 
 async def test_an_update_of_few_rows_stays_without_a_policy_file(tmp_path: Path) -> None:

@@ -293,7 +293,7 @@ def course(engine, sums="plain", noise="plain", *, hub_has_data=True):
         "course": {"rounds": 2, **settings},
         "topology": topology,
         "data": {"label": "diagnosis", "drop": ["id", "name", "account"]},
-        "partition": {"scheme": "own"},
+        "partition": {"scheme": "own", "holdout": 0.4},  # a metric needs min_rows rows
         "model": {"name": "logistic"},
         "train": {"function": FIT},
         "metrics": {"own": [METRIC]},

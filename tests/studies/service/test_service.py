@@ -496,3 +496,11 @@ async def test_a_course_that_is_too_deep_is_never_stored(tmp_path: Path) -> None
         with pytest.raises(RemoteError, match="StudyJob"):
             await sites["anna"].node.peer(job.leader).ask(ShareStudy(bulk(news)))
         assert len(await sites["east"].jobs()) == 1
+
+
+async def test_a_site_that_has_the_word_unmasked_asks_no_person(tmp_path: Path) -> None:
+    async with in_memory(tmp_path) as sites:
+        for name in SITES:
+            await sites.configure(name, policy="unmasked = true")
+        view = await sites.ask(GLM | {"course": {"name": "glm", "privacy": "plain"}})
+        assert await states(sites, view.id) == {"done"}

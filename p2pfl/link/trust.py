@@ -42,11 +42,11 @@ _OTHER_TRUST = (
     "choose another trust policy (--trust, or in a program network_key= or allow=), "
     "or set insecure_open (--insecure-open)"
 )
-_BLOCKS = {"/*": "*/", "<!--": "-->", "%{": "%}", "--[[": "]]", '"""': '"""', "'''": "'''"}
 # Blocks come first, since some begin like the comment of a line. One that is not closed runs to the end.
 _COMMENT = re.compile(
-    "".join(rf"[ \t]*{re.escape(start)}(?s:.*?)(?:{re.escape(end)}|\Z)|" for start, end in _BLOCKS.items())
-    + r"(?im:#.*|^[ \t]*(?://|;|--|%|::|@?rem[ \t]).*)"
+    r"(?s:[ \t]*(?:/\*.*?(?:\*/|\Z)|<!--.*?(?:-->|\Z)|%\{.*?(?:%\}|\Z)|--\[\[.*?(?:\]\]|\Z)))"
+    r"""|(?s:("{3}|'{3}).*?(?:\1|\Z))"""
+    r"|(?im:#.*|^[ \t]*(?://|;|--|%|::|@?rem[ \t]).*)"
 )
 
 

@@ -45,7 +45,8 @@ def test_a_search_over_seeds_finds_its_best_settings_without_a_new_trial():
     folder = Path("runs/search")
     assert stored("runs/search/search.json")["over_seeds"] == "mean"
     before = {file: file.read_text() for file in (folder / "best.toml", *folder.glob("*.jsonl"))}
-    (folder / "best.toml").unlink()
+    (best := folder / "best.toml").unlink()
+    before[best] = before[best].replace("\n\n[model]", '\nreading = ["none-missing"]\n\n[model]')  # as its trials read
     over = ("--over", "train.lr=0.001..1", "--over", "seed=1,2")
     assert p2pfl("tune", "course.toml", *over, "--trials", "2", "--run", "search") == 0
     assert {file: file.read_text() for file in before} == before

@@ -12,5 +12,7 @@ def in_format(number, config):
     """The course.json of a run in this format. It lacks one setting, in place of all those that it did not know."""
     tables = orjson.loads(orjson.dumps(to_mapping(config)))
     del tables["data"]["reading"], tables["data"]["image_range"]
+    if config.shape.settings.is_gossip and tables["course"]["weights"] == "equal":  # it was the default
+        del tables["course"]["weights"]
     tables["data"] |= {flag: False for flag, since in FLAGS.items() if number >= since}
     return tables

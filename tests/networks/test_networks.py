@@ -121,7 +121,7 @@ def test_gossip_goes_on_when_the_first_host_leaves(
         (tmp_path / str(n)).mkdir()
         monkeypatch.chdir(tmp_path / str(n))
         options = [f"--peers={HUB}"] if n else [course, *settings]
-        options += ["--listen=0.0.0.0:7700", "--trust=open", "--insecure-open", "--json"]
+        options += ["--listen=0.0.0.0:7700", "--trust=open", "--insecure-open", "--unmasked", "--json"]
         hosts.append(net.host(net.site(n, router if n else ""), *options))
     first, second, _ = hosts
     second.wait_for('"participants": ?3')

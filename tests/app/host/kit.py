@@ -63,7 +63,9 @@ def course(source: str = "digits", **tables: dict[str, Any]) -> Config[Any]:
 class Sites:
     """The node called hub has the course file. A name keeps its identity and its folders over restarts."""
 
-    def __init__(self, base: Path, config: Config[Any]) -> None:
+    def __init__(self, base: Path, config: Config[Any], **policy: Any) -> None:
+        """`policy`: rules of all sites, such as `min_rows` for a test with few rows."""
+        self.policy = policy
         self.base, self.config, self.network = base, config, MemoryNetwork()
         self.listens = True
         self.unmasked = True  # whether all sites accept a plain course; most tests are not about privacy
@@ -97,7 +99,8 @@ class Sites:
         own = {"runs": self.base / name, "privacy_ledgers": self.base / name / "ledgers", "name": name}
         display = Display(as_json=False, total=1)
         display.line = self.lines.setdefault(name, []).append
-        given = NodeOptions(**{**own, "unmasked": self.unmasked, "peers": () if name == "hub" else ("hub",), **options})
+        peers = () if name == "hub" else ("hub",)
+        given = NodeOptions(**{**own, "unmasked": self.unmasked, "peers": peers, **self.policy, **options})
         local = LocalData(data) if isinstance(data, str) else data
         return Enrolment(node, given, self.config if name == "hub" else None, local, display)
 

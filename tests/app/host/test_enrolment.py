@@ -53,7 +53,8 @@ class Site:
         return node
 
     async def enrol(self, node: Node, data: LocalData = LocalData(), **options: object) -> Enrolled:  # noqa: B008 - frozen
-        own = {"runs": self.base / node.id, "peers": () if node.id == "hub" else ("hub",), **options}
+        own = {"runs": self.base / node.id, "peers": () if node.id == "hub" else ("hub",)}
+        own |= {"unmasked": True, **options}
         display = Display(as_json=False, total=1)
         display.line = self.lines.append  # type: ignore[method-assign]  # what a person would read
         config = self.config if node.id == "hub" else None

@@ -64,10 +64,12 @@ def test_a_run_lacks_the_settings_that_were_added_since(tmp_path):
     assert "course.rejoin_seconds=30.0" in left_behind(options, "me", to_mapping(changed), to_mapping(course("fedavg")))
 
 
+GOSSIP, EQUAL = ("choco", "deepsqueeze", "dpsgd"), {"course.weights": "equal"}
 FORMER = [
-    *((name, {}, former) for name, former in _FORMER_DEFAULTS_OF.items()),
+    *((name, {}, former | (EQUAL if name in GOSSIP else {})) for name, former in _FORMER_DEFAULTS_OF.items()),
+    ("d2", {}, EQUAL),
     ("fedavg", {"course.privacy": "secagg"}, {"course.secagg.bits": 16, "course.secagg.most_examples": 1000}),
-    ("dpsgd", {"course.privacy": "secagg-hood"}, {"course.secagg.bits": 16, "course.secagg.clip": 4.0}),
+    ("dpsgd", {"course.privacy": "secagg-hood"}, {"course.secagg.bits": 16, "course.secagg.clip": 4.0} | EQUAL),
     ("fedavg", {"compress.up.select": "random-k"}, {"compress.up.fraction": 0.01}),
 ]
 

@@ -22,7 +22,7 @@ async def test_only_peers_open_a_port(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(enrolment, "open_port", open_port)
     table = patients(tmp_path / "rows.csv")
-    sites = Sites(tmp_path, course(table, course={"name": "statistics"}, topology={"family": family}))
+    sites = Sites(tmp_path, course(table, course={"name": "statistics"}, topology={"family": family}), single_rows=True)
     async with sites.node("hub") as hub, sites.node("a") as a:
         await sites.found(hub)
         await sites.enrol(a, table)

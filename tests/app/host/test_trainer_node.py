@@ -17,7 +17,7 @@ DIGITS = str(Path(__file__).parents[3] / "examples" / "digits.toml")
 
 
 def options(tmp_path: Path, **more: object) -> NodeOptions:
-    given = {"peers": ("127.0.0.1:1",), **more}
+    given = {"peers": ("127.0.0.1:1",), "unmasked": True, **more}
     return NodeOptions(identity=tmp_path / "identity.key", **given)  # type: ignore[arg-type]  # by name
 
 
@@ -29,6 +29,7 @@ async def test_who_was_killed_after_its_report_tells_it_again_and_then_begins_an
 
     def hub() -> TrainerNode:
         places = ["--identity", str(tmp_path / "hub.key"), "--runs", str(tmp_path / "hub"), "--track", "tensorboard"]
+        places.append("--unmasked")
         return TrainerNode(
             *host_command(["--course", DIGITS, "--topology.n", "2", "--course.rounds", "1", "--listen", ":0", *places])
         )

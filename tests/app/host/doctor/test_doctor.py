@@ -20,6 +20,7 @@ from aiohttp import web
 
 import p2pfl
 from p2pfl.app.course.config import course_hash, load_config, with_topology
+from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
 from p2pfl.app.host.service.network_access import accept
 from p2pfl.app.terminal.console import Display
@@ -392,7 +393,7 @@ async def test_it_tests_the_hub_that_invited_this_machine(home: Path, capsys: py
 
 
 async def test_a_course_file_is_what_all_should_have(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    right = course_hash(with_topology(load_config(DIGITS)))
+    right = course_hash(with_masks(with_topology(load_config(DIGITS)))[0])
     second = Identity.from_seed(bytes([2]) * 32)
     async with patient(course=right) as one, patient(course="b" * 32, identity=second) as two:
         arguments = ["--json", "--megabytes", "0.1", "--course", str(DIGITS)]

@@ -76,7 +76,7 @@ async def test_a_hub_without_data_orders_numbers_in_arrays_as_numbers(tmp_path):
         np.savez(tmp_path / f"{seat}.npz", x=np.random.default_rng(seat).random((40, 1, 4, 4)), y=classes * 20)
     config = course(f"{tmp_path}/{{seat}}.npz", course={"evaluate": "clients"}, topology={"n": 3})
     sources = {f"site{seat}": (f"{tmp_path}/{seat}.npz", {"seat": seat}) for seat in (1, 2)}
-    hosts = await enrolled(Sites(tmp_path, config), hub="", **sources)
+    hosts = await enrolled(Sites(tmp_path, config, min_rows=8), hub="", **sources)
     assert {host.setup.dataset.classes for host in hosts.values()} == {("2", "3", "10", "11")}
 
 

@@ -86,12 +86,14 @@ async def test_a_seat_that_turns_out_to_have_too_few_rows_is_free_again(tmp_path
         assert (await sites.enrol(b)).kept.mark.seat == 1
 
 
-async def test_without_a_policy_few_rows_cause_one_warning(tmp_path: Path) -> None:
+async def test_without_a_policy_a_site_refuses_few_rows_until_it_allows_them(tmp_path: Path) -> None:
     sites = Sites(tmp_path, course(train={"batch_size": 1, "steps": 1}))
     async with sites.node("hub") as hub, sites.node("a") as a:
         await sites.enrol(hub)
-        await sites.enrol(a, seat=2)
-    assert [sum(line.startswith("WARNING: min_rows") for line in sites.lines[name]) for name in ("hub", "a")] == [0, 1]
+        with pytest.raises(PolicyError, match=r"min_rows is 10.*--min-rows 1"):
+            await sites.enrol(a, seat=2)
+        await sites.enrol(a, seat=2, min_rows=1)
+    assert not [line for lines in sites.lines.values() for line in lines if line.startswith("WARNING")]
 
 
 @pytest.mark.smoke

@@ -24,6 +24,7 @@ from p2pfl.app.course.config import (
     load_config,
     to_mapping,
     with_settings,
+    with_settled_weights,
     with_topology,
 )
 from p2pfl.errors import ConfigError
@@ -149,7 +150,7 @@ def test_a_configuration_survives_json(path: Path, tmp_path: Path) -> None:
     config = load_config(path)
     (tmp_path / "course.json").write_bytes(msgspec.json.encode(to_mapping(config)))
     again = load_config(tmp_path / "course.json")
-    assert again == config
+    assert again == with_settled_weights(config)
     assert course_hash(again) == course_hash(config)
 
 

@@ -29,6 +29,7 @@ from tests.end_to_end.process import Running, free_port, node
 __all__ = ["Hashes", "in_memory", "on_hosts", "simulated"]
 
 Hashes = list[str | None]
+_FEW_ROWS = ("--min-rows", "1", "--single-rows")  # the table has tiny shards, and algorithms that show single rows
 
 
 def _hash(roles: Sequence[object]) -> str | None:
@@ -119,7 +120,7 @@ async def on_hosts(
     async def start(seat: int) -> Running:
         role = ("--peers", address, "--seat", str(seat), *listening)
         first = ("--course", str(course), "--listen", address)
-        options = (*(role if seat else first), "--compute", "inline", *more)
+        options = (*(role if seat else first), "--compute", "inline", *_FEW_ROWS, *more)
         return await kept.enter_async_context(node(home / str(seat), *options))
 
     async with AsyncExitStack() as kept:

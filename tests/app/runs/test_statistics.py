@@ -102,7 +102,9 @@ async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_pa
     if family == "star":
         (tmp_path / "0.csv").unlink()
     hub = TrainerNode(
-        *host_command(["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")])
+        *host_command(
+            ["--course", str(tmp_path / "course.toml"), "--listen", ":0", "--single-rows", *places(tmp_path / "0")]
+        )
     )
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(hub.run())
@@ -115,6 +117,7 @@ async def test_hosts_get_the_bytes_of_the_simulation_and_list_each_answer(tmp_pa
                 str(tmp_path / f"{seat}.csv"),
                 "--listen",
                 ":0",
+                "--single-rows",
                 *places(tmp_path / seat),
             ]
             site += ["--privacy-ledgers", str(tmp_path / seat / "ledgers"), *export * (seat == "2")]

@@ -305,7 +305,7 @@ async def test_a_host_judges_and_predicts_with_its_own_names_of_columns(boosted,
         for seat in "123":
             site = ["--seat", seat, "--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
             site += ["--privacy-ledgers", str(tmp_path / seat / "ledgers"), *["--column", "age=Years"] * (seat == "2")]
-            site += ["--peers", hub.node.addresses[0], "--listen", ":0"]
+            site += ["--peers", hub.node.addresses[0], "--listen", ":0", "--single-rows"]
             group.create_task(TrainerNode(*host_command(site)).run())
     server, site, simulated = tmp_path / "0/runs/run", tmp_path / "2/runs/run", report_of(boosted)["verdict"]
     own, new = simulated["comparison"]["sites"][1], patients(9, 9)

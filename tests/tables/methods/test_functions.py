@@ -61,7 +61,7 @@ async def test_hosts_that_require_a_secure_sum_find_the_median_of_all_rows(tmp_p
     (tmp_path / "course.toml").write_text(
         f"[course]\n{settings}\n[partition]\nscheme = 'own'\n[data]\nsource = '{files[0]}'"
     )
-    course = ["--course", str(tmp_path / "course.toml"), "--code", MEDIAN]
+    course = ["--course", str(tmp_path / "course.toml"), "--code", MEDIAN, "--single-rows"]
     hub = TrainerNode(*host_command([*course, "--listen", ":0", *places(tmp_path / "0")]))
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(hub.run())

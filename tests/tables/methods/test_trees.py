@@ -332,7 +332,7 @@ async def test_hosts_get_the_trees_of_the_simulation(tmp_path):
     for seat, rows in enumerate(thirds(frame("three").drop(ODD)), 1):
         rows.write_csv(tmp_path / f"{seat}.csv")
     config = course(f"{tmp_path}/{{seat}}.csv", course={"name": "boost", **DRAWN}, data={"label": "y"})
-    sites = Sites(tmp_path, config)
+    sites = Sites(tmp_path, config, single_rows=True)
 
     async def play(name, source, **options):
         async with sites.node(name) as node:

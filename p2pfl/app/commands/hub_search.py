@@ -8,8 +8,8 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from p2pfl.app.commands.tune_options import TuneOptions, plan, warnings_of
+from p2pfl.app.course.building.default_masks import with_privacy
 from p2pfl.app.course.config import Config, is_course_of, to_mapping
-from p2pfl.app.course.default_masks import with_privacy
 from p2pfl.app.course.run_files import stored_tables
 from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.policy.rules import refuse

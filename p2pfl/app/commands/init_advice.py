@@ -10,9 +10,9 @@ from typing import Any
 from p2pfl.app.commands.init_options import InitOptions
 from p2pfl.app.commands.init_proposals import TREES, WAIT_FOR_ALL, WITH_NOISE, Settings, name_of
 from p2pfl.app.course.build import Setup
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.catalogue import DEFAULT_ALGORITHM, entry_of
 from p2pfl.app.course.config import Config, to_mapping
-from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.policy.exposure import method_exposure
 from p2pfl.app.policy.rules import SiteFacts, breaches, drowning
 from p2pfl.app.policy.terms import Terms

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from p2pfl.app.course.build import Setup, prepare
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.building.notes import attack_notes, data_notes, privacy_notes
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import Config, from_mapping, is_course_file, load_config, to_mapping, written_tables
-from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.options import names_course, parse_options
 from p2pfl.app.course.own_code import why_not_script

@@ -8,9 +8,9 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.compute_options import ComputeOptions
 from p2pfl.app.course.config import Config, check_config, written_tables
-from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.identity import names_setting
 from p2pfl.app.course.options import parse_course
 from p2pfl.app.course.typed_tables import typed_table

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Collection
 from typing import Any
 
+from p2pfl.app.course.building.default_masks import with_privacy
 from p2pfl.app.course.config import (
     Config,
     course_hash,
@@ -16,7 +17,6 @@ from p2pfl.app.course.config import (
     to_mapping,
     with_settings,
 )
-from p2pfl.app.course.default_masks import with_privacy
 from p2pfl.app.course.identity import differences, flat_settings
 from p2pfl.app.course.references import NeedsPermission
 from p2pfl.app.course.run_files import given_settings, stored_tables

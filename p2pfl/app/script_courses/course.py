@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.app.course.building.bare import prepare_bare
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.building.script_tables import REPLACED_SETTINGS, USED_TABLES, Tables, graph_config, sites_of
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
@@ -22,7 +23,6 @@ from p2pfl.app.course.config import (
     with_settings,
     with_settled_weights,
 )
-from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape

@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.config import Config, from_mapping, with_settings
-from p2pfl.app.course.default_masks import with_masks
 from p2pfl.app.course.run_files import REPORT
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
 from p2pfl.app.policy.rules import SiteFacts

@@ -88,9 +88,9 @@ def doctor_command(arguments: list[str]) -> int:
 
 def _hashes_of(file: Path, code: Sequence[str]) -> tuple[str, str]:
     """The hash of a course, and that with --unmasked. Empty for a script, since only that knows all its settings."""
+    from p2pfl.app.course.building.default_masks import with_masks  # noqa: PLC0415
     from p2pfl.app.course.building.script_tables import check_file  # noqa: PLC0415 - loads torch
     from p2pfl.app.course.config import course_hash, load_config, written_tables  # noqa: PLC0415
-    from p2pfl.app.course.default_masks import with_masks  # noqa: PLC0415
 
     if CourseShape(written_tables(file)).model_name == SCRIPT_MODEL:
         check_file(file, {})

@@ -51,7 +51,13 @@ async def test_hosts_get_the_graphs_of_their_simulation(tmp_path, monkeypatch, e
     site_files(tmp_path, 4, first=0)
     source = site_files(tmp_path, 3 + server_trains, first=1 - server_trains)
     config = course(source, edges, server_trains=server_trains)
-    sites, stores, end, totals, halfway = Sites(tmp_path, config), {}, asyncio.Event(), [], asyncio.Event()
+    sites, stores, end, totals, halfway = (
+        Sites(tmp_path, config, single_rows=True),
+        {},
+        asyncio.Event(),
+        [],
+        asyncio.Event(),
+    )
     total = SumAdder.total
 
     async def overheard(adder, question):
@@ -84,7 +90,7 @@ async def test_hosts_get_the_graphs_of_their_simulation(tmp_path, monkeypatch, e
 @pytest.mark.parametrize("wrong", [{"seat": 0}, {"ids": [2, 1]}, {"stop": 9}, {"ids": list(range(9000))}])
 async def test_a_site_refuses_a_question_that_does_not_fit(tmp_path, wrong):
     source = site_files(tmp_path, 4, first=0)
-    sites = Sites(tmp_path, course(source))
+    sites = Sites(tmp_path, course(source), single_rows=True)
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(sites.node(name)) for name in NAMES]
         async with asyncio.TaskGroup() as group:
@@ -106,10 +112,10 @@ async def test_a_site_refuses_a_question_that_does_not_fit(tmp_path, wrong):
 @pytest.mark.parametrize(
     ("policy", "facts", "binding"),
     [
-        (Policy(), SiteFacts(), []),
-        (Policy(min_rows=2), SiteFacts(), []),
-        (Policy(min_rows=3), SiteFacts(), ["min_rows"]),
-        (Policy(), SiteFacts(own_code=True), ["own code"]),
+        (Policy(), SiteFacts(), ["unmasked", "single_rows"]),
+        (Policy(unmasked=True, min_rows=2), SiteFacts(), []),
+        (Policy(unmasked=True, min_rows=3), SiteFacts(), ["min_rows"]),
+        (Policy(unmasked=True, single_rows=True), SiteFacts(own_code=True), ["own code"]),
     ],
 )
 def test_the_policy_decides_about_the_sums(policy, facts, binding):

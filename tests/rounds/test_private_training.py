@@ -281,7 +281,9 @@ def test_persons_need_a_table() -> None:
 
 async def test_hosts_train_privately_and_charge_their_ledgers(tmp_path: Path) -> None:
     config = of_patients(tmp_path, deterministic_noise=False, noise_multiplier=1000.0)
-    models = await played(Sites(tmp_path, config), {seat: str(tmp_path / f"{seat}.csv") for seat in (1, 2, 3)})
+    models = await played(
+        Sites(tmp_path, config, min_rows=7), {seat: str(tmp_path / f"{seat}.csv") for seat in (1, 2, 3)}
+    )
     assert all(torch.equal(model, models[0]) for model in models.values())
     assert float(models[0].std()) == pytest.approx(0.1 * 1000 / 4 * math.sqrt(24 / 3), rel=0.3)
     for seat in (1, 2, 3):

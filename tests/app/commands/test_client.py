@@ -252,7 +252,7 @@ async def test_without_torch_a_course_whose_clients_do_more_is_refused(
     hub = leading(course, tmp_path / "0")
     leads = asyncio.create_task(hub.run())
     async with asyncio.timeout(30):
-        options = SiteOptions(identity=tmp_path / "client.key", peers=(await address(hub),))
+        options = SiteOptions(identity=tmp_path / "client.key", peers=(await address(hub),), unmasked=True)
         with pytest.raises(ConfigError, match=r"torch"):
             await ArrayClient(options, lambda weights: (weights, 1, 0.0), None).run()
     leads.cancel()

@@ -161,7 +161,7 @@ def terms_with(n=4, family="", **settings):
     ],
 )
 def test_a_site_refuses_statistics_that_break_its_policy(terms, policy, site, rules):
-    terms, policy, site = terms_with(**terms), Policy(**policy, single_rows=True), SiteFacts(**site)
+    terms, policy, site = terms_with(**terms), Policy(**policy, single_rows=True, unmasked=True), SiteFacts(**site)
     found = breaches(policy, terms, site)
     assert [breach.rule for breach in found if breach.binding] == rules
     assert "trains the model" not in " ".join(terms_page(terms, site, policy, None, found, []))

@@ -187,7 +187,7 @@ def places(home: Path, *, unmasked: bool = True) -> list[str]:
     """
     home.mkdir(exist_ok=True)
     files = ["--identity", str(home / "identity.key"), "--runs", str(home / "runs"), "--run", "run"]
-    return ["--unmasked", *files] if unmasked else files
+    return [*files, "--unmasked"] if unmasked else files
 
 
 Start = Callable[..., Awaitable[Running]]

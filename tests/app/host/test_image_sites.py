@@ -29,7 +29,7 @@ async def enrolled(folder, config, seats):
     """The hosts, and what the site in seat 2 has revealed of its statistics."""
     sources = {f"site{seat}": (str(folder / str(seat)), {"seat": seat}) for seat in seats if seat}
     async with AsyncExitStack() as stack:
-        hosts = await enrol(stack, sites := Sites(folder, config, min_rows=6), hub="", **sources)
+        hosts = await enrol(stack, sites := Sites(folder, config, min_rows=3), hub="", **sources)
     return hosts, sites.told["site2"] & {Reveals.MASKED_SUMS, Reveals.PLAIN_SUMS}
 
 

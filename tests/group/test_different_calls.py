@@ -34,6 +34,7 @@ async def test_single_numbers_are_pooled_whatever_their_types(masked):
     async def script(group, number):
         await pool(group, number)
         async for each in group.rounds(np.zeros(2), 2):
+            each.state += 1
             await each.average()
             await pool(group, number)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -73,7 +74,8 @@ import json, os, sys
 import numpy as np
 import p2pfl
 
-number, dies_in, *peers = sys.argv[1:]
+number, *peers = sys.argv[1:]
+dies_in = os.environ["DIES_IN"]  # as an argument, it would make the restart another run
 for fold in range(5):
     options = {"folder": number, "run": f"fold-{fold}", "may_be_left_out": True}
     with p2pfl.Group(peers=peers, listen=peers[int(number)], **options) as group:
@@ -109,8 +111,9 @@ def test_five_folds_outlast_a_reboot_at_the_end_of_the_second_and_one_script_han
     with ExitStack() as running:
 
         def start(number, dies_in="never"):
-            command = [sys.executable, "folds.py", str(number), dies_in, *peers]
-            process = running.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, bufsize=0))
+            command = [sys.executable, "folds.py", str(number), *peers]
+            options = {"cwd": tmp_path, "env": os.environ | {"DIES_IN": dies_in}, "bufsize": 0}
+            process = running.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, **options))
             running.callback(process.kill)
             return process
 

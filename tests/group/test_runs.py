@@ -78,7 +78,7 @@ async def test_a_latecomer_never_mixes_two_trees_of_one_shape(names, delay):
             second = await group.average(second, name=names[1])
         return first, second, len(group.contributors)
 
-    hosts = Hosts(3)
+    hosts = Hosts(3, may_be_left_out=True)
     for number in range(3):
         hosts.start(number, program)
     await asyncio.sleep(delay)

@@ -60,8 +60,9 @@ def main(kind, stop="-1"):
                 time.sleep(900)
             train()
             round.average(weight_of(index))
-            group.average({"first": numbers(model)[0]}, weight_of(index))
-        curve = [each["value"] for each in group.history if each["name"] == "first"]
+            # These numbers are short fractions, so under another name they would be blurred as ratios of counts.
+            group.average({"first weight": numbers(model)[0]}, weight_of(index))
+        curve = [each["value"] for each in group.history if each["name"] == "first weight"]
         found = {"w": numbers(model), "total": total, "curve": curve, "sites": [group.size, len(group.contributors)]}
     Path(f"result-{index}.json").write_text(json.dumps(found))
 

@@ -130,7 +130,12 @@ def test_a_cell_equals_the_hand_written_loop_and_exports_its_model(topology, pla
     assert not folder.startswith("runs/server") or f"p2pfl view {folder}\n" in printed
     models = check_results(topology)
     assert min(np.abs(models - p2pfl.load_run(folder)["w"].numpy()).max(1)) < 1e-5
-    assert main(["export", folder]) == main(["status", folder]) == main(["report", folder, "--metric", "first"]) == 0
+    assert (
+        main(["export", folder])
+        == main(["status", folder])
+        == main(["report", folder, "--metric", "first weight"])
+        == 0
+    )
 
 
 def check_results(topology):

@@ -67,7 +67,7 @@ def own_files(course, data):
 )
 async def test_hosts_end_with_the_models_of_the_simulation(tmp_path, course, data):
     config = own_files(course, data)
-    found = await played(Sites(tmp_path, config), {seat: f"{seat}.csv" for seat in (1, 2, 3)})
+    found = await played(Sites(tmp_path, config, min_rows=1), {seat: f"{seat}.csv" for seat in (1, 2, 3)})
     setup = prepare(config)
     outcome = await asyncio.to_thread(simulate, setup)
     assert all(torch.equal(params, outcome.own.get(seat, outcome.params)) for seat, params in found.items())

@@ -47,7 +47,7 @@ def of_persons(source: str = "{seat}.csv", **tables: dict[str, Any]) -> Config[A
 @pytest.mark.parametrize("name", ["fedavg", "dpsgd", "ditto"])
 async def test_hosts_agree_with_the_simulation_and_store_no_id(name: str, tmp_path: Path) -> None:
     config = of_persons(course={"name": name, "rounds": 2}, partition={"holdout": 0.2})
-    found = await played(Sites(tmp_path / "sites", config), {seat: f"{seat}.csv" for seat in (1, 2, 3)})
+    found = await played(Sites(tmp_path / "sites", config, min_rows=1), {seat: f"{seat}.csv" for seat in (1, 2, 3)})
     outcome = await asyncio.to_thread(simulate, prepare(config))
     assert torch.equal(found[0], outcome.own.get(0, outcome.params))
     stored = [file.read_bytes() for file in (tmp_path / "sites").rglob("*") if file.is_file()]

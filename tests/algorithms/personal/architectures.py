@@ -61,7 +61,7 @@ def check_hosts_and_restarts(config: Config[Any], home: Path) -> None:
     outcome = simulate(prepare(config))
     models = {seat: outcome.own.get(seat, outcome.params) for seat in SEATS}
     again = simulate(prepare(config), start=Checkpoint(RunTotals(every=1)))
-    on_hosts = run_virtual(played(Sites(home, config), dict.fromkeys(SEATS, "")))
+    on_hosts = run_virtual(played(Sites(home, config, min_rows=1), dict.fromkeys(SEATS, "")))
     for seat in SEATS:
         assert again.own.get(seat, again.params).equal(models[seat])
         assert on_hosts[seat].equal(models[seat])

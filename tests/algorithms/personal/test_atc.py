@@ -146,7 +146,7 @@ def test_a_restart_in_any_round_of_both_stages_changes_nothing_while_clients_com
 def test_hosts_end_with_the_models_of_the_simulation(tmp_path: Path) -> None:
     setup = course(rounds=3, assign_rounds=1)
     files = {seat: f"{TEXTS}:{name}" for seat, name in SOURCES.items()}
-    models = run_virtual(played(Sites(tmp_path, setup.config), files, code=("texts.npz", *files.values())))
+    models = run_virtual(played(Sites(tmp_path, setup.config, min_rows=1), files, code=("texts.npz", *files.values())))
     simulated = simulate(setup).own
     assert all(torch.equal(models[seat], simulated[seat]) for seat in SOURCES)
 

@@ -69,7 +69,7 @@ def test_a_client_gets_equally_many_of_each_other_also_after_a_restart() -> None
 @pytest.mark.slow
 def test_hosts_end_with_the_model_of_the_simulation(tmp_path: Path) -> None:
     setup = course("fedgc", data={"subsample": 0.1})
-    models = run_virtual(played(Sites(tmp_path, setup.config), dict.fromkeys(setup.shards, "")))
+    models = run_virtual(played(Sites(tmp_path, setup.config, single_rows=True), dict.fromkeys(setup.shards, "")))
     assert torch.equal(models[0], simulate(setup).params)
     assert any("embeddings" in note for note in exposure_notes(terms_of(setup.config)))
 

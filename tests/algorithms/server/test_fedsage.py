@@ -146,7 +146,9 @@ def test_clients_may_miss_any_stage():
 async def test_hosts_end_with_the_model_of_the_simulation(tmp_path):
     source = site_files(tmp_path)
     config = course(course={"evaluate": "clients"}, data={"source": source}, partition={"scheme": "own"})
-    found = await played(Sites(tmp_path, config), {seat: source.format(seat=seat) for seat in (1, 2, 3)})
+    found = await played(
+        Sites(tmp_path, config, single_rows=True, min_rows=1), {seat: source.format(seat=seat) for seat in (1, 2, 3)}
+    )
     outcome = await asyncio.to_thread(simulate, prepare(config))
     assert all(torch.equal(params, outcome.params) for params in found.values())
 

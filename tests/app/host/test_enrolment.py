@@ -54,7 +54,7 @@ class Site:
 
     async def enrol(self, node: Node, data: LocalData = LocalData(), **options: object) -> Enrolled:  # noqa: B008 - frozen
         own = {"runs": self.base / node.id, "peers": () if node.id == "hub" else ("hub",)}
-        own |= {"unmasked": True, **options}
+        own |= {"unmasked": True, "min_rows": 1, **options}  # some tables here have two rows
         display = Display(as_json=False, total=1)
         display.line = self.lines.append  # type: ignore[method-assign]  # what a person would read
         config = self.config if node.id == "hub" else None

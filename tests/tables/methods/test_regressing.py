@@ -87,11 +87,11 @@ def simulated(request, tmp_path):
 
 @pytest.mark.costly
 async def test_hosts_get_the_bytes_of_the_simulation(tmp_path, simulated):
-    assert await on_hosts(tmp_path, simulated[0], site_statistics=True) == {simulated[1]}
+    assert await on_hosts(tmp_path, simulated[0], site_statistics=True, single_rows=True) == {simulated[1]}
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("options", "limit"), [({}, 10), ({"min_rows": 1}, 1)])
+@pytest.mark.parametrize(("options", "limit"), [({"single_rows": True}, 10), ({"min_rows": 1}, 1)])
 async def test_exact_times_need_the_consent_of_the_hosts(tmp_path, options, limit):
     config = course_of(tmp_path, {"name": "cox", "baseline": "common", "min_rows": 0, "step": 30.0})
     (result,) = (msgspec.json.decode(each, type=CoxResult) for each in await on_hosts(tmp_path, config, **options))

@@ -11,7 +11,7 @@ import torch
 from p2pfl.app.course.building.seats import build_topology, settled, training_seats
 from p2pfl.app.course.building.setup import Setup, with_budgets
 from p2pfl.app.course.catalogue import ALGORITHMS
-from p2pfl.app.course.config import Config, check_config, with_settled_weights
+from p2pfl.app.course.config import Config, check_config
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.data.dataset import Dataset
 from p2pfl.data.expected_schema import ExpectedSchema
@@ -33,7 +33,6 @@ def prepare_bare(config: Config[Any], seat: int, first: FirstModel, kind: DataSc
 
     Raises UserError if the configuration cannot work.
     """
-    config = with_settled_weights(config)
     check_config(config)
     refuse_own_code(config, hooks=True)
     algorithm, topology = ALGORITHMS[config.course.name], build_topology(config)

@@ -120,9 +120,9 @@ async def test_hosts_agree_with_the_simulation(tmp_path: Path) -> None:
 async def test_the_policy_knows_the_date_and_not_its_calendar(tmp_path: Path, name: str) -> None:
     data = {"label": "label", "task": "regression", "calendar": ["day"], "drop": ["day", "number"], "prepare": "alone"}
     config = course("rows.csv", course={"name": name}, data=data)
-    await joined(tmp_path / "a", config, "rows.csv", columns=("day", "who", "label"))
+    await joined(tmp_path / "a", config, "rows.csv", columns=("day", "who", "label"), single_rows=True)
     with pytest.raises(PolicyError, match="'day'"):
-        await joined(tmp_path / "b", config, "rows.csv", columns=("who", "label"))
+        await joined(tmp_path / "b", config, "rows.csv", columns=("who", "label"), single_rows=True)
 
 
 @pytest.mark.costly

@@ -21,6 +21,7 @@ from p2pfl.app.runs.run_folder import RunMark
 from p2pfl.app.simulation.notes import start_lines
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError, PolicyError
+from p2pfl.studies.runners.training_jobs import TrainingJobs
 from p2pfl.wire.packet import Body
 from p2pfl.wire.reveals import Reveals
 from tests.app.host.kit import Sites, patients, played
@@ -188,3 +189,11 @@ def test_init_has_enough_sites_or_says_why_there_are_no_masks(options: str, word
     said = capsys.readouterr().out
     assert f"p2pfl join INVITATION{words}  " in said
     assert hosted()[1].shape.masks_updates == ("no masked sums (" not in said) == (words != " --unmasked")
+
+
+@pytest.mark.parametrize(
+    ("sites", "named", "privacy"), [(3, {}, "secagg+consistency"), (2, {}, "plain"), (3, {"privacy": "plain"}, "plain")]
+)
+def test_the_training_of_a_study_takes_the_same_masks(sites: int, named: dict[str, str], privacy: str) -> None:
+    tables = {"course": {"name": "fedavg", **named}, "topology": {"n": sites}}
+    assert from_mapping(TrainingJobs.complete(None, tables)).course.privacy == privacy

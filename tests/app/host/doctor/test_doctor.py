@@ -20,6 +20,7 @@ from aiohttp import web
 from p2pfl.app.course.default_masks import with_masks
 
 import p2pfl
+from p2pfl.app.course.building.default_masks import with_masks
 from p2pfl.app.course.config import course_hash, load_config, with_topology
 from p2pfl.app.host.doctor.doctor import DoctorOptions, check_links, doctor_command
 from p2pfl.app.host.service.network_access import accept

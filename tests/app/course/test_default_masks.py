@@ -11,7 +11,7 @@ from p2pfl.app.commands.hub_search import open_search
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.catalogue import CATALOGUE
-from p2pfl.app.course.config import course_hash, load_config, to_mapping
+from p2pfl.app.course.config import course_hash, from_mapping, load_config, to_mapping
 from p2pfl.app.host.doctor.doctor import _hashes_of
 from p2pfl.app.host.joining.resume import begin
 from p2pfl.app.host.options import host_command

@@ -17,7 +17,6 @@ import numpy as np
 import orjson
 import pytest
 from aiohttp import web
-from p2pfl.app.course.default_masks import with_masks
 
 import p2pfl
 from p2pfl.app.course.building.default_masks import with_masks

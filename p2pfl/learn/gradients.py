@@ -6,7 +6,6 @@ that the loss depends on.
 
 from __future__ import annotations
 
-import copy
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,7 +19,7 @@ from torch.nn.modules import module as global_hooks
 from p2pfl.modules.internals import internal
 
 __all__ = [
-    "Graph", "accumulates", "carry_hooks", "gradients_of", "hooked", "nodes", "put_hooks", "take_hooks", "uses_of",
+    "Graph", "accumulates", "gradients_of", "hooked", "hooks_of", "nodes", "put_hooks", "take_hooks", "uses_of",
 ]  # fmt: skip
 
 
@@ -89,19 +88,9 @@ def accumulates(module: nn.Module) -> bool:
     return any(_after(weight) for weight in module.parameters())
 
 
-def carry_hooks(module: nn.Module, twin: nn.Module, copied: dict[int, Any]) -> None:
-    """Copy the gradient hooks of the parameters to a deep copy of the module: torch leaves them out.
-
-    `copied` is the memo of the deep copy. It turns a hook that is a method of a layer into one of the layer's copy.
-    """
-    for weight, other in zip(module.parameters(), twin.parameters(), strict=True):
-        if other is not weight:
-            put_hooks(other, copy.deepcopy(_hooks(weight), copied))
-
-
 def take_hooks(weight: Tensor) -> tuple[list[Any], list[Any]]:
     """Remove the gradient hooks of a parameter, and return them: torch drops them on the way to another process."""
-    hooks = _hooks(weight)
+    hooks = hooks_of(weight)
     for registered in internal(weight, "_backward_hooks") or {}, _after(weight):
         registered.clear()
     return hooks
@@ -115,7 +104,8 @@ def put_hooks(weight: Any, hooks: tuple[list[Any], list[Any]]) -> None:
         weight.register_post_accumulate_grad_hook(hook)
 
 
-def _hooks(weight: Tensor) -> tuple[list[Any], list[Any]]:
+def hooks_of(weight: Tensor) -> tuple[list[Any], list[Any]]:
+    """The gradient hooks of a parameter, which torch leaves out of a deep copy."""
     return [*(internal(weight, "_backward_hooks") or {}).values()], [*_after(weight).values()]
 
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy.typing as npt
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pfl.modules.shards import is_sharded, local_part
 from p2pfl.wire.arrays import bytes_of
 
-__all__ = ["facts_of", "tensor_of"]
+__all__ = ["as_left", "facts_of", "tensor_of"]
 
 
 def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
@@ -27,6 +27,10 @@ def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
         "shape": part.shape,
         "stride": torch.empty_like(part, device="meta").stride(),  # fused optimizers need that of their parameter
     }
+    if isinstance(tensor, nn.Parameter):
+        facts["is_parameter"] = True
+    if tensor.requires_grad and tensor.is_leaf:  # the graph of any other tensor is not saved
+        facts["trains"] = True
     if is_sharded(tensor):
         facts["whole"] = {"shape": tensor.shape, "stride": tensor.stride(), "sharding": _sharding(tensor)}
     return facts, bytes_of(part)
@@ -54,6 +58,12 @@ def tensor_of(facts: dict[str, Any], raw: npt.NDArray[Any], device: object, shar
     stride = tuple(whole["stride"])
     sharded: Tensor = type(like.data).from_local(part, like.device_mesh, like.placements, shape=shape, stride=stride)
     return sharded
+
+
+def as_left(tensor: Tensor, facts: dict[str, Any]) -> Tensor:
+    """A tensor of `tensor_of` as a parameter, and with `requires_grad`, if the saved one was so."""
+    trains = "trains" in facts
+    return nn.Parameter(tensor, trains) if "is_parameter" in facts else tensor.requires_grad_(trains)
 
 
 def _sharding(tensor: Any) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -45,10 +44,9 @@ from p2pfl.data.schema import DataSchema
 from p2pfl.data.specs import DataSpec, OwnExport
 from p2pfl.errors import ConfigError, UserError, require
 from p2pfl.host.status.status_file import is_in_group
-from p2pfl.learn.gradients import carry_hooks
 from p2pfl.learn.missing_tensors import optional_tensors
 from p2pfl.learn.model import Model, build_model
-from p2pfl.learn.module_state import computed
+from p2pfl.learn.module_copies import copy_of
 from p2pfl.learn.params import attach
 from p2pfl.learn.tasks.scores import scores_of
 from p2pfl.learn.tensor_kinds import tensors_of
@@ -410,9 +408,7 @@ def scales_of(module: nn.Module) -> tuple[Scaling | None, tuple[float, float] | 
 
 def without_scaling(module: nn.Module) -> nn.Module:
     """A copy of a module to train on. It lacks the hooks of `load_run`, as a course prepares its own examples."""
-    copied = computed(module)
-    twin = deepcopy(module, copied)
-    carry_hooks(module, twin, copied)
+    twin = copy_of(module)
     for hooks in (internal(twin, "_forward_pre_hooks"), internal(twin, "_forward_hooks")):
         for key, hook in [*hooks.items()]:
             scales = isinstance(hook, partial) and hook.func in (_encode_first, _scale_first, _scale_back)

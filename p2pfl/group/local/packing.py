@@ -201,13 +201,13 @@ class Unpacker:
         return saved if kind is not None and (device.index or 0) < kind.device_count() else self._spare
 
     def _tensor(self, facts: dict[str, Any], raw: Vector, like: Any) -> Any:
-        from p2pfl.modules.tensor_facts import tensor_of  # noqa: PLC0415 - needs torch
+        from p2pfl.modules.tensor_facts import as_left, tensor_of  # noqa: PLC0415 - needs torch
 
         shards = [like] if is_sharded(like) else self._shards
         tensor = tensor_of(facts, raw, like.device if is_torch(like) else self._device(facts["device"]), shards)
         is_parameter = is_torch(like) and (like.requires_grad or isinstance(like, sys.modules["torch"].nn.Parameter))
         if not (is_parameter and like.is_leaf):
-            return tensor
+            return as_left(tensor, facts)
         _copy_into(like, tensor)  # a model or an optimizer holds it
         return like
 

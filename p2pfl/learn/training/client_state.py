@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pfl.errors import require
 from p2pfl.group.local.packing import Packer, Unpacker
@@ -50,6 +50,8 @@ class _PlainPacker(Packer):
             cure = "keep its state_dict(), and load that in the next round"
         # A named tuple or a defaultdict would come back as another type.
         is_special = hasattr(value, "_make") or hasattr(value, "default_factory")
+        if isinstance(value, nn.Parameter) and type(value) is not nn.Parameter:  # so would this
+            is_special, cure = True, "keep a plain nn.Parameter"
         is_plain = value is None or (isinstance(value, _KEPT) and not is_special)
         require(is_plain, f"{name} is a {type(value).__name__}, which cannot be saved; {cure}")
         return super()._pack(value, name)

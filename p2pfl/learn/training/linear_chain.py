@@ -27,6 +27,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from p2pfl.learn.model_lock import ModelLock
+from p2pfl.learn.module_copies import copy_of
 from p2pfl.learn.module_state import ModuleState
 from p2pfl.learn.params import Layout
 from p2pfl.learn.seeded import seeded
@@ -113,7 +114,7 @@ def _traced(original: nn.Module, example: tuple[int, ...]) -> LinearChain | str:
     try:
         # A copy of the structure over the same tensors, so that the original stays as it is.
         shared: dict[int, Any] = {id(tensor): tensor for tensor in chain(original.parameters(), original.buffers())}
-        traced = copy.deepcopy(original, shared).train()
+        traced = copy_of(original, shared).train()
         layout = Layout.of(traced)
         entries = {id(tensor): at for at, tensor in enumerate(layout.tensors(traced))}
         trace = _Trace(layout, entries, [], example, example)
@@ -143,7 +144,8 @@ def _agrees(found: LinearChain, module: nn.Module) -> bool:
         id(weight): nn.Parameter(torch.randn(weight.shape, generator=generator) / max(1, weight[:1].numel()) ** 0.5)
         for weight in module.parameters()
     }
-    tried = copy.deepcopy(module, drawn).train()
+    # Weights behind a closure stay the original's, so such a module disagrees, and is left to torch's own training.
+    tried = copy_of(module, drawn, closures=False).train()
     tensors = found.layout.tensors(tried)
     x = torch.randn(3, *(found.example or (found.inputs,)), generator=generator)
     values, scratch = x.reshape(1, 3, -1).clone(), Scratch()  # a cohort of one client

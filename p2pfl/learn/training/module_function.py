@@ -5,7 +5,6 @@ Each training gets a new copy of the module, so nothing that is done to it reach
 
 from __future__ import annotations
 
-import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection
@@ -18,10 +17,9 @@ from torch import Tensor, contiguous_format, nn
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arrays import ArrayLayout
-from p2pfl.learn.gradients import carry_hooks
-from p2pfl.learn.module_state import computed
+from p2pfl.learn.module_copies import copy_of
 from p2pfl.learn.specs import TrainSpec
-from p2pfl.learn.tensor_kinds import Constants, carry_kinds, tensors_of
+from p2pfl.learn.tensor_kinds import Constants, tensors_of
 from p2pfl.learn.training.batches import Work
 from p2pfl.learn.training.corrected import CorrectedSteps, MeasuredSteps
 from p2pfl.learn.training.train import Fit, FitResult
@@ -57,13 +55,25 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
     layout, path = work.model.layout, work.spec.function
     vector = work.params.to(work.device, copy=True)
     with work.model.using(vector, training=True, seed=work.seed):  # it also seeds the generators in the model's file
-        module = _ordinary_copy(work.model.module)
+        module = work.model.module if work.model.copy_flaw else _ordinary_copy(work.model.module)
         constants = Constants(tensors_of(module), "leave it trainable in the constructor, and freeze it in your loop")
         hooks = _hooks(work, partial(_tensors, module))
         try:
             loss = train(module=module)
         finally:
             hooks.remove()
+            if module is work.model.module:  # `using` resets all else
+                module.train().zero_grad()
+        constants.check()
+        try:
+            trained = layout.tensors(module)  # by name, since the function may have replaced some
+        except ConfigError as error:
+            raise ConfigError(
+                f"train.function {path!r} has changed which tensors module has ({error}); keep further layers outside "
+                "of it, with their weights in state"
+            ) from error
+        if module is work.model.module:  # the end of the block takes the weights out of it
+            trained = [tensor.detach().clone() for tensor in trained]
     is_number = isinstance(loss, Real) or (isinstance(loss, Tensor) and loss.numel() == 1)
     require(
         loss is None or is_number,
@@ -75,14 +85,6 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
     else:
         hooks.require_steps()
         steps = hooks.steps
-    constants.check()
-    try:
-        trained = layout.tensors(module)  # by name, since the function may have replaced some
-    except ConfigError as error:
-        raise ConfigError(
-            f"train.function {path!r} has changed which tensors module has ({error}); keep further layers outside of "
-            "it, with their weights in state"
-        ) from error
     for view, tensor in zip(layout.views(vector), trained, strict=True):
         view.copy_(tensor.detach())
     steps = steps or Work.of(len(work.shard), work.spec, work.model.least).steps  # no class of torch.optim was used
@@ -92,7 +94,7 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
 
 def _ordinary_copy(module: nn.Module) -> nn.Module:
     """A copy in which each tensor of the vector has contiguous memory of its own, and is no channels-last view."""
-    copies = computed(module) | _empty_tables(module)
+    copies = _empty_tables(module)
     for each in tensors_of(module):
         tensor = each.tensor
         is_shared = each.is_parameter and each.kind == "constant" and tensor.numel() >= _SHARED
@@ -100,13 +102,11 @@ def _ordinary_copy(module: nn.Module) -> nn.Module:
             copies[id(tensor)] = tensor
         elif is_shared or each.kind in ("trained", "averaged"):
             values = tensor.detach() if is_shared else tensor.detach().clone(memory_format=contiguous_format)
+            values.requires_grad_(tensor.requires_grad and tensor.is_leaf)  # a loop may train a buffer too
             copies[id(tensor)] = nn.Parameter(values, tensor.requires_grad) if each.is_parameter else values
-            if type(tensor) is nn.Parameter:  # loops read marks on it, such as one against weight decay
+            if type(tensor) in (nn.Parameter, Tensor):  # loops read marks on it, such as one against weight decay
                 vars(copies[id(tensor)]).update(vars(tensor))
-    twin = copy.deepcopy(module, copies)
-    carry_hooks(module, twin, copies)
-    carry_kinds(module, twin)
-    return twin
+    return copy_of(module, copies)
 
 
 def _empty_tables(module: nn.Module) -> dict[int, Any]:

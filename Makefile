@@ -75,7 +75,7 @@ ADD := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt
 # The README's ways in, from a wheel: with the lowest versions in pyproject.toml, and with the newest ones. Each takes
 # its own Python, because old versions have no wheels for a new one.
 OLDEST_PYTHON ?= python3.11
-NEWEST_PYTHON ?= python3.13
+NEWEST_PYTHON ?= python3.14
 
 # The arguments: a Python, a folder for its environment, and a file of constraints.
 define ways_in

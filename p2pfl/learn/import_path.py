@@ -7,13 +7,15 @@ import hashlib
 import importlib
 import importlib.util
 import inspect
+import multiprocessing
 import os
 import sys
 import traceback
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache, wraps
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
@@ -269,7 +271,35 @@ def _executed(file: str, source: bytes) -> ModuleType:
         module = sys.modules[name]
         setattr(module, _SOURCE, source)
     vars(sys.modules[module.__name__.partition(".")[0]]).setdefault(_NAMED, set()).add(file)
+    # Each new process copies this private table, and unpickles it before the arguments that may need the module.
+    vars(multiprocessing.current_process())["_config"].setdefault(_NAMED, _ParentsFiles())
     return module
+
+
+class _ParentsFiles(Loader):
+    """Lets a child process that is no fork, such as a loader's worker, import the files that its parent has loaded.
+
+    Pickle names a class by its module, and the name of such a module is on no path. Only the parent says which file
+    a name means, and the child runs a file only when it needs it.
+    """
+
+    _files: Mapping[str, list[str]] = {}  # of the parent, by the name of their top-level module
+
+    def __getstate__(self) -> dict[str, list[str]]:
+        loaded = {name: module for name, module in sys.modules.copy().items() if name.startswith(USER_MODULE)}
+        return {**self._files, **{name: named_files([module]) for name, module in loaded.items() if "." not in name}}
+
+    def __setstate__(self, files: dict[str, list[str]]) -> None:
+        self._files = files
+        sys.meta_path.append(self)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if self._files.get(name) else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        del sys.modules[module.__name__]  # `load_file` puts the real one there, which the import then returns
+        for file in self._files[module.__name__]:
+            load_file("a worker process", Path(file))
 
 
 def _package_of(folder: Path, levels: int) -> str:

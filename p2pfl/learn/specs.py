@@ -67,8 +67,8 @@ class ModelSpec:
     """The number format in which models are sent: `float32`, or `bfloat16`, which takes half the bytes. Nodes still
     train and average in float32."""
     scores: int | str = field(default="", kw_only=True)
-    """The part with the scores, if the model returns a tuple, a dict or an object: a position such as 2 or -1, a key or
-    an attribute. Empty: the part named `logits`, or the only tensor that is more than one number."""
+    """The part with the scores, if the model returns a tuple, a dict or an object: a position (2 or -1), a key, an
+    attribute, or a path such as "0.1". Empty: the part named `logits`, or the only tensor of more than one number."""
 
     def __post_init__(self) -> None:
         require(bool(self.name), "model.name is empty; name a model or package.module:Class")

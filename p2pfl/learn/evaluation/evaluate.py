@@ -100,7 +100,7 @@ class _Sums:
     def add(self, task: Task, outputs: Any, batch: Batch) -> None:
         divisor = LossDivisor()
         with nullcontext() if task.plain and task.criterion in LOSSES.values() else divisor:
-            loss = task.loss(outputs, batch)
+            loss = task.loss(task.for_loss(outputs), batch)
         weight = task.counted(batch) if divisor.value is None else divisor.value
         self.ignored = divisor.ignored
         batch = replace(batch, targets=self.without_ignored(batch.targets))

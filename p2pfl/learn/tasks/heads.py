@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-__all__ = ["Head", "as_logits", "head_of"]
+__all__ = ["Head", "as_logits", "heads_of"]
 
 Head = Literal["", "sigmoid", "softmax"]
 """The function that a model ends with; empty if it gives logits or numbers."""
@@ -35,15 +35,24 @@ class _Probabilities(TorchFunctionMode):
         return found
 
 
-def head_of(outputs: Any, again: Callable[[], Any]) -> Head:
-    """The head of a model with these outputs. `again` computes them once more, with their loss.
+def heads_of(outputs: Any, again: Callable[[bool], Any]) -> tuple[Head, Head]:
+    """The heads of a model in a training and in an evaluation, where it has these outputs. Many train on logits.
 
-    Logits may lie between 0 and 1 too, so that alone proves nothing.
+    `again(training)` computes the outputs once more, with their loss.
     """
-    if not isinstance(outputs, Tensor) or not outputs.is_floating_point() or ((outputs < 0) | (outputs > 1)).any():
-        return ""
+    return (_head_of(again, True), _head_of(again, False)) if _is_from_0_to_1(outputs) else ("", "")
+
+
+def _is_from_0_to_1(outputs: Any) -> bool:
+    return isinstance(outputs, Tensor) and outputs.is_floating_point() and not ((outputs < 0) | (outputs > 1)).any()
+
+
+def _head_of(again: Callable[[bool], Any], training: bool) -> Head:
+    """Logits may lie between 0 and 1 too, so that alone proves nothing."""
     with _Probabilities() as watch:
-        outputs = again()
+        outputs = again(training)
+    if not _is_from_0_to_1(outputs):
+        return ""
     if watch.seen and torch.isin(outputs, torch.cat(watch.seen).to(outputs)).all():
         return "sigmoid"
     sums = (outputs.double().sum(axis) for axis in (1, -1) if outputs.dim() > 1 and outputs.shape[axis] > 1)

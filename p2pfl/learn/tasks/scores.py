@@ -47,10 +47,15 @@ def refuse_without_scores(outputs: Any, place: int | str, classes: int) -> None:
 
 
 def _parts(outputs: Any) -> dict[str, Tensor]:
-    """The parts that can be scores, by their name or position. A single number, such as a loss, cannot."""
+    """The parts that can be scores, by name or position, as in `0.1` if nested. A single number, as a loss, cannot."""
     if isinstance(outputs, tuple | list):
         outputs = dict(zip(getattr(outputs, "_fields", range(len(outputs))), outputs, strict=True))
     elif not isinstance(outputs, Mapping):
         outputs = {name: getattr(outputs, name, None) for name in dir(outputs) if not name.startswith("_")}
-    tensors = {str(name): part for name, part in outputs.items() if isinstance(part, Tensor)}
-    return {name: part for name, part in tensors.items() if part.is_floating_point() and part.dim() > 0}
+    found = {}
+    for name, part in outputs.items():
+        if isinstance(part, tuple | list | Mapping):
+            found |= {f"{name}.{inner}": tensor for inner, tensor in _parts(part).items()}
+        elif isinstance(part, Tensor) and part.is_floating_point() and part.dim() > 0:
+            found[str(name)] = part
+    return found

@@ -70,6 +70,8 @@ class Task:
     """The meaning of `model.loss = "auto"`."""
     head: Head | None = None
     """The function that the model ends with. None: the targets are no classes, so its outputs are taken as they are."""
+    undone: tuple[Head, Head] = ("", "")
+    """The heads that are undone for a built-in loss, which takes logits: in a training, and in an evaluation."""
     carried: Mapping[str, Tensor] = {}
     """Tensors that a task which is made for one training changes from step to step. Checkpoints hold them."""
     place: int | str = ""
@@ -93,7 +95,7 @@ class Task:
     def plain(self) -> bool:
         """Whether training is `criterion(module(x), y)` on rows of tensors, which the fast tiers rely on."""
         is_usual = all(getattr(type(self), name) is getattr(Task, name) for name in ("batch", "outputs", "loss"))
-        return is_usual and not self.unpacks
+        return is_usual and not self.unpacks and not self.undone[0]
 
     def arguments(self, kind: DataSchema) -> Mapping[str, object]:
         """The values for those parameters of the model's constructor that follow from the data."""
@@ -119,7 +121,13 @@ class Task:
         """The result of the model for a batch."""
         found = call(module, batch)
         found = found if self.takes_parts else self.scores(found)
+        if self.undone[0] and module.training:
+            found = as_logits(found, self.undone[0])
         return found if batch.places is None else found[batch.places]
+
+    def for_loss(self, outputs: Any) -> Any:
+        """The outputs of an evaluation as `loss` takes them. The user's metrics get them as they are."""
+        return as_logits(outputs, self.undone[1]) if self.undone[1] else outputs
 
     def scores(self, outputs: Any) -> Any:
         """The scores among the outputs; the outputs as they are if it is not known where those are."""
@@ -151,10 +159,14 @@ class Task:
         outputs = self.scores(outputs)
         return as_logits(outputs, self.head) if self.head and isinstance(outputs, Tensor) else outputs
 
-    def with_head(self, head: Head) -> Self:
-        """The same task for a model that ends with this function."""
+    def with_heads(self, trained: Head, evaluated: Head) -> Self:
+        """The same task for a model that ends with these functions, in a training and in an evaluation."""
         other = copy(self)
-        other.head = head
+        other.head = None if self.head is None else evaluated
+        if self.criterion is _bce and not self.takes_parts:  # it takes each probability by itself, also of a softmax
+            other.undone = "sigmoid" if trained else "", "sigmoid" if evaluated else ""
+        if self.criterion is functional.cross_entropy and evaluated == "softmax" and not self.takes_parts:
+            other.undone = trained, evaluated
         return other
 
     def measure(self, outputs: Any, batch: Batch) -> Mapping[str, Tensor]:
@@ -230,6 +242,9 @@ class WrappedTask(Task):
     def scores(self, outputs: Any) -> Any:
         return self.inner.scores(outputs)
 
+    def for_loss(self, outputs: Any) -> Any:
+        return self.inner.for_loss(outputs)
+
     def for_parts(self, results: Callable[[], Sequence[Any]]) -> Task:
         return self._around(self.inner.for_parts(results))
 
@@ -266,8 +281,8 @@ class WrappedTask(Task):
     def with_criterion(self, criterion: Loss) -> Self:
         return self._around(self.inner.with_criterion(criterion))
 
-    def with_head(self, head: Head) -> Self:
-        return self._around(self.inner.with_head(head))
+    def with_heads(self, trained: Head, evaluated: Head) -> Self:
+        return self._around(self.inner.with_heads(trained, evaluated))
 
     def _around(self, inner: Task) -> Self:
         other = copy(self)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -21,6 +22,13 @@ class _ReadOnDemand(Dataset[tuple[Any, Tensor]]):
 
     def __init__(self, shard: Shard) -> None:
         self._shard = shard
+
+    def __getstate__(self) -> dict[str, Shard]:
+        """A worker that is no fork gets only the client's rows of a file. Torch would copy all of it to memory."""
+        data, rows = self._shard.dataset, self._shard.indices
+        if data.store is None and data.on_disk:  # the copy is kept, since torch shares only tensors that stay alive
+            self._shard = Shard(replace(data, x=data.x[rows], y=data.y[rows], on_disk=False), torch.arange(len(rows)))
+        return vars(self)
 
     def __len__(self) -> int:
         return len(self._shard)

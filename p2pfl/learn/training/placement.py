@@ -53,7 +53,8 @@ def _placed_alone(work: Fit, accelerator: Accelerator) -> Fit:
     drift = None if work.drift is None else upload(work.drift, accelerator.device)
     if work.spec.function:  # it may read `model.initial`, and so gets another vector to train
         model.initial.copy_(work.model.initial)
-    return replace(work, model=model, shard=accelerator.shard(work.shard), drift=drift, place=model.initial)
+    shard = work.shard if work.spec.function else accelerator.shard(work.shard)  # see `user_function._offered`
+    return replace(work, model=model, shard=shard, drift=drift, place=model.initial)
 
 
 def fit_cohort_there(

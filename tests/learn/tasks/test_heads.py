@@ -14,7 +14,9 @@ import p2pfl
 from p2pfl.app.commands.main import main
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.config import course_text, from_mapping
+from p2pfl.learn.seeded import seeded
 from p2pfl.learn.tasks.many import MasksTask, MultiLabelTask, SegmentationTask
+from p2pfl.learn.tasks.task import LOSSES
 from p2pfl.learn.tasks.usual import ClassificationTask, RegressionTask
 from tests.learn.tasks.test_many import figures_of
 
@@ -68,6 +70,42 @@ def test_small_logits_and_bounded_numbers_are_no_probabilities():
     inside = ClassificationTask(lambda outputs, y: binary(outputs.sigmoid(), y), 2)
     assert measured(inside, [], x, y.long())["accuracy"] == 1
     assert measured(RegressionTask(), [nn.Sigmoid()], x, y, "mae")["mae"] == pytest.approx(1 - x.sigmoid().mean())
+
+
+class Ending(nn.Linear):
+    def __init__(self, outputs, last, modes):
+        with seeded(0):
+            super().__init__(2, outputs)
+        self.last, self.modes = last, modes
+
+    def forward(self, x):
+        logits = super().forward(x)
+        return self.last(logits) if self.training in self.modes else logits
+
+
+@pytest.mark.parametrize("modes", [(True, False), (False,)], ids=["always", "in an evaluation"])
+@pytest.mark.parametrize(
+    ("loss", "outputs", "last"),
+    [("bce", 1, nn.Sigmoid()), ("cross_entropy", 2, nn.Softmax(1)), ("cross_entropy", 2, nn.LogSoftmax(1))],
+)
+def test_a_built_in_loss_trains_and_scores_probabilities_as_their_logits(loss, outputs, last, modes):
+    x = torch.randn(100, 2, generator=torch.Generator().manual_seed(0))
+    settings = {"topology.n": 2, "model.loss": loss, "train.lr": 0.5}
+    found, twin = (
+        p2pfl.simulate(model=Ending(outputs, last, each), data=(x, (x[:, 0] > 0).long()), rounds=2, settings=settings)
+        for each in (modes, ())
+    )
+    torch.testing.assert_close(found.params, twin.params)
+    assert found.rounds[-1].metrics == pytest.approx(twin.rounds[-1].metrics, abs=1e-5)
+
+
+@pytest.mark.parametrize("kind", [MultiLabelTask, RegressionTask])
+@pytest.mark.parametrize("last", [nn.Sigmoid(), nn.Softmax(1)])
+def test_the_bce_of_probabilities_is_that_of_torch(kind, last):
+    x = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
+    y = (x > 0).float()
+    found = figures_of(nn.Sequential(nn.PReLU(init=1.0), last), kind(LOSSES["bce"]), x, y)
+    assert found["loss"] == pytest.approx(binary(last(x), y).item(), abs=1e-5)
 
 
 def logistic():

@@ -72,6 +72,8 @@ def simulated(folder: Path, returned: str, more: dict[str, Any]) -> Any:
         ("h, h, s", {"model.scores": 2}),
         ("[h, s]", {"model.scores": -1}),
         ("s, h.sum(), None", {}),
+        ("[h, s], x", {"model.scores": "0.1"}),
+        ("{'heads': {'main': s}, 'loss': h.sum()}", {}),
         ("{'logits': s, 'hidden': h}", {}),
         ("{'out': s, 'hidden': h}", {"model.scores": "out"}),
         ("SimpleNamespace(logits=s, hidden=h)", {}),
@@ -92,6 +94,7 @@ def test_a_model_with_several_outputs_learns_as_one_with_only_its_scores(
     ("returned", "more", "words"),
     [
         ("x, s, x", {}, "model.scores is not set.* model.scores = 1"),
+        ("[s, s], x", {}, "model.scores is not set.* model.scores = '0.1'"),
         ("h, s", {"model.scores": 2}, "model.scores is 2"),
         ("h, s", {"model.scores": "out", "model.loss": "own"}, "model.scores is 'out'"),
         ("s", {"model.scores": 0}, "single tensor"),
@@ -109,6 +112,7 @@ def test_an_own_loss_gets_all_outputs_and_accuracy_is_measured_or_its_lack_is_to
     with caplog.at_level(logging.INFO, "p2pfl"):
         assert "accuracy" in simulated(tmp_path, "Pair(s, s)", {"model.loss": "own"}).rounds[-1].metrics
         assert "accuracy is not measured" not in caplog.text
+        assert "accuracy" not in simulated(tmp_path, "[s, s], h", {"model.loss": "own"}).rounds[-1].metrics
         assert "accuracy" not in simulated(tmp_path, "h, s", {"model.loss": "own"}).rounds[-1].metrics
     assert "accuracy is not measured" in caplog.text
 

@@ -169,8 +169,9 @@ class ScriptLearner(Learner):
         return replace(self.plain.train, **changes)
 
     def _measured_steps(self) -> Any:
-        if steps := self.steering.watched.steps:
-            return steps
+        watched = self.steering.watched
+        if watched.steps or not watched.why_no_rate:  # only an empty update has a rate without a step
+            return watched.steps
         unseen = "but has seen none; update the model with a class of torch.optim"
         return _not_given(self.steering, "the number of steps", self.steering.why_no_hooks or unseen)
 

@@ -50,8 +50,10 @@ class LedSettings(MixingSettings):
 class Steered(Corrected):
     """One node's side of local exact diffusion. Its correction is h."""
 
-    _remembered = ("_correction", "_length")
+    _remembered = ("_correction", "_length", "_owed")
     _length = 0.0  # of the last training: the learning rate times the number of steps
+    # Without a step, a node corrects its model as in D². Otherwise the corrections would not add up to zero.
+    _owed: Tensor | None = None
 
     async def fit(self, learner: Learner, params: Tensor, round: int) -> FitResult:
         self._enter(round)
@@ -61,13 +63,18 @@ class Steered(Corrected):
         return fitted
 
     def give(self, params: Tensor, trained: Tensor) -> Tensor:
-        return trained
+        return trained if self._owed is None else trained + self._owed
 
     def take(self, params: Tensor, trained: Tensor, mixed: Tensor, heard: Mapping[int, Tensor]) -> Tensor:
+        self._owed = None if self._length else mixed - trained
         if self._length:
             moved = (mixed - trained).div_(self._length)
             self._correction = moved if self._correction is None else moved.add_(self._correction)
         return mixed
+
+    def restart(self) -> None:
+        super().restart()
+        self._owed = None
 
 
 def _steps(context: SeatContext) -> Steered:

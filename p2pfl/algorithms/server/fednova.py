@@ -76,7 +76,9 @@ class Normalizing(Training):
 
     async def train(self, learner: Learner, received: Tensor, round: int) -> Trained:
         found = await learner.fit(received, round)
-        way = reach(learner.train, learner.train.rate(round), found.steps)
+        way = float(found.steps)  # a script's are measured, with its own momentum
+        if not learner.is_script:
+            way = reach(learner.train, learner.train.rate(round), found.steps)
         update = change_of(found.params, received, is_covered=self._is_masked)
         if way:
             update[: self._trainable].div_(way)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.trainings import OptimizerAsks
 from p2pfl.compute.array_functions import Correction
@@ -38,14 +40,17 @@ class OptimizerHooks:
         """A built-in algorithm says so in its job. A user's own may read the steps and the rate of any training."""
         return not (self._course.shape.is_built_in or self._steering.why_no_hooks)
 
-    def end(self, *, is_counted: bool) -> float:
+    def end(self, has_same_weights: Callable[[], bool], *, is_counted: bool) -> float:
         """Report the training's steps, and return `MeasuredSteps.plain_steps`. Raises ConfigError."""
         measured = self._steps
         plain_steps = 0.0
         self._steering.watched = self._earlier
         if measured is not None and is_counted:
-            plain_steps = measured.plain_steps()
-            self._steering.watched = self._earlier.then(WatchedSteps(measured.steps, *measured.mean_rate()))
+            watched = WatchedSteps(why_no_rate="")  # an empty update, as of a site without a full batch
+            if measured.steps or not has_same_weights():
+                plain_steps = measured.plain_steps()
+                watched = WatchedSteps(measured.steps, *measured.mean_rate())
+            self._steering.watched = self._earlier.then(watched)
         self.remove()
         return plain_steps
 

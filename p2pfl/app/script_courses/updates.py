@@ -83,7 +83,8 @@ class UpdateSender:
         self._seat.floors.admit_weight(weight)
         form, trained = await copy_tree(read, weight)
         require_same_layout(form.layout, self._layout)
-        steps = self._hooks.end(is_counted=bool(weight))
+        is_unchanged = partial(self._checks.is_unchanged, trained.content, round.start)
+        steps = self._hooks.end(is_unchanged, is_counted=bool(weight))
         if weight:
             await self._check(round, trained.content)
         # A repeated round sends nothing, but it needs the weights too, for the record of its mean.

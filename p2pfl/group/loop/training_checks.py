@@ -51,7 +51,7 @@ class TrainingChecks:
         if self._training.undoing is not None:
             self._gate.stop("own_weights", *self._training.undoing)
         # After one change, a training on a copy is known to be loaded. It may then be rejected, as for a worse loss.
-        self._has_changed = self._has_changed or not self._is_unchanged(own, start)
+        self._has_changed = self._has_changed or not self.is_unchanged(own, start)
         if not self._has_changed:
             self._check_idle(round)
         if not skips_outliers:  # such a site sits the round out instead
@@ -81,7 +81,7 @@ class TrainingChecks:
             self._has_told_of_zero = True
             self._node.emit(Note(f"{found}; if that is not meant, check that the training changes this very model"))
 
-    def _is_unchanged(self, own: TreeBytes, start: TreeBytes) -> bool:
+    def is_unchanged(self, own: TreeBytes, start: TreeBytes) -> bool:
         """Whether all trained leaves are those of the global model. After a training, the first chunk tells.
 
         Statistics move in any forward pass, so they count only in a model that shares nothing else.

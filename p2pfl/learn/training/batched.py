@@ -246,6 +246,9 @@ class _Cohort:
             if isinstance(layer, Dense | Convolution) and any(map(self._trains, layer.entries))
         )
         factors = {layer.weight for layer in chain.layers if isinstance(layer, Dense) and self._trains(layer.weight)}
+        used = {entry for layer in chain.weighted for entry in layer.entries}
+        unused = (part for at, part in enumerate(parts) if at not in used and self._trains(at))
+        self._unused = [part for part in unused if part.start is not None or part.drift is not None]
         self._origins = {at: origin for at, origin in enumerate(origins) if at in factors}  # to be copied later
         for at, origin in enumerate(origins):
             if at not in factors:
@@ -285,6 +288,8 @@ class _Cohort:
                 d = self._back_filters(layer, values[at], d, onward=at > self._first_trained)
             else:
                 d = backs[at](d)
+        for part in self._unused:  # see `Fit.is_corrected`
+            self._descent.by_gradient(part, torch.zeros_like(part.weight))
         return losses
 
     def follow(self, way: float) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from p2pfl.errors import ConfigError
-from p2pfl.learn.training.step_hooks import StepHook, require_sgd
+from p2pfl.learn.training.step_hooks import StepHook, own_groups, require_sgd
 
 __all__ = ["CheckedSteps"]
 
@@ -54,8 +54,8 @@ class CheckedSteps:
                 raise ConfigError(fault)
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        for group in optimizer.param_groups:
-            weights = [weight for weight in group["params"] if weight.requires_grad]
+        for group, stepped in own_groups(optimizer):
+            weights = [weight for weight in stepped if weight.requires_grad]
             ours = [each for each in weights if each.device == self._device and each.data_ptr() in self._addresses]
             if not ours and threading.get_ident() != self._thread:
                 continue

@@ -59,7 +59,7 @@ def _train(fits: Sequence[Fit]) -> Fetch:
         reached[:] = [name for name, weight in parameters.items() if uses[id(weight)]]
         return loss
 
-    reached: list[str] = []  # parameters that this step's loss depends on: only these change, as in torch's optimizers
+    reached: list[str] = []  # parameters that this step's loss depends on: without a correction, only these change
     differentiate = vmap(grad_and_value(loss_of))
     descent = StepCoefficients.of(fits[0])
     losses: list[Tensor] = []
@@ -71,7 +71,7 @@ def _train(fits: Sequence[Fit]) -> Fetch:
             parameters = {name: part.weight for name, part in zip(names, parts, strict=True)}
             gradients, values = differentiate(parameters, x, y)
             for name, part in zip(names, parts, strict=True):
-                if name in reached:
+                if name in reached or fits[0].is_corrected:
                     descent.by_gradient(part, gradients[name])
             losses.append(values)
             sizes.append(y.shape[1])

@@ -86,9 +86,12 @@ def fit_fused(work: Fit) -> FitResult:
                     layer.noting = uses[id(layer.weight)] == 1
                 gradients = gradients_of(loss, weights)
                 work.model.gather()
+                by_factors = {id(layer.part) for layer in layers if layer.factors is not None}
                 for part, gradient in zip(parts, gradients, strict=True):
                     if gradient is not None:
                         descent.by_gradient(part, gradient.unsqueeze(0))
+                    elif work.is_corrected and id(part) not in by_factors:
+                        descent.by_gradient(part, torch.zeros_like(part.weight))
                 del gradients  # or they would take memory during the next backward pass
                 for layer in layers:
                     layer.update()

@@ -80,14 +80,9 @@ def fit_module(work: Fit, train: Callable[..., Any]) -> FitResult:
         f"train.function {path!r} returns a {type(loss).__name__}; train module in place, and return the mean loss or "
         "nothing",
     )
-    if isinstance(hooks, MeasuredSteps):
-        steps: Any = hooks.plain_steps()  # may be a fraction
-    else:
-        hooks.require_steps()
-        steps = hooks.steps
     for view, tensor in zip(layout.views(vector), trained, strict=True):
         view.copy_(tensor.detach())
-    steps = steps or Work.of(len(work.shard), work.spec, work.model.least).steps  # no class of torch.optim was used
+    steps = _steps(work, hooks, vector)
     loss = loss.item() if isinstance(loss, Tensor) else loss
     return FitResult(vector, len(work.shard), math.nan if loss is None else float(loss), steps)
 
@@ -113,6 +108,17 @@ def _empty_tables(module: nn.Module) -> dict[int, Any]:
     """New tables in place of the empty ones, by id. A layer has a dozen for hooks, which `deepcopy` is slow to copy."""
     values = (value for layer in module.modules() for value in vars(layer).values())
     return {id(value): OrderedDict() for value in values if type(value) is OrderedDict and not value}
+
+
+def _steps(work: Fit, hooks: CorrectedSteps, trained: Tensor) -> Any:
+    """The steps of a training, which may be a fraction. Raises ConfigError if it has passed the hooks by."""
+    size = work.model.layout.trainable_numel  # running statistics move without a step
+    if not hooks.steps and trained[:size].cpu().equal(work.params[:size].cpu()):
+        return 0  # as without a full batch, or if a GradScaler skips every step
+    if isinstance(hooks, MeasuredSteps):  # it may only watch, and then needs no class of torch.optim
+        return hooks.plain_steps() or Work.of(len(work.shard), work.spec, work.model.least).steps
+    hooks.require_steps()
+    return hooks.steps
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:

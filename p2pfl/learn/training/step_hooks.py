@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import threading
+import traceback
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
+from torch import Tensor
 from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from p2pfl.errors import require
 
-__all__ = ["StepArguments", "StepHook", "require_sgd"]
+__all__ = ["StepArguments", "StepHook", "own_groups", "require_sgd"]
 
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]  # of `Optimizer.step`: by position, and by name
 _BeforeStep = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], StepArguments | None]
 
+_HOOKED_STEP = Optimizer.profile_hook_step(Optimizer.step).__code__  # of the function in which torch calls the hooks
 _hooks: dict[StepHook, _BeforeStep] = {}
 _registering = threading.Lock()
 
@@ -45,11 +49,33 @@ def _register_once() -> None:
 
 
 def _call_hooks(optimizer: Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> StepArguments | None:
-    if isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # it wraps another one, whose step follows
+    if not _hooks or _is_within_own_step(optimizer):
+        return None
+    # A GradScaler tells a fused optimizer to skip its step. Asking waits for the device, and only SGD's are measured.
+    if isinstance(optimizer, SGD) and getattr(optimizer, "found_inf", False):
         return None
     for before_step in _hooks.copy().values():
         arguments, keywords = before_step(optimizer, arguments, keywords) or (arguments, keywords)
     return arguments, keywords
+
+
+def _is_within_own_step(optimizer: Optimizer) -> bool:
+    """Whether torch calls its hooks again, for a subclass's `super().step()`. A flag would outlast a failed step."""
+    if type(optimizer).__module__.startswith("torch.optim."):  # this saves the walk up the stack
+        return False
+    steps = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code is _HOOKED_STEP)
+    return sum(frame.f_locals["args"][0] is optimizer for frame in steps) > 1
+
+
+def own_groups(optimizer: Optimizer) -> list[tuple[dict[str, Any], list[Tensor]]]:
+    """Each group with its weights, except those that a wrapper such as SAM leaves to an optimizer that it holds."""
+    held = [getattr(optimizer, "optimizer", None)]  # it may be a property
+    for value in vars(optimizer).values():
+        members = list(value.values()) if isinstance(value, dict) else value
+        held += members if isinstance(members, list | tuple) else [members]
+    wrapped = (each for each in held if isinstance(each, Optimizer) and each is not optimizer)
+    inner = {id(weight) for each in wrapped for group in each.param_groups for weight in group["params"]}
+    return [(group, [each for each in group["params"] if id(each) not in inner]) for group in optimizer.param_groups]
 
 
 def require_sgd(optimizer: Optimizer, group: Mapping[str, Any], lr: float, momentum: float, settings: str) -> None:

@@ -129,6 +129,11 @@ class Fit:
         return upload(self.start, self.device) if self.spec.proximal else self.start
 
     @property
+    def is_corrected(self) -> bool:
+        """Whether a term is added to each gradient. A missing gradient then counts as zero, so all weights step."""
+        return self.drift is not None or self.spec.proximal > 0
+
+    @property
     def lr(self) -> float:
         """The learning rate of this round."""
         return self.spec.rate(self.round)
@@ -180,7 +185,7 @@ def fit_plainly(work: Fit) -> FitResult:
                 gradients, _ = slope.at(group)
                 flat.copy_(kept)  # including the running statistics from before the climb
                 del kept
-            _descend(stepper, gradients, slope.idle, spec.clip)
+            _descend(stepper, gradients, () if work.is_corrected else slope.idle, spec.clip)
             if spec.follow and (done.steps + 1) % spec.repeat == 0:
                 start.lerp_(flat, spec.follow)
             done.add(found, [batch.weight for batch in group])
@@ -217,7 +222,7 @@ def _takes_sparse(work: Fit) -> bool:
     """
     spec = work.spec
     if spec.optimizer in ("SGD", "Adagrad"):
-        added = spec.weight_decay or spec.proximal or work.drift is not None
+        added = spec.weight_decay or work.is_corrected
         return not (added or spec.optimizer_parameters.get("fused"))
     return spec.optimizer in ("sgd", "SparseAdam")
 
@@ -289,7 +294,7 @@ class _Slope:
     accumulates: bool  # whether torch has to store gradients in `grad` of the weights
     sparse: bool  # whether the step takes sparse gradients as they are
     idle: set[int] = field(default_factory=set)
-    """The weights that the latest loss does not depend on. As with torch's optimizers, no step changes them."""
+    """The weights that the latest loss does not depend on. As in torch, only a corrected step changes them."""
 
     def at(self, group: Sequence[Batch]) -> tuple[Gradients, list[Tensor]]:
         """The gradient over all examples of some batches, and the mean loss of each batch."""

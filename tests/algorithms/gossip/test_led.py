@@ -84,10 +84,28 @@ def test_it_remembers_its_correction_and_how_far_it_trained():
     assert again.state() == {"length": 0.5}
 
 
-def test_a_node_that_has_never_trained_learns_nothing_of_the_others_gradients():
+def test_a_node_that_has_never_trained_corrects_its_model_until_a_restart():
     steps = Steered(None)
     assert steps.take(torch.zeros(2), torch.zeros(2), torch.ones(2), {}).tolist() == [1.0, 1.0]
+    again = Steered(None)
+    again.resume(steps.state())
+    assert again.give(torch.ones(2), torch.ones(2)).tolist() == [2.0, 2.0]
+    steps.restart()
     assert steps.state() == {"length": 0.0}
+
+
+def test_a_node_without_steps_does_not_move_the_optimum_of_the_others():
+    nodes, x = [Steered(None) for _ in range(3)], torch.zeros(3, 1)
+    for node in nodes[:2]:
+        node.resume({"length": 0.1})
+    for _ in range(400):
+        trained = x.clone()
+        for at, least in enumerate((1.0, 3.0)):
+            trained[at] -= 0.1 * (x[at] - least - nodes[at].state().get("correction", 0.0))
+        given = torch.stack([node.give(*each) for node, *each in zip(nodes, x, trained, strict=True)])
+        mixed = (given + given.mean(0)) / 2
+        x = torch.stack([node.take(*each, {}) for node, *each in zip(nodes, x, trained, mixed, strict=True)])
+    np.testing.assert_allclose(x, 2.0, atol=1e-3)
 
 
 def test_what_it_cannot_correct_is_refused():

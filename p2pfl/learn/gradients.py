@@ -19,7 +19,8 @@ from torch.nn.modules import module as global_hooks
 from p2pfl.modules.internals import internal
 
 __all__ = [
-    "Graph", "accumulates", "gradients_of", "hooked", "hooks_of", "nodes", "put_hooks", "take_hooks", "uses_of",
+    "Graph", "accumulates", "gradients_of", "hooked", "hooks_of", "leaves_of", "nodes", "put_hooks", "take_hooks",
+    "uses_of",
 ]  # fmt: skip
 
 
@@ -57,8 +58,12 @@ def nodes(loss: Tensor) -> Iterator[Any]:
 
 def uses_of(loss: Tensor) -> Counter[int]:
     """Counts how often each parameter (by identity) occurs in the graph of `loss`."""
-    ends = (getattr(behind, "variable", None) for node in nodes(loss) for behind, _ in node.next_functions)
-    return Counter(id(leaf) for leaf in ends if leaf is not None)
+    return Counter(map(id, leaves_of(loss)))
+
+
+def leaves_of(loss: Tensor) -> list[Tensor]:
+    """The tensors that a backward pass reaches, once for each use."""
+    return [behind.variable for node in nodes(loss) for behind, _ in node.next_functions if hasattr(behind, "variable")]
 
 
 def gradients_of(loss: Tensor, weights: Sequence[Tensor]) -> tuple[Tensor | None, ...]:

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Mapping
-from copy import deepcopy
+from copy import copy, deepcopy
 from functools import partial
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from p2pfl.learn.gradients import hooks_of, put_hooks, uses_of
+from p2pfl.errors import ConfigError
+from p2pfl.learn.gradients import hooks_of, leaves_of, put_hooks
 from p2pfl.learn.module_state import computed
-from p2pfl.learn.tensor_kinds import carry_kinds, tensors_of
+from p2pfl.learn.tensor_kinds import carry_kinds, is_same
 
 __all__ = ["copy_of", "flaw_of_copies", "moved_tensors"]
 
@@ -46,18 +47,29 @@ def copy_of(module: nn.Module, given: Memo | None = None, *, closures: bool = Tr
 
 
 def flaw_of_copies(module: nn.Module, loss_of: Callable[[nn.Module], Tensor]) -> str:
-    """Try a copy, and say why it cannot train; empty if it can. The trial may write to the module's weights."""
-    weights = [each for each in tensors_of(module) if each.is_parameter]
-    given = {id(each.tensor): each.tensor for each in weights}  # shares their memory, as the model may be huge
-    trained = [each for each in weights if each.kind == "trained"]
-    given |= {id(each.tensor): nn.Parameter(each.tensor.detach()) for each in trained}
-    for each in trained:
-        vars(given[id(each.tensor)]).update(vars(each.tensor))
+    """Try a copy, and say why it cannot train; empty if it can. The trial may write to the module's weights.
+
+    Raises ConfigError if the module is such a copy itself, as of a model that was given as an object.
+    """
+    weights = dict(module.named_parameters())
+    given = {id(each): copy(each) if each.requires_grad else each for each in weights.values()}  # shares memory
     try:
-        uses = uses_of(loss_of(copy_of(module, given)))
+        given |= {id(each): deepcopy(each) for each in weights.values() if type(given[id(each)]) is not type(each)}
+        reached = {id(leaf): leaf for leaf in leaves_of(loss_of(copy_of(module, given)))}
     except Exception as error:  # noqa: BLE001 - the user's objects may refuse a copy with any exception
         return f"a copy fails with {error!r}"
-    return next((f"a copy still uses the original's {each.name}" for each in trained if uses[id(each.tensor)]), "")
+    copies = {id(each) for each in given.values()}
+    foreign = [leaf for key, leaf in reached.items() if key not in copies and key not in given]
+    for name, weight in weights.items():
+        if weight.requires_grad and id(weight) in reached:
+            return f"a copy still uses the original's {name}"
+        if (
+            weight.requires_grad
+            and id(given[id(weight)]) not in reached
+            and any(map(partial(is_same, weight), foreign))
+        ):
+            raise ConfigError(f"a copy of the model still uses the original's {name}; give a function that builds it")
+    return ""
 
 
 def _redirect_all(memo: Memo) -> None:
@@ -95,7 +107,7 @@ def _function_anew(old: FunctionType, memo: Memo) -> FunctionType:
     def carried(value: Any) -> Any:
         return _redirected(deepcopy(value, memo), memo) if _leads_back(value, memo) else value
 
-    names = [name for name, value in _globals_of(old).items() if _leads_back(value, memo)]
+    names = [name for name in old.__code__.co_names if id(old.__globals__.get(name)) in memo]
     cells = old.__closure__ or ()
     unfilled = [cell for cell in cells if id(cell) not in memo and _leads_back(cell, memo)]
     memo.update({id(cell): CellType() for cell in unfilled})
@@ -123,18 +135,10 @@ def _leads_back(value: object, memo: Memo) -> bool:
 
 def _referents(value: object) -> list[Any]:
     if isinstance(value, FunctionType):
-        return [*(value.__closure__ or ()), value.__defaults__, value.__kwdefaults__, *_globals_of(value).values()]
+        named = map(value.__globals__.get, value.__code__.co_names)  # a hook in a notebook names its model so
+        layers = [each for each in named if isinstance(each, (nn.Module, Tensor))]
+        return [*(value.__closure__ or ()), value.__defaults__, value.__kwdefaults__, *layers]
     return [] if isinstance(value, (type, ModuleType, Tensor)) else gc.get_referents(value)
-
-
-def _globals_of(function: FunctionType) -> dict[str, Any]:
-    """The layers, tensors and functions of its own file that a function names, as a hook in a notebook does."""
-    scope, codes = function.__globals__, [function.__code__]
-    for code in codes:
-        codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
-    named = {name: scope.get(name) for code in codes for name in code.co_names}
-    helpers = {name: each for name, each in named.items() if type(each) is FunctionType and each.__globals__ is scope}
-    return helpers | {name: each for name, each in named.items() if isinstance(each, (nn.Module, Tensor))}
 
 
 def moved_tensors(module: nn.Module, device: torch.device, there: Mapping[int, Tensor]) -> Memo:

@@ -24,13 +24,11 @@ def facts_of(tensor: Tensor) -> tuple[dict[str, Any], npt.NDArray[Any]]:
     facts |= {
         "dtype": str(part.dtype).removeprefix("torch."),
         "device": str(part.device),
+        "is_parameter": isinstance(tensor, nn.Parameter),
+        "trains": tensor.requires_grad and tensor.is_leaf,  # the graph of any other tensor is not saved
         "shape": part.shape,
         "stride": torch.empty_like(part, device="meta").stride(),  # fused optimizers need that of their parameter
     }
-    if isinstance(tensor, nn.Parameter):
-        facts["is_parameter"] = True
-    if tensor.requires_grad and tensor.is_leaf:  # the graph of any other tensor is not saved
-        facts["trains"] = True
     if is_sharded(tensor):
         facts["whole"] = {"shape": tensor.shape, "stride": tensor.stride(), "sharding": _sharding(tensor)}
     return facts, bytes_of(part)
@@ -62,8 +60,10 @@ def tensor_of(facts: dict[str, Any], raw: npt.NDArray[Any], device: object, shar
 
 def as_left(tensor: Tensor, facts: dict[str, Any]) -> Tensor:
     """A tensor of `tensor_of` as a parameter, and with `requires_grad`, if the saved one was so."""
-    trains = "trains" in facts
-    return nn.Parameter(tensor, trains) if "is_parameter" in facts else tensor.requires_grad_(trains)
+    trains = facts.get("trains", False)
+    if facts.get("is_parameter"):
+        return nn.Parameter(tensor, trains)
+    return tensor.requires_grad_() if trains else tensor
 
 
 def _sharding(tensor: Any) -> str:

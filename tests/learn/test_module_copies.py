@@ -26,11 +26,7 @@ Y = (X.sum(1) > 0).long()
 DATA = Dataset("rows", X, Y, ("a", "b"), torch.arange(60), torch.arange(0))
 COPIED = ("hook", "lambda", "default", "wrapped", "method", "partial", "tuple", "global", "scripted", "traced")
 UNCOPIED = ("weak", "lock")
-NOTEBOOK = """
-def adapt(x):
-    return net.adapter(x)
-net.base.register_forward_hook(lambda layer, inputs, output: output + adapt(inputs[0]))
-"""
+NOTEBOOK = "net.base.register_forward_hook(lambda layer, inputs, output: output + net.adapter(inputs[0]))"
 
 
 class Net(nn.Module):
@@ -111,6 +107,11 @@ def test_the_module_of_an_outcome_scores_as_the_run_reports(way):
 def test_a_copy_that_would_not_train_is_refused():
     with pytest.raises(ConfigError, match=r"adapter\.weight"):
         Model.of(built("weak"), cross_entropy, X[:4], Y[:4]).copy()
+
+
+def test_an_object_whose_copy_would_not_train_is_refused():
+    with pytest.raises(ConfigError, match=r"adapter\.weight"):
+        p2pfl.simulate(model=built("weak"), data=(X, Y, X, Y), rounds=1, settings={"topology.n": 3})
 
 
 def test_a_copied_hook_shares_the_variables_that_are_not_the_modules():

@@ -16,7 +16,6 @@ from p2pfl.app.inference.tokenizer_batches import with_tokenizer_padding
 from p2pfl.app.inference.trained_model import inputs_of, trains_in_part, with_scaling
 from p2pfl.compute.modes import default_modes
 from p2pfl.errors import require
-from p2pfl.learn.model import Model
 from p2pfl.learn.params import attach
 from p2pfl.learn.tensor_kinds import carry_kinds
 from p2pfl.modules.internals import internal
@@ -44,7 +43,11 @@ class ModuleMaker:
         require(seat is not None or not self._is_personal, choose)
         name = str(seat) if str(seat) in self._models else WHOLE
         model, data, scores = self._models[name]
-        module, flat = _module_of(model), params if seat is None else own.get(seat, params)
+        module = model.copy().module if model.anew is None else model.anew()
+        if model.anew is not None:
+            carry_kinds(model.module, module)
+            module.load_state_dict(model.module.state_dict())  # frozen weights may have come from model.start
+        flat = params if seat is None else own.get(seat, params)
         for tensor, view in zip(model.layout.tensors(module), model.layout.views(flat), strict=True):
             attach(tensor, view.clone(memory_format=torch.contiguous_format))
         hooks = _hooks(with_pairs_by_name(with_tokenizer_padding(module, data), self._inputs[name].ids))
@@ -55,16 +58,6 @@ class ModuleMaker:
     def __reduce__(self) -> tuple[type, tuple[()]]:
         """Become None in a pickle, so that an outcome can be stored even if the class of its model cannot."""
         return NoneType, ()
-
-
-def _module_of(model: Model) -> nn.Module:
-    """A copy of the model's module. If a copy would not work, the module is built anew."""
-    if model.anew is None:
-        return model.copy().module
-    module = model.anew()
-    carry_kinds(model.module, module)
-    module.load_state_dict(model.module.state_dict())  # frozen weights may have come from model.start
-    return module
 
 
 def _hooks(module: nn.Module) -> int:

@@ -55,6 +55,19 @@ class Tied(Plain):
         self.layers[1].weight = self.layers[0].weight
 
 
+class Closures(Plain):
+    """Reaches one layer only through a lambda, and one only through a hook."""
+
+    def __init__(self):
+        super().__init__()
+        first, second = self.layers[:2]
+        self.begin = lambda x: first(x).tanh()
+        self.layers[-1].register_forward_hook(lambda layer, inputs, outputs: second(outputs))
+
+    def forward(self, x):
+        return self.layers[-1](self.begin(x))
+
+
 class Sam(Optimizer):
     def __init__(self, weights):
         super().__init__(weights, {})
@@ -105,6 +118,7 @@ class Row:
 
 ROW = {
     "unused layers": Row(Heads),
+    "closures": Row(Closures),
     "tied weights": Row(Tied),
     "sam": Row(optimizer=Sam),
     "lookahead": Row(optimizer=Lookahead),

@@ -141,9 +141,9 @@ def test_init_keeps_an_index_that_measures_and_levels_that_sound_missing() -> No
     mass, dose = np.linspace(18, 40, 120).round(), ["<5", *range(119)]
     table = patients(body_mass_index=mass, row_index=range(0, 600, 5), dose=dose, smoker=["unknown", "a", "b"] * 40)
     table.to_csv("t.csv", index=False)
-    command = ["init", "--data", "t.csv", "--label", "label"]
-    assert main(command) == 2, "a value below a limit is missing only if the user says so"
-    assert main([*command, "--data.missing_values", "<5"]) == 0
+    assert main(["init", "--data", "t.csv", "--label", "label"]) == 2, "only the user can say that <5 is missing"
+    table.assign(dose=[*dose[:-1], 5]).to_csv("t.csv", index=False)  # without <5, different numbers would be an id
+    assert main(["init", "--data", "t.csv", "--label", "label", "--data.missing_values", "<5"]) == 0
     config = load_config("course.toml")
     assert config.data.drop == ("row_index",) and "<5" in config.data.missing_values
     assert {"body_mass_index", "pain=None", "smoker=unknown"} <= {*prepare(config).dataset.features}

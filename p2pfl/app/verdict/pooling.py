@@ -57,6 +57,7 @@ _LIMIT_SECONDS = 60.0  # for the whole exchange
 _AWAY_SECONDS = 5.0  # a node without a link for so long has gone
 _ELECTION_SECONDS = 20.0  # peers that have had no leader for so long cannot elect one
 _INEXACT = 2.0**-20  # added to the number of rows, it tells the adder so
+_MOST_AUC_CHANGE = 0.05  # about half the interval of an AUC on a hundred rows
 _MOST_CHANGED = 0.05  # the share of a site's predicted classes that merging may change, and so of the accuracy
 
 
@@ -72,11 +73,36 @@ def _guarded_totals(found: Predictions, persons: npt.NDArray[np.int64], least: i
     return totals
 
 
+def _harm_of_merging(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> str:
+    """The refusal of a site whose merged rows would falsify the pooled metrics; empty if they would not."""
+    if _spoils_accuracy(found, persons, least):
+        return (
+            f"this site predicts several classes for fewer held-out rows than its min_rows, {least}, and hiding "
+            f"those would falsify the accuracy; hold out more rows with data.test_share, or train longer if "
+            "the model hardly predicts some classes yet"
+        )
+    if _spoils_auc(found, persons, least):
+        return (
+            f"this site holds out so few rows that merging them into groups of its min_rows, {least}, would falsify "
+            "the AUC; hold out more rows with data.test_share, or allow exact totals with --single-rows"
+        )
+    return ""
+
+
 def _spoils_accuracy(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> bool:
     """Whether merging would change too many predictions. Two classes are judged by the AUC, without the accuracy."""
     if not found.of_classes or not found.finite or found.outputs.shape[1] <= 2:
         return False
     return bool(np.mean(merged_classes(found, persons, least) != found.outputs.argmax(axis=1)) > _MOST_CHANGED)
+
+
+def _spoils_auc(found: Predictions, persons: npt.NDArray[np.int64], least: int) -> bool:
+    """The same for two classes. Merged rows share one score, so a site with few groups loses its order of rows."""
+    if not found.of_classes or not found.finite or found.outputs.shape[1] != 2:
+        return False
+    both = totals_of(found), totals_of(found, least, persons)
+    exact, merged = (quality_from(each, 2, ["auc"]).metrics.get("auc", 0.0) for each in both)
+    return abs(exact - merged) > _MOST_AUC_CHANGE
 
 
 class PooledTaken(Message, reveals=Reveals.NOTHING):
@@ -215,12 +241,8 @@ class MetricsPool:
         elif judge.distinct_rows < least:
             unit = "persons" if self._setup.config.data.person else "rows"
             refusal = f"this site holds out fewer {unit} than its min_rows, {least}; raise data.test_share"
-        elif merges and await asyncio.to_thread(_spoils_accuracy, found, judge.person_keys, least):
-            refusal = (
-                f"this site predicts several classes for fewer held-out rows than its min_rows, {least}, and hiding "
-                f"those would falsify the accuracy; hold out more rows with data.test_share, or train longer if "
-                "the model hardly predicts some classes yet"
-            )
+        elif merges and (harm := await asyncio.to_thread(_harm_of_merging, found, judge.person_keys, least)):
+            refusal = harm
         elif merges:
             totals = await asyncio.to_thread(_guarded_totals, found, judge.person_keys, least)
             refusal = "" if len(totals) else f"this site holds out fewer than {least} rows without extreme values"

@@ -82,6 +82,14 @@ def visits(file, persons):
     return patients(file, len(who), **{name: [*map(str, cells)] for name, cells in columns.items()})
 
 
+def rank_perfectly(monkeypatch, rows):
+    """Give each site so many held-out rows, half of each class, with right predictions and different scores."""
+    labels = np.arange(rows) % 2
+    scores = np.linspace(1, 5, rows)[:, None] * np.eye(2)[labels]
+    monkeypatch.setattr(Judge, "predictions", Predictions(scores, labels))
+    monkeypatch.setattr(Judge, "person_keys", np.arange(rows))
+
+
 async def nothing(*_):
     """Stands for the journal and the replica, which a consensus without rounds does not need."""
 
@@ -216,12 +224,14 @@ async def run_hosts(tmp_path, config):
     """Run a course to its end on sockets. Only the hub listens, and each seat has the file SEAT.csv."""
     (tmp_path / "course.toml").write_text(course_text(config))
     options = ["--course", str(tmp_path / "course.toml"), "--listen", ":0", *places(tmp_path / "0")]
+    options.append("--single-rows")  # 20 held-out rows are too few to be merged
     hub = TrainerNode(*host_command(options))
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(hub.run())
         await until(lambda: hub.node.seat is not None)
         for seat in map(str, range(1, config.topology.n)):
             own = ["--seat", seat, "--data.source", str(tmp_path / f"{seat}.csv"), *places(tmp_path / seat)]
+            own.append("--single-rows")
             group.create_task(TrainerNode(*host_command(["--peers", hub.node.addresses[0], *own])).run())
 
 
@@ -318,7 +328,8 @@ async def test_the_survivors_of_an_elected_course_get_the_metrics_of_their_rows(
 
 @pytest.mark.costly
 @pytest.mark.parametrize("privacy", ["plain", "secagg+consistency"])
-async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, privacy):
+async def test_peers_with_secure_sums_merge_their_rows_without_a_policy(tmp_path, monkeypatch, privacy):
+    rank_perfectly(monkeypatch, 20)
     async with five_peers(tmp_path, privacy=privacy) as found:
         await linked(found)
         results = await ends(found, (0,) * 5)
@@ -394,6 +405,7 @@ async def test_a_site_that_forbids_single_rows_merges_its_rows_and_the_verdict_s
         return heard[-1]
 
     monkeypatch.setattr(SumAdder, "total", listening)
+    rank_perfectly(monkeypatch, 20)
     async with hosts(tmp_path, strict=True) as found:
         results = await ends(found)
         lines = (await found[1].judge.verdict(results[1]))["lines"]
@@ -418,6 +430,18 @@ def test_merged_totals_have_enough_persons_behind_each_number_and_nearly_the_sam
     exact = quality_of(Predictions.joined(parts), ["auc"]).metrics
     merged = quality_from(sum(totals), classes, ["auc"], trusts_accuracy=classes > 2).of_merged_rows().metrics
     assert merged == pytest.approx({name: exact[name] for name in ("auc", "accuracy")}, abs=0.02)
+
+
+@pytest.mark.parametrize(("rows", "is_pooled"), [(16, False), (40, True)])
+async def test_merging_must_not_falsify_the_auc_of_a_small_site(tmp_path, monkeypatch, rows, is_pooled):
+    """With 16 rows, each site would have one group, and the pooled AUC would be 0.5."""
+    rank_perfectly(monkeypatch, rows)
+    async with hosts(tmp_path, strict=True) as found:
+        results = await ends(found)
+    if is_pooled:
+        assert all(each.quality.metrics["auc"] == 1 for each in results)
+    else:
+        assert all(each.quality is None and "falsify the AUC" in each.reason for each in results)
 
 
 @pytest.mark.smoke
@@ -467,7 +491,7 @@ async def pooled_verdict(tmp_path, monkeypatch, said, labels):
 @pytest.mark.parametrize(
     ("sizes", "shown"),
     [
-        ((20, 9), {"auc"}),
+        ((200, 9), {"auc"}),
         ((99, 1), {"auc"}),
         ((20, 10), {"auc", "accuracy", "f1", "precision", "recall"}),
         ((20, 20, 2), {"auc", "accuracy"}),

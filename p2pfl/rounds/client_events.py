@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pfl.node.events import Event, Trouble
 
-__all__ = ["CaughtUp", "ClientJoined", "ClientLeft", "RoundMissed", "StoppedEarly"]
+__all__ = ["CaughtUp", "ClientJoined", "ClientLeft", "ModelOverflowed", "RoundMissed", "StoppedEarly"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,3 +67,13 @@ class CaughtUp(Event):
         if self.behind == 1:
             return f"joins in round {self.round} with the model of {self.peer}"
         return f"was in round {self.behind}, continues in round {self.round} with the model of {self.peer}"
+
+
+@dataclass(frozen=True, slots=True)
+class ModelOverflowed(Event):
+    """A server's next model was not finite, although all updates were. Rounds count from 1."""
+
+    round: int
+
+    def __str__(self) -> str:
+        return f"the server's model has overflowed in round {self.round}"

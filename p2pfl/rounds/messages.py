@@ -101,10 +101,11 @@ class Finished(Message, reveals=Reveals.NOTHING):
 
 
 class Finish(Request[Finished], reveals=Reveals.FINAL_MODEL, task="take the final model"):
-    """The course is over. `params` is its result."""
+    """The course is over. `params` is its result or, if the last round `has_overflowed`, the model before that."""
 
     rounds: int
     params: Tensors
+    has_overflowed: bool = False
 
 
 def _check_count(num_examples: float) -> None:

@@ -17,9 +17,10 @@ from functools import partial
 from torch import Tensor
 
 from p2pfl.bounds import bounded
-from p2pfl.errors import CourseError, LinkClosed, require
+from p2pfl.errors import CourseError, LinkClosed, TrainingDiverged, require
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
+from p2pfl.learn.params import is_finite
 from p2pfl.node.events import AggregationFailed, Event
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
@@ -27,7 +28,7 @@ from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import AVERAGING, Algorithm, Remembering, RoleState, SeatContext, Traits, as_tensor
 from p2pfl.rounds.assembly.assemble import WRAPPERS, check_robust, other_roles
 from p2pfl.rounds.assembly.summing import secure_parts
-from p2pfl.rounds.client_events import RoundMissed
+from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.compatibility import check_seat
 from p2pfl.rounds.compatibility_table import VARIED
 from p2pfl.rounds.durable import RoundStore
@@ -133,6 +134,7 @@ class Edge(Remembering):
         self._working = asyncio.Lock()  # cancelled work must have ended before the next uses the aggregation
         self._saved_key = ""  # of the request whose progress is in the journal
         self._warned_round = -1
+        self._has_overflowed = False  # at the root
 
     async def run(self, node: Node) -> None:
         node.agree(self._learner.schema, *self._clients.strategy.down.schemas, *self._clients.strategy.up.schemas)
@@ -150,7 +152,8 @@ class Edge(Remembering):
         finally:
             self._owed.close()
         try:
-            await self._clients.finish(node, Finish(self._rounds, await self._learner.encoded(self.params)))
+            result = await self._learner.encoded(self.params)
+            await self._clients.finish(node, Finish(self._rounds, result, self._has_overflowed))
         finally:
             self._passed_on.set()
 
@@ -190,7 +193,7 @@ class Edge(Remembering):
                 collected = await self._aggregation.collect(node, cohort, step)
             if collected.mean is None:
                 raise CourseError(collected.failure or _NO_UPDATE)
-            progress = await _advanced(central, progress, collected)
+            progress = await _advanced(node, central, progress, collected)
         return await self._answer(outer_round, progress)
 
     async def _run_script_rounds(self, node: Node, outer_round: int, params: Tensor, key: str) -> Update:
@@ -203,7 +206,7 @@ class Edge(Remembering):
             central = self._clients.strategy.central()
             while progress.round < last:
                 collected = await self._collect_from_sites(node, await self._request(central, progress))
-                progress = await _advanced(central, progress, collected)
+                progress = await _advanced(node, central, progress, collected)
                 mean = MadeMean(progress.round, collected.senders, float(collected.num_examples), progress.params)
                 await note_mean(node, mean)
                 if progress.round == last and not progress.weight:  # not saved, so that this round can be tried again
@@ -269,6 +272,9 @@ class Edge(Remembering):
     async def finish(self, request: Finish, peer: Peer) -> Finished:
         node = await self._obey(peer)
         if not self._over.is_set():
+            self._has_overflowed = request.has_overflowed
+            if request.has_overflowed:
+                node.emit(ModelOverflowed(request.rounds))
             served = await self._learner.decoded(request.params)
             result: RoleState = {"params": served, "rounds": request.rounds}
             await self._durable.conclude(node, request.rounds, result, lambda: self._end(served, request.rounds))
@@ -280,12 +286,15 @@ class Edge(Remembering):
         self._over.set()
 
 
-async def _advanced(central: Averaging, progress: _Progress, collected: Collected) -> _Progress:
-    """The progress after one more round."""
+async def _advanced(node: Node, central: Averaging, progress: _Progress, collected: Collected) -> _Progress:
+    """The progress after one more round. Raises TrainingDiverged, since clients block a sender of infinity."""
     round = progress.round + 1
     if collected.mean is None:
         return replace(progress, round=round)
     params = await offload(len(progress.params), central.absorb, progress.params, collected.mean, 1.0, round)
+    if not await offload(len(params), is_finite, params):
+        node.emit(ModelOverflowed(round + 1))
+        raise TrainingDiverged
     weight = collected.num_examples or collected.count  # a masked sum with equal weights does not count examples
     return _Progress(round, params, weight, number(collected.loss))
 

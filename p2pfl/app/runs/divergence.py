@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.node.events import Event, RoundEnded, UpdateMissing
+from p2pfl.rounds.client_events import ModelOverflowed
 
 if TYPE_CHECKING:
     from p2pfl.compute.array_functions import ArrayJob, ArrayResult
@@ -77,6 +78,8 @@ class LossHistory:
     _missing: list[UpdateMissing] = field(default_factory=list)  # in the current round
     _rejected: Counter[int] = field(default_factory=Counter)  # updates by round, since the last one that had some
     _reason: str = ""  # for the last of them
+    overflow: str = ""
+    """Words if a server's model has overflowed, and no round has brought updates since."""
 
     def add(self, rounds: Iterable[Mapping[str, float | None]]) -> None:
         """Take the metrics of further rounds. None is a loss that was not finite, as a run folder stores it."""
@@ -90,11 +93,14 @@ class LossHistory:
         """Count the updates that a host has rejected, or that clients could not mask. A lost client is no such sign."""
         if isinstance(event, UpdateMissing) and not event.is_spent:
             self._missing.append(event)
+        if isinstance(event, ModelOverflowed):
+            self.overflow = str(event)
         if not isinstance(event, RoundEnded):
             return
         missing, self._missing = self._missing, []
         if event.participants:
             self._rejected.clear()
+            self.overflow = ""
         elif missing and all(each.cause in ("unusable", "failed") for each in missing):
             self._rejected[event.round] = len(missing)
             self._reason = missing[-1].reason
@@ -185,7 +191,7 @@ class TrainingWatch:
         """The model with which a client without torch ends, and a sentence if its training has diverged."""
         if shape.attack:  # the damage is the result of such an experiment
             return params, ""
-        evidence = self.flaw(params) or self.broken_loss() or losses.growth(shape, reported=True)
+        evidence = losses.overflow or self.flaw(params) or self.broken_loss() or losses.growth(shape, reported=True)
         if evidence and self.sound is not None:
             return self.sound.params, failure_sentence(evidence, shape, self.sound.rounds, own_code=True)
         evidence = evidence or self.spoiled()

@@ -8,6 +8,8 @@ from dataclasses import is_dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
+import numpy as np
+
 from p2pfl.app.course.build import Setup, prepare, with_natural_clients
 from p2pfl.app.course.catalogue import ALGORITHMS, CATALOGUE
 from p2pfl.app.course.config import (
@@ -44,6 +46,7 @@ __all__ = [
     "rounds_for",
     "setup_from",
     "sized",
+    "without_numpy",
 ]
 
 
@@ -93,6 +96,15 @@ def choice_and_settings(
     return own.pop("course.name", None), own
 
 
+def without_numpy(value: Any) -> Any:
+    """The value with Python's numbers and lists in place of NumPy's, at any depth."""
+    if isinstance(value, Mapping):
+        return {key: without_numpy(each) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(without_numpy, value))
+    return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
+
+
 def names_data(course: Course, data: Any, changes: Mapping[str, Any]) -> bool:
     """Whether a call or its course chooses the data. A course that is already loaded does. Raises ConfigError."""
     if data is not None or not changes.keys().isdisjoint(("data", "data.source", "data.files")):
@@ -119,7 +131,7 @@ def config_from(
         kept = {key: value for key, value in tables.get("model", {}).items() if key not in of_another}
         tables["model"] = kept | {"name": model_name(model)}
     plain = {key: changed_fields(value) if is_dataclass(type(value)) else value for key, value in settings.items()}
-    config = from_mapping(_with_named_function(with_settings(tables, plain)))
+    config = from_mapping(_with_named_function(without_numpy(with_settings(tables, plain))))
     return with_graph_seed(config) if "seed" in settings else config
 
 
@@ -174,7 +186,7 @@ def _loaded(course: Course, algorithm: str, *, check: bool) -> Config[Any]:
             if (algorithm or not check) and isinstance(table := course.get("course", {}), Mapping):
                 table = {"name": algorithm or "fedavg", **table}
                 course = {**course, "course": as_table_of(algorithm, table) if algorithm else table}
-            return from_mapping(_with_named_function(course), check=check)
+            return from_mapping(_with_named_function(without_numpy(course)), check=check)
     return load_config(course, algorithm, check=check)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Generator, Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import islice
@@ -18,7 +17,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows, rounds_table
 from p2pfl.compute.inline import Inline
 from p2pfl.compute.modes import default_modes
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, NoUpdates
 from p2pfl.learn.seeded import seeded_meanwhile
 from p2pfl.node.events import Event
 from p2pfl.node.own_roles import SeatRoles
@@ -202,8 +201,7 @@ def simulate(  # noqa: PLR0913 - a public function, which has grown by options
     stretch, rounds, skipped = _Stretch(setup, training, ended, told, learned, made, roles), list[Round](), 0
     while True:
         # The user's algorithm, sampler or rule may draw. A resumed run has the same stretches, and so the same numbers.
-        drawing = seeded_meanwhile(seed_of(setup.config.seed, "own code", reached.standing.round))
-        with drawing, nullcontext() if training is None else training.soundness.explaining():
+        with seeded_meanwhile(seed_of(setup.config.seed, "own code", reached.standing.round)):
             recorder, vectors, reached = stretch.run(reached)
         rounds, skipped = rounds + recorder.rounds, skipped + recorder.skipped
         if recorder.reason or reached.standing.round >= setup.config.course.rounds:
@@ -292,10 +290,15 @@ class _Stretch:
         def observe(seconds: float, seat: int, event: Event) -> None:
             clock[0] = seconds
             recorder(seconds, seat, event)
-            if balance is not None:
-                balance.see(seconds, event)
+            if training is not None:
+                training.notice(seconds, event)
 
-        run_virtual(world.run(observe), before.seconds)
+        try:
+            run_virtual(world.run(observe), before.seconds)
+        except NoUpdates:
+            if training is None or not training.has_diverged:
+                raise
+            recorder.reason = "no round has brought an update"  # the outcome gives the cause, as for a later round
         recorder.conclude(clock[0])
         if expected > 1 and 0 < before.every == len(recorder.rounds) < setup.config.course.rounds - before.round:
             recorder.reason = ""  # some nodes have stopped early, but others may only pause

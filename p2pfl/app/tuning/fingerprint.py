@@ -31,6 +31,7 @@ _LOOKUPS = frozenset({"globals", "eval", "exec", "__import__"})  # with these, c
 _INCIDENTAL = frozenset({  # attributes that Python adds to classes and modules, and that vary between processes
     "__builtins__", "__cached__", "__dict__", "__doc__", "__file__", "__firstlineno__", "__loader__", "__module__",
     "__path__", "__slotnames__", "__spec__", "__warningregistry__", "__weakref__", "_abc_impl",
+    "__annotate_func__", "__annotations_cache__",  # of Python 3.14: one holds the whole class, one comes with use
 })  # fmt: skip
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,7 @@ from p2pfl.app.simulation.arguments import (
     names_data,
     refuse_script,
     setup_from,
+    without_numpy,
 )
 from p2pfl.app.simulation.like_with_like import Contender, made_alike, unlike_courses, unlike_work
 from p2pfl.app.simulation.notebook import plot_rounds, round_rows
@@ -50,7 +51,7 @@ __all__ = ["Sweep", "sweep"]
 def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     course: Course = None,
     *,
-    algorithms: Iterable[AlgorithmChoice] | Mapping[str, AlgorithmChoice | Mapping[str, Any]],
+    algorithms: Iterable[AlgorithmChoice] | Mapping[Any, AlgorithmChoice | Mapping[str, Any]],
     seeds: Iterable[int] = (0, 1, 2),
     settings: Mapping[str, Any] | None = None,
     data: Any = None,
@@ -66,6 +67,9 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
     `folder`: keeps the runs, for `p2pfl report`. The same call then runs only those that are missing. It raises
     ConfigError if a label's finished runs had other settings, data or code.
 
+    A label may be a text, a number or a tuple. A run that diverges counts as NaN. Any other error ends the sweep; it
+    has a note with the label, and the `Sweep` of the runs before it as `error.finished`.
+
     With one seed, all algorithms get the same sites, rows and first weights. If some are evaluated by their clients,
     all are, on rows that nobody trains on. Notes name the settings that this takes, and what still differs.
     """
@@ -74,16 +78,21 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
         require(isinstance(given, Iterable) and not isinstance(given, str), f"{name} is a single value; give a list")
     context, changes = copy_context(), changes_of(data, settings, rounds)
     require("seed" not in changes, "settings has seed, which a sweep varies; give seeds instead")
-    seeds = [*dict.fromkeys(seeds)]
+    seeds = [*dict.fromkeys(map(without_numpy, seeds))]
     forget_loaded()
     named_model = None if model is None else context.run(model_name, model)
     contenders: dict[str, Contender] = {}
+    keys = {}  # the user's labels, by the text that names them in notes and folders
     for key, choice in algorithms.items() if isinstance(algorithms, Mapping) else (("", each) for each in algorithms):
         named = choice[0] if isinstance(choice, tuple) else choice
-        label = key or getattr(named, "name", str(named))
+        given = without_numpy(key)
+        label = str(given) or getattr(named, "name", str(named))
         require(label not in contenders, f"algorithms has {label} twice; give a dict with a label for each")
-        algorithm, own = context.run(choice_and_settings, key, choice, changes)
+        keys[label] = label if given == "" else given
+        algorithm, own = context.run(choice_and_settings, str(given), choice, changes)
         contenders[label] = Contender(course, algorithm, named_model, data, own)
+        with _naming(label, {}):
+            context.run(contenders[label].config, {})
     require(bool(contenders and seeds), "algorithms or seeds is empty; give at least one of each")
     alike = context.run(made_alike, contenders)
     configs = {label: context.run(contender.by_seed, alike[label], seeds) for label, contender in contenders.items()}
@@ -96,18 +105,30 @@ def sweep(  # noqa: PLR0913 - a public function, which has grown by options
         if is_module(model) and len(seeds) > 1:
             unlike.append("model is a module, so all seeds have its first weights; give its class to vary these too")
         notes.say(f"note: {note}" for note in unlike)
-        outcomes: dict[str, dict[int, Outcome]] = {label: {} for label in configs}
+        outcomes: dict[Any, dict[int, Outcome]] = {}
         with ExitStack() as locks:
             records = {} if folder is None else _records(Path(folder), contenders, alike, locks, notes)
             for label, runs in configs.items():
                 for config in runs:
-                    setup = setup_from(config, model, data)
-                    outcomes[label][config.seed] = _outcome(setup, records.get(label), notes, label, ended)
+                    with _naming(f"{label}, seed {config.seed}", outcomes):
+                        outcome = _outcome(setup_from(config, model, data), records.get(label), notes, label, ended)
+                    outcomes.setdefault(keys[label], {})[config.seed] = outcome
         notes.say(f"note: {note}" for note in unlike_work(outcomes))
         return Sweep(outcomes)
 
     most_rounds = max(runs[0].course.rounds for runs in configs.values())
     return now_or_awaited(lambda ended: context.run(work, ended), lambda done: None, most_rounds)
+
+
+@contextmanager
+def _naming(run: str, finished: Mapping[Any, Mapping[int, Outcome]]) -> Iterator[None]:
+    """Add the name of a run to its error, and the finished runs, which may be in no folder."""
+    try:
+        yield
+    except Exception as error:
+        error.add_note(f"The sweep has failed at {run}. `error.finished` has the runs before it.")
+        vars(error)["finished"] = Sweep(finished)
+        raise
 
 
 def _records(
@@ -147,7 +168,7 @@ def _outcome(
 class Sweep:
     """The outcomes of several simulations, by the label of the algorithm and then by seed."""
 
-    outcomes: Mapping[str, Mapping[int, Outcome]]
+    outcomes: Mapping[Any, Mapping[int, Outcome]]
     """By label, and then by seed."""
 
     def frame(self) -> DataFrame:
@@ -164,11 +185,14 @@ class Sweep:
         """
         return data_frame({"algorithm": label, "metric": by} | of._asdict() for label, by, of in self._means(metric))
 
-    def _means(self, metric: str) -> Iterator[tuple[str, str, SeedMean]]:
+    def _means(self, metric: str) -> Iterator[tuple[Any, str, SeedMean]]:
         """A seed without the metric, as after divergence, makes the mean not a number."""
         of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
         for label, seeds in self.outcomes.items():
-            known = {name for each in seeds.values() for done in each.rounds for name in done.metrics}
+            runs = [*seeds.values()]
+            if all(each.divergence for each in runs):  # they may have measured nothing, so the others name the metric
+                runs = [each for others in self.outcomes.values() for each in others.values()]
+            known = {name for each in runs for done in each.rounds for name in done.metrics}
             require(metric in ("", *known), f"{label} has no metric {metric!r}; choose one of {sorted(known)}")
             usual = Goal(of_clients=of_clients).name_in(known) or Goal().name_in(known) or "train_loss"
             name = metric or on_test_rows(usual, known)
@@ -179,8 +203,10 @@ class Sweep:
         return "\n".join(f"{label}: {name} {mean}" for label, name, mean in self._means(""))
 
     def plot(self, metric: str = "", axes: Axes | None = None) -> Axes:
-        """Draw each algorithm's mean by round, in a band from its lowest to its highest seed."""
-        runs = {label: [each.rounds for each in seeds.values()] for label, seeds in self.outcomes.items()}
+        """Draw each algorithm's mean by round, in a band from its lowest to its highest seed, unless one diverged."""
+        sound = (pair for pair in self.outcomes.items() if not any(each.divergence for each in pair[1].values()))
+        runs = {str(label): [each.rounds for each in seeds.values()] for label, seeds in sound}
+        require(bool(runs), "each label has a run that has diverged; plot single runs of `outcomes`")
         of_clients = any(each.is_judged_by_clients for seeds in self.outcomes.values() for each in seeds.values())
         return plot_rounds(runs, metric, axes, of_clients)
 

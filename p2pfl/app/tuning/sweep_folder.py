@@ -114,11 +114,11 @@ def stored_outcome(record: Record, setup: Setup) -> Outcome | None:
 def run_and_store(
     record: Record, setup: Setup, simulate: Callable[..., Outcome], ended: Callable[[Round], None]
 ) -> Outcome:
-    """Simulate a run in its folder. It counts as finished unless a seat could never train, which may pass."""
+    """Simulate a run in its folder. If a seat could never train, that may pass, so it counts only if it diverged."""
     config, path = setup.config, _path(record, setup)
     with RunFolder(path.parent, to_mapping(config), path.name) as folder:
         outcome = recorded_run(folder, setup, simulate, ended, time.perf_counter())
-    if not (outcome.hopeless or outcome.broken_workers):
+    if outcome.divergence or not (outcome.hopeless or outcome.broken_workers):
         _store(outcome, path / _OUTCOME)
         record.add(TrialResult(config.seed, config.course.rounds, {"seed": config.seed}))
     return outcome

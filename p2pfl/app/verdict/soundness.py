@@ -86,7 +86,8 @@ class Soundness:
                 evidence = flaw if owner is None else f"at seat {owner}, {flaw}"
                 break
         is_tested = any(map(self._batches, owners[:_MAX_MODELS]))
-        evidence = evidence or self.watch.broken_loss() or losses.growth(self._shape, reported=not is_tested)
+        evidence = losses.overflow or evidence or self.watch.broken_loss()
+        evidence = evidence or losses.growth(self._shape, reported=not is_tested)
         if evidence:
             return await self._rolled_back(evidence, models, compute)
         if evidence := self.watch.spoiled():

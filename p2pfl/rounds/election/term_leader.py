@@ -189,10 +189,12 @@ class TermLeader(Leader):
 
     async def repeat(self, round: int, collected: Collected, clients: int) -> RoleState:
         """Apply the mean of the round of `request`, if any. Returns the part of the state that follows from it."""
+        before = self.params
         if collected.mean is not None:
             await self._resize(clients)
             await self._absorb(collected, round)
         await self._round_model()
+        await self._end_if_overflowed(before, collected)
         return {name: value for name, value in self.state().items() if name == "params" or name.startswith(CENTRAL)}
 
     async def own_metrics(self) -> dict[str, float]:

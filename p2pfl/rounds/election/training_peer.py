@@ -340,7 +340,7 @@ class TrainingPeer:
         lingers = self.consensus.leads or self.consensus.committed is self._resumed
         await tell_end(node, self.consensus, self._linger_seconds, self.common.nbytes, self._began if lingers else None)
         self.consensus.end_course()
-        last.require_updates()
+        last.report_failure(node)
         if self._client is not None:
             if len(self.common) == len(self._client.params):  # else the site's model has rows of its own
                 self._client.params = self.common

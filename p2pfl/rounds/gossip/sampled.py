@@ -491,7 +491,8 @@ def _mean(node: Node, round: int, models: dict[int, Trained], rows: RowCounts | 
         else:
             reason = "its model has NaN or infinite numbers"
             node.emit(UpdateMissing(round + 1, f"seat {seat}", reason, "unusable"))
-    return None if total is None or not count else total.div_(count)
+    # Others refuse infinity. A sum that has overflowed stays huge, so the run ends as diverged.
+    return None if total is None or not count else total.div_(count).nan_to_num_()
 
 
 def sampled_gossip_algorithm(name: str, settings: type[SamplingSettings], role: type[Sampled]) -> Algorithm:

@@ -24,7 +24,7 @@ from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
 from p2pfl.rounds.algorithm import RoleState, SeatContext, as_tensor, below, prefixed
-from p2pfl.rounds.client_events import RoundMissed
+from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.learner import Learner
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate, number
@@ -408,6 +408,8 @@ class Trainer:
         """Save the result, then answer. The server may stop after that, and nobody else could send it again."""
         require_seat(peer, *(() if self.elected else (self.server,)))  # among peers, the committed state is the result
         if not self._over.is_set():
+            if request.has_overflowed:
+                peer.node.emit(ModelOverflowed(request.rounds))
             served = await self.outbox.read(request.params)
             result: RoleState = {_SERVED: served, "rounds": request.rounds}
             await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served, request.rounds))

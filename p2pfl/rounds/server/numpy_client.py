@@ -26,7 +26,7 @@ from p2pfl.node.events import RoundEnded, RoundStarted
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer, require_seat
 from p2pfl.offload import offload
-from p2pfl.rounds.client_events import RoundMissed
+from p2pfl.rounds.client_events import ModelOverflowed, RoundMissed
 from p2pfl.rounds.durable import RoundStore
 from p2pfl.rounds.messages import MODEL, Evaluate, Finish, Finished, Rating, Score, Train, Update, UpdateLate
 from p2pfl.rounds.seeds import seed_of
@@ -143,6 +143,8 @@ class ArrayTrainer:
     async def finish(self, request: Finish, peer: Peer) -> Finished:
         require_seat(peer, self.server)
         if not self._over.is_set():
+            if request.has_overflowed:
+                peer.node.emit(ModelOverflowed(request.rounds))
             served = await offload(self.layout.numel, self._vector, request.params)
             result: State = {_SERVED: served, "rounds": request.rounds}
             await self._durable.conclude(peer.node, request.rounds, result, lambda: self._end(served))

@@ -66,3 +66,9 @@ def test_code_counts_but_not_comments_lines_or_other_globals():
 @pytest.mark.parametrize("line", ["globals()['RATE']", "import tests.sweeps", "from . import random"])
 def test_code_that_may_use_more_than_it_names_is_unknown(line):
     assert of(f"def fit():\n    {line}").startswith(UNKNOWN)
+
+
+def test_a_dataclass_counts_with_its_defaults():
+    cell = "import dataclasses\n@dataclasses.dataclass\nclass Rates: lr: float = 0.1\ndef fit(): return Rates()"
+    assert not of(cell).startswith(UNKNOWN)
+    assert of(cell) == of(cell) != of(cell.replace("0.1", "0.2"))

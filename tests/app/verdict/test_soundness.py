@@ -24,7 +24,7 @@ from p2pfl.app.simulation.run import Outcome, simulate
 from p2pfl.app.simulation.training import SimulatedTraining
 from p2pfl.app.verdict.soundness import Soundness
 from p2pfl.compute.inline import Inline
-from p2pfl.errors import CourseError, NoUpdates
+from p2pfl.errors import CourseError
 from p2pfl.node.events import PeerMisbehaved
 from tests.end_to_end.process import places
 from tests.node.kit import until
@@ -95,8 +95,8 @@ def test_the_optimizer_of_the_server_is_named_as_a_cause() -> None:
 
 @pytest.mark.smoke
 def test_a_run_without_any_update_names_the_cause() -> None:
-    with pytest.raises(NoUpdates, match=r"train\.lr"):
-        played(course(train={"lr": OVERFLOW}))
+    outcome, _ = played(course(train={"lr": OVERFLOW}))
+    assert "train.lr" in outcome.divergence
 
 
 @pytest.mark.costly

@@ -21,7 +21,6 @@ __all__ = ["StepArguments", "StepHook", "own_groups", "require_sgd"]
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]  # of `Optimizer.step`: by position, and by name
 _BeforeStep = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], StepArguments | None]
 
-_HOOKED_STEP = Optimizer.profile_hook_step(Optimizer.step).__code__  # of the function in which torch calls the hooks
 _hooks: dict[StepHook, _BeforeStep] = {}
 _registering = threading.Lock()
 
@@ -63,7 +62,8 @@ def _is_within_own_step(optimizer: Optimizer) -> bool:
     """Whether torch calls its hooks again, for a subclass's `super().step()`. A flag would outlast a failed step."""
     if type(optimizer).__module__.startswith("torch.optim."):  # this saves the walk up the stack
         return False
-    steps = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code is _HOOKED_STEP)
+    hooked = Optimizer.profile_hook_step(Optimizer.step).__code__  # of the function in which torch calls the hooks
+    steps = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code is hooked)
     return sum(frame.f_locals["args"][0] is optimizer for frame in steps) > 1
 
 

@@ -185,6 +185,16 @@ async def test_every_host_fails_and_keeps_a_sound_model(tmp_path: Path, kind: st
         assert_sound(tmp_path / str(seat) / "runs" / "run")
 
 
+@pytest.mark.costly
+@pytest.mark.sockets
+@pytest.mark.parametrize("kind", ["server", "masked peers"])
+async def test_every_host_names_an_overflow_at_the_server(tmp_path: Path, kind: str) -> None:
+    config = course(kind, course={"server_optimizer": "sgd", "server_lr": 3e38}, train={"lr": 50.0, "steps": 1})
+    for seat, error in enumerate(await hosts(tmp_path, config)):
+        assert isinstance(error, CourseError) and "overflowed in round 1" in str(error), f"seat {seat}"
+        assert_sound(tmp_path / str(seat) / "runs" / "run")
+
+
 class OnCopies(nn.Module):
     """Computes with copies of its weights, so that their gradient is zero. Its running statistics do change."""
 

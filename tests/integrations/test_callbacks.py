@@ -121,6 +121,7 @@ def on_a_star(make: Any, folder: Path, algorithm: str, rounds: int, **more: Any)
             if more.get("every_steps"):
                 assert agreed_rounds(group, rounds, 9) == rounds
             for each in group.rounds(other, rounds):
+                optimizer.zero_grad()
                 optimizer.step()  # without gradients, so all change is the trainer's
                 each.average(EXAMPLES)
                 assert len(group.contributors) == 2

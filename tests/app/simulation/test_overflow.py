@@ -22,6 +22,12 @@ def huge(params):
     return torch.full_like(params, 3e38), 20, 0.5
 
 
+def huge_or_hungry(params, shard):
+    if 0 in shard.indices:  # one seat never trains
+        raise MemoryError
+    return huge(params)
+
+
 def step_to_huge(module):
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-3)
     for each in module.parameters():
@@ -80,7 +86,7 @@ def test_a_sweep_records_a_diverged_run_and_resumes(tmp_path, monkeypatch):
     labels = {
         0: {"train.lr": np.float32(0.01)},
         np.float64(1e30): {"train.lr": np.float64(1e30), "train.batch_size": np.int64(2)},
-        ("huge", np.int64(1)): HUGE,
+        ("huge", np.int64(1)): {"train.function": huge_or_hungry},
         "last": {},
     }
     for _ in range(2):

@@ -19,7 +19,7 @@ from p2pfl.app.simulation.checkpoint import Checkpoint, RunTotals
 from p2pfl.app.simulation.run import simulate
 from p2pfl.app.tuning.record import Record
 from p2pfl.app.tuning.worker import TrialDone, TrialFailed, TrialJob, TrialWorker, run_trial
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, CourseError
 from p2pfl.learn.params import model_hash
 
 pytestmark = pytest.mark.slow
@@ -129,3 +129,9 @@ def test_a_process_ends_with_its_parent_though_there_are_others() -> None:
         assert first._process.exitcode == 0
     finally:
         second.close()
+
+
+def test_a_trial_that_diverges_fails(tmp_path: Path) -> None:
+    course = tables(train={"lr": 1e30}, model={"name": "mlp"})
+    with pytest.raises(CourseError, match="diverged"):
+        run_trial(TrialJob(course, str(tmp_path / "trial"), 5, every=0), lambda done: None)

@@ -23,7 +23,7 @@ def huge(params):
 
 
 def huge_or_hungry(params, shard):
-    if 0 in shard.indices:  # one seat never trains
+    if 1 in shard.indices:  # one seat never trains
         raise MemoryError
     return huge(params)
 
@@ -94,6 +94,7 @@ def test_a_sweep_records_a_diverged_run_and_resumes(tmp_path, monkeypatch):
         assert [*runs.outcomes] == [0, 1e30, ("huge", 1), "last"]
         assert [*map(math.isnan, runs.summary("train_loss")["mean"])] == [False, True, True, False]
         assert runs.summary()["metric"].nunique() == 1
+        assert runs.outcomes["huge", 1][0].divergence
         assert [line.get_label() for line in runs.plot("train_loss").lines] == ["0", "last"]
         monkeypatch.delattr(api, "simulate_setup", raising=False)  # so the second call can run nothing
 

@@ -52,7 +52,7 @@ def _parts(outputs: Any) -> dict[str, Tensor]:
         outputs = dict(zip(getattr(outputs, "_fields", range(len(outputs))), outputs, strict=True))
     elif not isinstance(outputs, Mapping):
         outputs = {name: getattr(outputs, name, None) for name in dir(outputs) if not name.startswith("_")}
-    found = {}
+    found: dict[str, Tensor] = {}
     for name, part in outputs.items():
         if isinstance(part, tuple | list | Mapping):
             found |= {f"{name}.{inner}": tensor for inner, tensor in _parts(part).items()}

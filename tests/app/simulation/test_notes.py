@@ -50,7 +50,7 @@ def test_a_failure_is_logged_and_each_kind_of_event_once(caplog: pytest.LogCaptu
     settings = {"topology.n": 3, "partition.scheme": "own", "train.batch_size": 20}
     p2pfl.simulate(model=Hungry(4, 2), data=data, rounds=3, settings=settings)
     said = [record.message for record in caplog.records if record.name == "p2pfl.app"]
-    _, missing, failed = said  # the first is on privacy, and none on the program's own class
+    missing, failed = said  # none is on the program's own class
     assert missing.startswith("seat 0: round 1 ")
     assert failed.startswith("FAILED: training failed on seat 2")
 

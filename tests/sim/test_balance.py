@@ -28,10 +28,10 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 def run(
     course: str, graph: Topology | None = None, start: Checkpoint | None = None, lr: float = 0.1, **settings: object
 ) -> tuple[Balance, list[str]]:
-    """What was found in a small run, and what was told of it."""
+    """What was found in a small run, and what was told of it. Only equal weights keep the plain mean."""
     told: list[str] = []
     given = {
-        "course": {"name": course, "rounds": 9, "evaluate": "none", **settings},
+        "course": {"name": course, "rounds": 9, "evaluate": "none", "weights": "equal", **settings},
         "train": {"lr": lr},
         "topology": {"family": "ring", "n": 5},
         "data": {"subsample": 0.1},
@@ -151,13 +151,15 @@ def test_the_command_tells_and_fails(
 ) -> None:
     monkeypatch.setattr(strategy, "topology_weights", lambda graph, seat: {(seat + 1) % 4: 0.2 + 0.1 * seat})
     small = ["--topology.n", "4", "--course.rounds", "2", "--runs", str(tmp_path), "--run", "broken"]
+    small += ["--course.weights", "equal"]
     assert main(["simulate", str(EXAMPLES / "gossip.toml"), "--topology.family", "ring", *small]) == 1
     assert "round 1 breaks an invariant: averaging has moved the mean" in capsys.readouterr().out
     assert orjson.loads((tmp_path / "broken" / "report.json").read_bytes())["broken_invariants"]
 
 
 def test_a_variant_of_a_user_may_move_the_mean() -> None:
-    given = {"course": {"name": "dpsgd", "rounds": 1}, "topology": {"n": 3}, "data": {"subsample": 0.1}}
+    course = {"name": "dpsgd", "rounds": 1, "weights": "equal"}
+    given = {"course": course, "topology": {"n": 3}, "data": {"subsample": 0.1}}
     setup = prepare(from_mapping(given))
     assert simulate(setup).balance is not None
     assert simulate(replace(setup, course=replace(setup.algorithm, name="mine"))).balance is None

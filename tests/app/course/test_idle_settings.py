@@ -7,7 +7,14 @@ import p2pfl
 from p2pfl.app.commands.simulate import SimulateOptions
 from p2pfl.app.course.build import prepare
 from p2pfl.app.course.building.notes import data_notes
-from p2pfl.app.course.config import check_new_run, from_mapping, idle_notes, to_mapping, with_settings
+from p2pfl.app.course.config import (
+    check_new_run,
+    from_mapping,
+    idle_notes,
+    to_mapping,
+    with_settings,
+    with_settled_weights,
+)
 from p2pfl.app.course.options import parse_options
 from p2pfl.errors import ConfigError
 
@@ -68,7 +75,7 @@ def test_a_given_rate_that_equals_the_default_is_used(name, rate, others):
     configs = [course(others | more) for more in ({name: rate}, {name: rate * (1 - 1e-7)}, {})]
     given, near, left_out = (p2pfl.simulate(each).params for each in configs)
     assert torch.allclose(given, near, atol=1e-5) and not torch.allclose(given, left_out, atol=1e-4)
-    assert [from_mapping(to_mapping(each)) for each in configs] == configs
+    assert [from_mapping(to_mapping(each)) for each in configs] == [*map(with_settled_weights, configs)]
 
 
 @pytest.mark.parametrize(

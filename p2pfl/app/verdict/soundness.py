@@ -61,6 +61,7 @@ class Soundness:
         """Whether the result is a model for each seat."""
         self._personal: dict[int, TrainingWatch] = {}
         self._has_warned = False  # of an update that is zero
+        self._has_stepped = False  # in any training
 
     def on(self, seat: int, compute: Compute) -> Compute:
         """Wrap the compute of a seat, to watch its trainings. The site's own code reports to `watch` itself."""
@@ -107,20 +108,34 @@ class Soundness:
             raise
 
     def _sentence(self, evidence: str, rounds: int | None = None) -> str:
-        return failure_sentence(evidence, self._shape, rounds, own_code=self._setup.has_external_model)
+        has_own_rate = self._setup.has_external_model or bool(self._setup.config.train.function)
+        return failure_sentence(evidence, self._shape, rounds, own_code=has_own_rate)
 
     def _new_watch(self, seat: int | None) -> TrainingWatch:
         return TrainingWatch(ArrayLayout(self._setup.at(seat).model.layout.schema))
 
     async def _note(self, seat: int, done: Sequence[tuple[Job[Any], Any]]) -> None:
         for job, result in done:
-            if not (isinstance(job, FitJob) and isinstance(result, FitResult) and result.steps):
+            if not (isinstance(job, FitJob) and isinstance(result, FitResult)):
                 continue
+            if not result.steps:
+                self._warn_if_idle(job)
+                continue
+            self._has_stepped = True
             is_finite = await offload(job.params.numel(), job.model.is_sound, result.params)
             self.watch.count(seat, job.round, is_finite=is_finite)
             if is_finite:
                 self._offer(seat, job, result.loss)
                 await self._warn_if_unchanged(seat, job, result)
+
+    def _warn_if_idle(self, job: FitJob) -> None:
+        """Warn once if the user's function has made no step in a whole round. One small client is no fault."""
+        if job.spec.function and job.round and not (self._has_stepped or self._has_warned):
+            self._has_warned = True
+            log.warning(
+                "train.function has made no step so far, so each update is exactly zero; check that it trains `module` "
+                "in place, and that drop_last leaves it a batch"
+            )
 
     async def _warn_if_unchanged(self, seat: int, job: FitJob, result: FitResult) -> None:
         """Warn once of a training that has changed no weight. In a masked sum, nobody else can notice it."""

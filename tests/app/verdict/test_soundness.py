@@ -241,3 +241,12 @@ def test_a_gossip_node_that_has_diverged_is_found_although_the_mean_is_sound() -
     assert "seat 2" in found.divergence
     assert found.params.equal(setup.model.initial)
     assert not found.own
+
+
+def without_steps(module: nn.Module, dataset: Any, spec: Any) -> None:
+    """As a loop with `drop_last=True` whose clients are all smaller than a batch."""
+
+
+def test_a_function_that_never_makes_a_step_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+    played(course(train={"function": f"{__name__}:without_steps"}))
+    assert caplog.text.count("has made no step") == 1

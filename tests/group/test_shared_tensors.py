@@ -55,7 +55,7 @@ async def test_a_stored_loop_with_other_tensors_is_refused_and_a_new_run_goes_on
 
 
 async def test_a_stored_loop_with_other_statistics_is_refused(tmp_path, monkeypatch):
-    hosts = Hosts(3, tmp_path)
+    hosts = Hosts(3, tmp_path, accept="negative_variance")  # the stored loop does not spare it
     with monkeypatch.context() as former:
         former.setattr(models, "named_statistics", lambda _: ())
         await hosts.run(shrinking("moving_variance", momentum=0.9))

@@ -62,6 +62,7 @@ class Soundness:
         self._personal: dict[int, TrainingWatch] = {}
         self._has_warned = False  # of an update that is zero
         self._has_stepped = False  # in any training
+        self._idle_trainings = 0
 
     def on(self, seat: int, compute: Compute) -> Compute:
         """Wrap the compute of a seat, to watch its trainings. The site's own code reports to `watch` itself."""
@@ -130,7 +131,9 @@ class Soundness:
 
     def _warn_if_idle(self, job: FitJob) -> None:
         """Warn once if the user's function has made no step in a whole round. One small client is no fault."""
-        if job.spec.function and job.round and not (self._has_stepped or self._has_warned):
+        self._idle_trainings += 1
+        is_whole_round = job.round > 0 or self._idle_trainings >= self._setup.config.topology.n - 1
+        if job.spec.function and is_whole_round and not (self._has_stepped or self._has_warned):
             self._has_warned = True
             log.warning(
                 "train.function has made no step so far, so each update is exactly zero; check that it trains `module` "

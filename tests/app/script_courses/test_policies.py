@@ -296,7 +296,7 @@ def test_the_table_has_each_rule_that_forbids_something():
         "site_statistics",
         "epsilon_delta",
     }
-    only_allow |= {"may_be_left_out", "accept"}
+    only_allow |= {"may_be_left_out", "accept", "unmasked"}
     in_table = {name for case in BREACHES.values() for name in case.policy} | {"sessions_per_hour"}
     assert {rule.name for rule in dataclasses.fields(p2pfl.Policy)} == in_table | only_allow
 

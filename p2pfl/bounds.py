@@ -20,9 +20,12 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from p2pfl.errors import ConfigError, require
 
-__all__ = ["bounded", "check_bounds", "choices_of", "choose", "one_of"]
+__all__ = ["ENDLESS", "bounded", "check_bounds", "choices_of", "choose", "one_of"]
 
 NumberT = TypeVar("NumberT", int, float)
+
+ENDLESS = 10**12
+"""The number of rounds of a loop or a course without an end: 30 years at a thousand rounds a second."""
 
 
 @dataclass(eq=False, repr=False)

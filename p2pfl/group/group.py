@@ -202,7 +202,7 @@ class Group:
     def rounds(  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
-        count: int,
+        count: int | None = None,
         *,
         momentum: float = 0,
         bits: int = 32,
@@ -503,7 +503,7 @@ class BlockingGroup:
     def rounds(  # noqa: PLR0913 - options, each given by its name
         self,
         model: TreeT,
-        count: int,
+        count: int | None = None,
         *,
         momentum: float = 0,
         bits: int = 32,

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import require
 
-__all__ = ["ENDLESS", "lift_rounds", "planned_rounds"]
-
-ENDLESS = 10**12
-"""The value of `course.rounds` in an endless course: 30 years at a thousand rounds a second."""
+__all__ = ["lift_rounds", "planned_rounds"]
 
 
 def lift_rounds(settings: Any) -> None:

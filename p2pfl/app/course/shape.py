@@ -13,13 +13,13 @@ import msgspec
 
 from p2pfl.app.course.catalogue import CATALOGUE, FLOWER, AlgorithmEntry, Family, Result, entry_of
 from p2pfl.app.course.kinds import CourseKind, kind_of_family
+from p2pfl.bounds import ENDLESS
 from p2pfl.data.specs import DataSpec, PartitionSpec
 from p2pfl.learn.compression.settings import CompressSpec
 from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
-from p2pfl.rounds.endless import ENDLESS
 from p2pfl.rounds.secure_settings import HOOD, PRIVACY
 from p2pfl.rounds.stopping import Goal
 

@@ -39,6 +39,9 @@ class RoundMean(NamedTuple):
     model: GlobalModel | None
     """None if the mean is lost."""
     is_counted: bool
+    is_deferred: bool = False
+    """Whether the mean waits for this site, whose weight was 0. `model` is then the one with which the round began,
+    and the next `round_after` gives the same round again, unless the others have made the mean meanwhile."""
 
 
 class LoopBackend(Protocol):

@@ -10,6 +10,7 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import require
 from p2pfl.group.calls.identity import MAX_NAME
 from p2pfl.group.member.site import GroupOptions
@@ -35,6 +36,7 @@ class LoopSettings:
     """See `Group.rounds`."""
 
     count: int
+    """`ENDLESS` for a loop without a count."""
     momentum: float
     bits: int
     overlap: bool
@@ -42,17 +44,23 @@ class LoopSettings:
     outliers: Outliers = "warn"
     noise: NoisyTraining | None = None
 
+    @property
+    def is_endless(self) -> bool:
+        return self.count >= ENDLESS
+
     @classmethod
     def checked(
-        cls, count: int, momentum: float, bits: int, *, overlap: bool, local: object, outliers: Outliers
+        cls, count: int | None, momentum: float, bits: int, *, overlap: bool, local: object, outliers: Outliers
     ) -> LoopSettings:
         """Raises ConfigError. `bits`: see `checked_bits`."""
+        if count is None:
+            count = ENDLESS
         is_count = isinstance(count, int | np.integer) and count >= 0
         require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
         require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
         require(overlap in (True, False), f"overlap is {overlap!r}; it must be True or False")
         require(outliers in get_args(Outliers), f'outliers is {outliers!r:.100}; it must be "warn" or "skip"')
-        return cls(int(count), float(momentum), bits, bool(overlap), local_objects(local), outliers)
+        return cls(min(int(count), ENDLESS), float(momentum), bits, bool(overlap), local_objects(local), outliers)
 
 
 def local_objects(local: Any) -> tuple[Any, ...]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import CourseError
-from p2pfl.rounds.endless import ENDLESS
 
 __all__ = ["AllowedRequests"]
 

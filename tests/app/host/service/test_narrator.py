@@ -11,6 +11,7 @@ import pytest
 from p2pfl.app.host.service.narrator import Narrator
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.terminal.console import Display
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import CourseError, LinkTruncated
 from p2pfl.host.status.status import Viewpoint
 from p2pfl.link.memory.network import MemoryNetwork
@@ -19,7 +20,6 @@ from p2pfl.node import events
 from p2pfl.node.node import Node
 from p2pfl.rounds.client_events import CaughtUp
 from p2pfl.rounds.durable import RoundCommitted
-from p2pfl.rounds.endless import ENDLESS
 from tests.node.kit import QUIET
 
 ID = "abcdefghijklmnop"

@@ -20,7 +20,7 @@ from p2pfl.app.host.service.contact import remembering
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.divergence import LossHistory, diverging
 from p2pfl.app.runs.method_results import outcome_line, print_outcome
-from p2pfl.app.runs.run_folder import RunFolder, RunMark
+from p2pfl.app.runs.run_folder import RunFolder, RunMark, reports_each_stop
 from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.app.terminal.console import Display
 from p2pfl.app.terminal.exit_codes import at_last
@@ -107,7 +107,7 @@ async def run_roles(
             async with following(node, kept.mark.run, kept.journal, served, author), as_voter:
                 await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
-        if stopped is not None and kept.folder.is_endless:
+        if stopped is not None and reports_each_stop(kept.folder.path):
             await stopped(recording.result(began))
         raise
     finally:
@@ -163,7 +163,9 @@ def print_saved_report(
     Raises CourseError if that run has diverged.
     """
     before = begun(options, peer, course)
-    if before is None or not (results := before.report) or CourseShape(before.course).is_endless:
+    if before is None or not (results := before.report):
+        return None
+    if reports_each_stop(before.path):
         return None
     with resume_run(display, before).folder as folder:
         _tell(display, folder, results)

@@ -27,6 +27,7 @@ from p2pfl.app.script_courses.messages import (
     PooledCall,
     RevealedSum,
     ScriptPlace,
+    ScriptStage,
 )
 from p2pfl.app.script_courses.referee import LoopReferee
 from p2pfl.app.script_courses.results import ScriptResults, packed, unpacked
@@ -152,6 +153,8 @@ class ScriptAdder:
         blank, adding = _usual_call(place, callers)
         left = tuple(seat for seat, each in self._places.present.items() if each.told.exit and not each.has_left)
         blank = replace(blank, left=left, expected=tuple(self._places.company(place)))
+        if place.stage is ScriptStage.AFTER and self._meeting.home.facts.is_endless:
+            blank = replace(blank, is_provisional=True)
         needed = max(each.told.fewest for each in (adding or callers).values())
         return _PlannedCall(blank, callers, adding, needed)
 
@@ -230,6 +233,8 @@ class ScriptAdder:
         places = self._places
         place = plan.blank.place
         passed = {seat for seat, each in places.present.items() if each.told.place > place}
+        if place.is_in_round and self._meeting.home.facts.is_endless:  # A script that has left it may be started again.
+            passed = {seat for seat in passed if places.present[seat].told.exit is None}
         coming = set(plan.blank.expected) - passed - plan.callers.keys()
         has_recalled = False
         if self._needs_joiners(plan, coming):

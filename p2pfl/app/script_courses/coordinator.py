@@ -144,6 +144,7 @@ class _Coordinator:
         display = self._process.display
         home.make_latest()
         seat = ScriptSeat(self._course, options, self._process)
+        seat.is_own_program = True
         opened = asyncio.get_running_loop().time()
         seat.meeting.ask_for_other_run = partial(self._answer_other_run, seat, opened)
         if self._runs.is_fresh:  # The name of a finished run may be meant for a new one.

@@ -26,6 +26,7 @@ from p2pfl.app.course.config import (
 from p2pfl.app.course.identity import agreed_settings
 from p2pfl.app.course.own_code import why_not_script
 from p2pfl.app.course.shape import OWN_MODEL, SCRIPT_MODEL, CourseShape
+from p2pfl.bounds import ENDLESS
 from p2pfl.consensus.settings import disagreement
 from p2pfl.data.schema import DataSchema
 from p2pfl.errors import ConfigError, require
@@ -177,6 +178,9 @@ class ScriptCourse:
 
     def rounds_for(self, count: int) -> int:
         """The rounds of the course, for those of a script's loop. Raises ConfigError."""
+        if count == ENDLESS:
+            self._check_endless()
+            return ENDLESS
         rounds, rest = divmod(count, self.trainings)
         each = f"{self.trainings}, the trainings in a round of the course"
         require(rounds > 0 and not rest, f"count is {count}; it must be a positive multiple of {each}")
@@ -186,10 +190,21 @@ class ScriptCourse:
         )
         return rounds
 
+    def _check_endless(self) -> None:
+        require(
+            "rounds" not in self._given["course"], "course.rounds is given, but the loop has no count; leave it out"
+        )
+        try:
+            from_mapping(to_mapping(self.config(ENDLESS)))
+        except ConfigError as error:
+            raise ConfigError(f"a loop without a count makes this course endless, so give it one: {error}") from None
+
     def config(self, rounds: int | None = None) -> Config[Any]:
         """The whole course. None: with the usual number of rounds."""
         config = self._config
-        return config if rounds is None else replace(config, course=replace(config.course, rounds=rounds))
+        if rounds is None:
+            return config
+        return replace(config, course=replace(config.course, rounds=rounds, endless=rounds == ENDLESS))
 
 
 def _with_masks(tables: Tables, shape: CourseShape, *, masked: bool) -> Tables:

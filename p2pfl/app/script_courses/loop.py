@@ -33,6 +33,7 @@ from p2pfl.app.script_courses.repeats import UnendedRound, ask_if_needed
 from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, SiteModel, Trainings
 from p2pfl.app.script_courses.updates import SentUpdate, TrainedRound, UpdateSender
 from p2pfl.app.script_courses.vector import CourseVector
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import TooFewMembers, require
 from p2pfl.group.calls.history import SHORTAGE_WORDS, abandoned
 from p2pfl.group.calls.identity import CallId, Position
@@ -178,8 +179,12 @@ class CourseLoop:
         self._report.tell(place=ScriptPlace(ScriptStage.LOOP), rounds=own)
         # `OwnReport._take` ends this wait too, with a verdict of `LoopReferee._end_hopeless_loops`.
         rounds = await self._seat.result_of(self._seat.planned(), unless=self._raise_if_abandoned)
-        cure = "keep that, or give all sites another name in run="
-        require(rounds == own, f"this script's loop has {own} rounds, but its run has begun with {rounds}; {cure}")
+        has, had = ("no count" if each == ENDLESS else f"{each} rounds" for each in (own, rounds))
+        require(
+            rounds == own,
+            f"this script's loop has {has}, but its run has begun with {had}; keep that, or give all sites another "
+            "name in run=, and load this run's model with p2pfl.load_run before the loop",
+        )
 
     def _start_course(self) -> None:
         # The node accepts a large message only if it knows the shape of its tensors.
@@ -503,14 +508,16 @@ class CourseLoop:
         count = self._settings.count
         if rounds < count and not self._has_finished:
             cause = "the course has ended" if self._home.facts.end is None else "other sites have ended the run"
-            self._program.note(f"this site stops after {rounds} of {count} rounds, as {cause}")
+            of_count = "" if self._settings.is_endless else f" of {count}"
+            self._program.note(f"this site stops after {rounds}{of_count} rounds, as {cause}")
 
     def _leave_early(self) -> LoopExit:
         """Make the report of an exit without the final model."""
         rounds = self.common.rounds
         leaving = LoopExit(self._report.place, rounds, company_of_exit(self._program, self._seats_in_mean))
         if self._program.shortage is None and not self._is_abandoned:
-            return leaving
+            # Only `finish` ends an endless loop. A service that is stopped leaves it, and all may be stopped at once.
+            return replace(leaving, is_settled=self._settings.is_endless)
         # All scripts leave in a shortage. Their exits are settled, or the adder would take them for the end of the run.
         return replace(leaving, is_settled=True, is_forced=True)
 

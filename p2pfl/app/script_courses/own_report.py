@@ -99,7 +99,8 @@ class OwnReport:
         if self.told.exit is None or (leaving := replace(self.told.exit, **changes)) == self.told.exit:
             return
         self.tell(exit=leaving)
-        if leaving.is_meant and self.has_left_alone and not leaving.is_forced:
+        is_expected = leaving.is_forced or self._seat.home.facts.is_endless
+        if leaving.is_meant and self.has_left_alone and not is_expected:
             self._node.emit(LoopLeftAlone())
 
     async def say_goodbye(self) -> None:

@@ -36,6 +36,7 @@ async def serve(given: GroupOptions) -> None:
 
 @asynccontextmanager
 async def _with_own_roles(given: GroupOptions, seat: ScriptSeat) -> AsyncIterator[None]:
+    seat.is_own_program = True
     seat.meeting.hear_patience(given.patience)
     seat.node.members.index_of = Neighbours(seat.meeting).index_of
     roles = GroupRoles(given.roles)

@@ -14,6 +14,7 @@ import msgspec
 
 from p2pfl.app.host.joining.seats import stored_holders
 from p2pfl.app.runs.script_folders import course_home
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import JournalError
 from p2pfl.formats.door import upgraded
 from p2pfl.journal.disk import Folder
@@ -54,6 +55,11 @@ class ScriptFacts:
     """At a server: the ids of the sites that have no folder, and so cannot return after a restart."""
     lacks_final_model: bool = False
     """Whether the run has ended without this site, and has left it only its own last model."""
+
+    @property
+    def is_endless(self) -> bool:
+        """Whether the loop has no count, and no script has finished it. Sites may then stop and return at any time."""
+        return self.rounds == ENDLESS and self.end is None
 
     @property
     def is_done(self) -> bool:

@@ -181,6 +181,8 @@ class LoopReferee:
         reports = {seat: each.told for seat, each in self._places.present.items()}
         if not reports:  # Only the adder has any. At each site, counting all seats after each change would be in vain.
             return None
+        if self._meeting.home.facts.is_endless:  # It waits for any site that can return.
+            return self._attendance.lasting_absence(())
         left = {seat for seat, told in reports.items() if told.exit is not None and told.exit.is_settled}
         idle = {seat for seat, told in reports.items() if told.abstains and told.awaits_model}
         absence = self._attendance.lasting_absence(left | idle)

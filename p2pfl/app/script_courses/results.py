@@ -65,6 +65,8 @@ class ScriptResults:
         self._add(place, numbers, outcome.seats, is_of_changed_model=outcome.is_of_changed_model)
 
     def note_mean(self, round: int, seats: Collection[int]) -> None:
+        # The loop has gone on, so a call after it will describe another model.
+        self._recent = {place: each for place, each in self._recent.items() if not each.is_provisional}
         self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats)
 
     def seats_in_mean(self, round: int) -> tuple[int, ...]:

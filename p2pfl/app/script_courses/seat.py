@@ -153,6 +153,8 @@ class ScriptSeat:
         self.policy.sums_file = self.home.path.parent.parent / _SUMS
         self.shown_folder = ""
         """The folder of this seat's script, as `p2pfl leave-out` takes it; empty if there is none."""
+        self.is_own_program = False
+        """Whether this node is a server that no script has started, and so may wait for them after all have left."""
         self.is_stopping = False
         self._options = options
         self._own_records = ExitStack()
@@ -565,6 +567,8 @@ class ScriptSeat:
         planned = (self.home.facts.rounds or 0) * self.course.trainings
         is_ending = self.means.rounds >= planned or self.meeting.is_cut(self.means.rounds)
         if not self.is_server or is_ending:  # A course that has made its last mean ends by itself.
+            return False
+        if self.is_own_program and self.home.facts.is_endless:
             return False
         if not self.referee.have_all_left:
             return False

@@ -45,6 +45,7 @@ from p2pfl.node.naming import peer_name
 from p2pfl.node.node import Node
 from p2pfl.node.run_links import COURSE_CAPS
 from p2pfl.node.waiting import Patience
+from p2pfl.rounds.steering import steering_of
 
 __all__ = ["HostProgram", "NextProgram", "NodeProcess", "Preview", "loop_factory", "run_program"]
 
@@ -131,7 +132,8 @@ class NodeProcess:
                         self._access.finish()
             except asyncio.CancelledError:
                 # An endless course reports its newest model instead.
-                if self._resumes and not self.board.tracker.facts.shape.is_endless:
+                reports = self.board.tracker.facts.shape.is_endless and steering_of(self.node) is None
+                if self._resumes and not reports:
                     self.display.line("stopped; the same command resumes")
                 raise
             finally:

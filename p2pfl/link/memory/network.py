@@ -24,6 +24,7 @@ from p2pfl.link.memory.link import GOODBYE_SECONDS, MemoryLink, Watch, shown_id
 from p2pfl.link.memory.names import NodeNames
 
 if TYPE_CHECKING:
+    from p2pfl.crypto.identity import Identity
     from p2pfl.crypto.signing import Signer
 
 __all__ = ["GOODBYE_SECONDS", "Agenda", "MemoryLink", "MemoryListener", "MemoryNetwork", "MemoryTransport"]
@@ -104,6 +105,7 @@ class MemoryNetwork:
         self, peer_id: str | None = None, caps: dict[str, object] | None = None, signer: Signer | None = None
     ) -> MemoryTransport:
         """Connect one node to this network. Without `peer_id` it gets a new identity, which masked sums need."""
+        is_chosen = peer_id is not None or signer is not None
         if peer_id is None:
             signer = signer or _new_signer(self.draw)
             peer_id = signer.peer_id
@@ -113,7 +115,9 @@ class MemoryNetwork:
             from p2pfl.link.memory.secrets import SeededSigner  # noqa: PLC0415 - loads nacl
 
             signer = SeededSigner(signer, self.draw(_SEED_BYTES).hex())
-        return MemoryTransport(self, peer_id, caps, signer)
+        transport = MemoryTransport(self, peer_id, caps, signer)
+        transport.is_id_chosen = is_chosen
+        return transport
 
     def draw(self, size: int) -> bytes:
         """Random bytes: from the seed if there is one, or else from the operating system."""
@@ -299,6 +303,7 @@ class MemoryTransport:
 
     scheme = "memory:<peer id>"
     in_process = True  # nothing leaves, so peers get the whole text of every error
+    is_id_chosen = False  # by the program, so that a folder's identity must not replace it
 
     def __init__(
         self, network: MemoryNetwork, peer_id: str, caps: dict[str, object] | None = None, signer: Signer | None = None
@@ -318,6 +323,15 @@ class MemoryTransport:
     def start_time_ns(self) -> int:
         """See Simulated."""
         return self.network.start_time_ns()
+
+    def with_identity(self, identity: Identity) -> MemoryTransport:
+        """See Simulated."""
+        from p2pfl.crypto.signing import IdentitySigner  # noqa: PLC0415 - loads nacl
+
+        if identity.peer_id == self.peer_id:  # the node restarts with its former transport
+            return self
+        require(not self.is_id_chosen, "folder has an identity, and the transport another; pass `network.transport()`")
+        return self.network.transport(caps=self.caps, signer=IdentitySigner(identity))
 
     @contextmanager
     def running(self, name: str, stop: Callable[[], None]) -> Iterator[None]:

@@ -184,6 +184,28 @@ async def test_a_killed_node_stops_without_a_goodbye_and_can_return() -> None:
             await seconds_to_store((await a.linked())[0], 1)
 
 
+async def test_a_folder_keeps_a_simulated_nodes_identity_for_one_node_at_a_time(tmp_path) -> None:
+    network = MemoryNetwork(seed=1)
+    async with Node(transport=network.transport(), listen="a", folder=tmp_path) as first:
+        with pytest.raises(ConfigError, match=r"folder: .* in use"):
+            await Node(transport=network.transport(), folder=tmp_path).start()
+        network.kill("a")
+    assert not first.is_running
+    for transport in (network.transport(), first.transport):
+        async with Node(transport=transport, listen="a", folder=tmp_path) as again:
+            assert again.id == first.id == Node(folder=tmp_path).id
+
+
+def test_a_seed_never_decides_the_identity_in_a_folder(tmp_path) -> None:
+    nodes = [Node(transport=MemoryNetwork(seed=1).transport(), folder=tmp_path / name) for name in "ab"]
+    assert nodes[0].id != nodes[1].id
+
+
+def test_a_folder_does_not_replace_an_id_that_the_program_has_chosen(tmp_path) -> None:
+    with pytest.raises(ConfigError, match="folder has an identity"):
+        Node(transport=MemoryNetwork().transport("mine"), folder=tmp_path)
+
+
 async def test_a_killed_node_does_not_dial_again() -> None:
     network = MemoryNetwork()
     async with star(network, "a", "b") as (hub, a, b):

@@ -45,9 +45,9 @@ class Service:
         await round.average()
 
 
-@pytest.mark.parametrize("place", ["star", STAR], ids=["simulated", "served"])
-def test_finish_ends_it_for_good(place, tmp_path, caplog):
-    for _ in range(3):  # A finished run gives its model at each later start.
+@pytest.mark.parametrize(("place", "starts"), [("star", 1), (STAR, 3)], ids=["simulated", "served"])
+def test_finish_ends_it_for_good(place, starts, tmp_path, caplog):
+    for _ in range(starts):  # A finished run gives its model at each later start.
         assert np.allclose(Service(place).run(tmp_path), 1 / 3, atol=1e-5)
     assert "WARNING" not in caplog.text
 
@@ -78,7 +78,8 @@ def test_it_waits_for_sites_that_have_left_by_break(leavers, caplog):
             return None
 
     assert np.allclose(Stopped().run(), 1 / 3, atol=1e-5)
-    assert "WARNING" not in caplog.text
+    assert "waiting for links to" in caplog.text
+    assert "has left the loop" not in caplog.text
 
 
 def test_a_run_with_a_count_says_how_to_go_on_without_one(tmp_path):

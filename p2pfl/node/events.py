@@ -35,7 +35,7 @@ __all__ = [
 ]  # fmt: skip
 
 log = logging.getLogger("p2pfl.events")
-WaitKind = Literal["end", "unfinished", "too_few", "models", "other"]
+WaitKind = Literal["end", "unfinished", "too_few", "models", "quiet", "other"]
 """The kind of a wait; see `Node.waiting`."""
 
 _OWN_PART = 1  # the `participants` of a node that sees only its own part of a round, however many others train

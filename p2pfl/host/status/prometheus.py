@@ -179,7 +179,7 @@ class NodeMetrics(Bystander):
     def _longest_waits(self) -> dict[str, float]:
         now = asyncio.get_running_loop().time()
         longest: dict[str, float] = {}
-        for what, since in self._node.waits(without=("end", "unfinished")):  # these are ordinary
+        for what, since in self._node.waits(without=("end", "unfinished", "quiet")):  # these are ordinary
             words = re.sub(r"\d+", "N", plain(what).partition(" from ")[0])
             words = words if _admitted(self._waits, words, MAX_WORDS) else "something else"
             longest[words] = max(longest.get(words, 0.0), now - since)

@@ -10,7 +10,10 @@ from p2pfl.node.events import Note, Trouble
 from p2pfl.sums.stance import MemberPlan
 from p2pfl.text import joined, plain
 
-__all__ = ["NewcomerWaits", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut", "leave_out_command"]
+__all__ = [
+    "NewcomerWaits", "QuietSiteAwaited", "SiteAwaited", "SiteWait", "SiteWaitEnded", "SiteWasLeftOut",
+    "leave_out_command",
+]  # fmt: skip
 
 _MOST_NAMED = 20  # sites; a leader must not fill a terminal
 _MOST_CHARACTERS = 100
@@ -122,6 +125,20 @@ class NewcomerWaits(Trouble):
         return (
             "WARNING: this site has joined after the first sum, so it gets the results but adds nothing: its arrival "
             f"would show its data to the others. To accept that, {cure}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class QuietSiteAwaited(Trouble):
+    """This site has passed the weight 0 within a loop, and has not consented to being left out."""
+
+    folder: str
+
+    def __str__(self) -> str:
+        cure = f"run: {leave_out_command(self.folder)}" if self.folder else "start it with may_be_left_out"
+        return (
+            "WARNING: this site has the weight 0, and the others wait until it has one: a sum without it would show "
+            f"its data. To accept that, and let them go on, {cure}"
         )
 
 

@@ -30,6 +30,7 @@ from .errors import MessageError as MessageError
 from .errors import MessageMismatch as MessageMismatch
 from .errors import MethodFailed as MethodFailed
 from .errors import MissingPackage as MissingPackage
+from .errors import NoModelYet as NoModelYet
 from .errors import NoUpdates as NoUpdates
 from .errors import P2pflError as P2pflError
 from .errors import PeerUnreachable as PeerUnreachable

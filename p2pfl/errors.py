@@ -4,6 +4,7 @@ P2pflError
 ├── UserError                 a mistake of the user; the message names the field and the fix
 │   ├── ConfigError           a course file, a topology file, an option
 │   │   ├── LabelsNotClasses  the task needs classes, but the labels look like quantities
+│   │   ├── NoModelYet        a folder has no model so far, and is not damaged
 │   │   └── PolicyError       a course or a script breaks the policy of this site
 │   ├── IdentityError         a key file that is missing, readable by others, or damaged
 │   ├── InvalidTree           a value that a group cannot add; the message names the tensor
@@ -117,6 +118,10 @@ class ConfigError(UserError):
 
 class LabelsNotClasses(ConfigError):
     """The task needs classes, but the labels look like the quantities of a regression."""
+
+
+class NoModelYet(ConfigError):
+    """A folder has no model so far, as at the first start of a service. Damage raises another ConfigError."""
 
 
 class PolicyError(ConfigError):

@@ -1,4 +1,4 @@
-"""A group's folder keeps three older models, at no cost in writes, and gives them up before its disk is full."""
+"""A group's folder keeps a few older models, at no cost in writes, and gives them up before its disk is full."""
 
 from __future__ import annotations
 
@@ -43,6 +43,13 @@ def test_the_ages_are_as_the_page_says():
             assert least <= present - rounds <= most
 
 
+def test_a_long_run_has_six_that_reach_far_back():
+    for present, kept in histories(range(0, 125_000, 5)):
+        assert len(kept) <= (3 if present <= 1000 else 6)
+        for age in (1_130, 11_130):
+            assert present <= age + 1_000 or present - kept[-1] > age
+
+
 @pytest.mark.smoke
 @given(st.lists(st.integers(1, 12), min_size=1, max_size=300))
 @example([1] * 13 + [10] + [12] * 7 + [7, 12, 5, 1])
@@ -50,7 +57,7 @@ def test_a_member_that_misses_rounds_still_has_a_model_from_before_an_accident(g
     """A member that misses rounds 100 to 106 keeps 107, so its oldest model is up to seven rounds younger."""
     seen, most_missed = [*accumulate(gaps)], max(gaps) - 1
     for present, kept in histories(seen):
-        assert len(kept) <= 3
+        assert len(kept) <= (3 if present <= 1000 else 6)
         assert present == seen[0] or kept[-1] <= max(seen[0], present - 31 + most_missed)
 
 

@@ -19,10 +19,12 @@ from p2pfl.app.runs.fetched_scripts import fetched_runs, fetched_script
 from p2pfl.app.runs.job_facts import run_warnings
 from p2pfl.app.runs.run_folder import read_mark
 from p2pfl.app.runs.script_folders import course_runs, member_folder, members_in
-from p2pfl.errors import ConfigError, JournalError, require
+from p2pfl.errors import ConfigError, JournalError, NoModelYet, require
 from p2pfl.group.calls.lineage import is_replaced
 from p2pfl.group.calls.results import GroupState, StepResult
 from p2pfl.group.loop.models import frozen_digest
+from p2pfl.group.loop.starts import endless_loop_in
+from p2pfl.group.member.last_model import LAST_MODEL, LastModel, last_model_in
 from p2pfl.group.member.older_models import OlderModel, older_models_in
 from p2pfl.group.member.stored_runs import StoredGroupRun, stored_runs
 from p2pfl.host.status.status_file import is_in_group
@@ -38,7 +40,7 @@ from p2pfl.text import joined, one_line
 from p2pfl.wire.arrays import bytes_of, spec_of
 from p2pfl.wire.tensor import Tensors, TensorSpec
 
-__all__ = ["StoredModel", "agreed_members", "stored_model"]
+__all__ = ["StoredModel", "agreed_members", "refuse_unused", "stored_model"]
 
 _FROZEN = (
     "the model also has frozen parameters, which the run does not store; build it with the same frozen weights as in "
@@ -70,8 +72,8 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     if course_runs(member) and not is_in_group(member):
         runs = ", ".join(str(each.parent) for each in course_runs(path))
         require(len(course_runs(path)) <= 1, f"{path} has several runs; name one of {runs}")
-        require(round is None and loop is None, f"{path} has only its latest model; leave out round and loop")
-        return _course_model(_with_final_model(path, member))
+        require(loop in (None, 1), f"loop is {loop!r}, but {path} has only loop 1; leave it out")
+        return _course_model(_with_final_model(path, member), round)
     run = _only_run(member)
     try:
         state = run.state()
@@ -90,16 +92,35 @@ def stored_model(path: Path, round: int | None = None, loop: int | None = None) 
     kept = (model for model in older_models_in(run.home) if model.stage == common.call.position.stage)
     kept = (model for model in kept if not is_replaced(state.lineage, model.stamp))
     older = {model.rounds: model for model in kept if model.rounds < common.rounds}
-    round = common.rounds if round is None else round
-    rounds = _numbers("round", [*older, common.rounds])
-    require(round in (*older, common.rounds), f"round is {round!r}, but {run.path} has only {rounds}; choose one")
+    is_endless = endless_loop_in(run.home) == loop
+    # The first weights of a later loop may be the result of an earlier one.
+    round = _chosen_round(run.path, round, [*older, common.rounds], needs_mean=is_endless and loop == 1)
     content = common.content if round == common.rounds else _older_content(older.pop(round))
     description = f"the global model after {round} round{'s' * (round != 1)}"
     if max(loops) > 1:
         description += f" of loop {loop} of {max(loops)}"
     earlier = {number: loops[number] for number in sorted(loops) if number < loop}
     tensors, notes = _with_earlier(common, _tensors(common, content), earlier, is_chosen=is_chosen)
-    return StoredModel(run.home, tensors, description, [*_warnings(run, state, common), *notes], [*older.values()])
+    warnings = [] if is_endless else _warnings(run, state, common)
+    return StoredModel(run.home, tensors, description, [*warnings, *notes], [*older.values()])
+
+
+def _chosen_round(path: Path, round: int | None, stored: list[int], *, needs_mean: bool) -> int:
+    """By default the last one. `needs_mean`: whether a service would answer from it, so that it must be trained."""
+    if round is None and needs_mean and not stored[-1]:
+        raise NoModelYet(f"{path} has no model yet, since its run has had no mean; round 0 has the first weights")
+    round = stored[-1] if round is None else round
+    require(round in stored, f"round is {round!r}, but {path} has only {_numbers('round', stored)}; choose one")
+    return round
+
+
+def refuse_unused(path: Path) -> None:
+    """Raise NoModelYet for a path that is no run of any kind, if a site could still make it one."""
+    # A run that has lost some of its files must not pass for a new one.
+    traces = ("*model*.safetensors", "*/*/*model*.safetensors")
+    if not path.is_file() and not any(file for pattern in traces for file in path.glob(pattern)):
+        state = "is no run folder so far" if path.exists() else "does not exist"
+        raise NoModelYet(f"{path} has no model yet, since it {state}; wait for a first round, or name another folder")
 
 
 def _fetched_model(folder: Path) -> StoredModel:
@@ -181,34 +202,71 @@ def _has_frozen(result: StepResult) -> bool:
     return result.loop is not None and result.loop.terms.frozen != frozen_digest(())
 
 
-def _course_model(folder: Path) -> StoredModel:
+def _course_model(folder: Path, round: int | None) -> StoredModel:
     """That of a script's course."""
     mark = read_mark(folder)
     journal = Journal(Folder(folder), "" if mark is None else mark.run)
     first = _first_layout(journal)
     shape = CourseShape(object_of(folder / "course.json"))
     warnings = [_FROZEN] if first is not None and first.frozen != frozen_digest(()) else []
-    try:
-        arrays = load_file(folder / "model.safetensors")
-    except FileNotFoundError:
-        if (last := journal.last()) is None or "params" not in last.state or first is None:
-            raise ConfigError(
-                f"{folder} has no model yet; wait for its run's end, or use the server's folder"
-            ) from None
-        arrays = ArrayLayout(first.layout).views(np.asarray(last.state["params"]))
-        owner = "this site's own" if shape.flow == "peers" else "the"
-        description = f"{owner} model after round {last.rounds}"
-        warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
-    except (OSError, SafetensorError) as error:
-        raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
-    else:
+    has_ended = (folder / MODEL).exists()
+    older = {model.rounds: model for model in older_models_in(folder.parent)}
+    params = None  # It stays None for the final model.
+    if round in older:
+        params = _older_content(older.pop(round))
+    elif round is not None or not has_ended:
+        last = _last_model(folder, journal, [*older])
+        older = {rounds: model for rounds, model in older.items() if rounds < last.rounds}
+        stored = {*older, last.rounds, _final_rounds(folder, last) if has_ended else last.rounds}
+        round = _chosen_round(folder.parent, round, sorted(stored), needs_mean=shape.is_endless)
+        params = last.params if round == last.rounds else None
+    if params is None:
+        arrays = _final_arrays(folder)
         description, doubts = _described_end(shape, folder)
         warnings += doubts
+    else:
+        if first is None:
+            raise ConfigError(f"{folder} has lost the names of its model's tensors; {_OTHER_HOST}")
+        arrays = ArrayLayout(first.layout).views(params)
+        owner = "this site's own" if shape.flow == "peers" else "the global"
+        description = f"{owner} model after round {round}"
+    if not (has_ended or shape.is_endless):
+        warnings.append(f"{folder} is unfinished: its script is still running, or has stopped early")
     is_own = shape.ends_with_own_models or (shape.flow == "peers" and shape.settings.finish != "agree")
     specs = [spec_of(name, array) for name, array in arrays.items()]
     tensors = Tensors(specs, [bytes_of(array).data for array in arrays.values()])
     warnings += [f"each node ends with its own model, and this is the one in {folder}"] * is_own
-    return StoredModel(folder, tensors, f"{description}, in float32", warnings, [])
+    return StoredModel(folder, tensors, f"{description}, in float32", warnings, [*older.values()])
+
+
+def _last_model(folder: Path, journal: Journal, older: list[int]) -> LastModel:
+    choice = f", or choose from {_numbers('round', older)} in this one" if older else ""
+    try:
+        last = last_model_in(folder.parent)
+    except JournalError as error:
+        raise ConfigError(f"{folder.parent / LAST_MODEL} cannot be used: {error}; {_OTHER_HOST}{choice}") from error
+    if last is not None:
+        return last
+    commit = journal.last()  # A server and a site of gossip save their model for a restart too.
+    if commit is not None and "params" in commit.state:
+        return LastModel(np.asarray(commit.state["params"]), commit.rounds, trainings=1)
+    require(not older, f"{folder.parent / LAST_MODEL} is missing; {_OTHER_HOST}{choice}")
+    require(not (folder / MODEL).exists(), f"{folder} has only its final model; leave out round")
+    raise NoModelYet(f"{folder} has no model yet; wait for its first round, or {_OTHER_HOST}")
+
+
+def _final_rounds(folder: Path, last: LastModel) -> int:
+    """The script's rounds in a run that has ended; see `ScriptFacts`."""
+    facts = object_of(folder.parent / "script.json")
+    rounds: int = (facts.get("rounds") or 0) * last.trainings
+    return min(rounds, facts.get("end") or rounds)
+
+
+def _final_arrays(folder: Path) -> dict[str, Vector]:
+    try:
+        return load_file(folder / MODEL)
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"the model in {folder} cannot be read ({error}); {_OTHER_HOST}") from error
 
 
 def _described_end(shape: CourseShape, folder: Path) -> tuple[str, list[str]]:
@@ -259,9 +317,13 @@ def _only_run(path: Path) -> StoredGroupRun:
         there = runs or (stored_runs(path.parent.parent) if path.parent.name == "runs" else [])
     except (JournalError, OSError) as error:
         raise ConfigError(f"{path} cannot be read ({error}); {_OTHER_HOST}") from error
-    require(bool(there), f"{path} has no run yet, since its site has not joined a group; {_OTHER_HOST}")
+    if not there:
+        refuse_unused(path)
+        raise ConfigError(f"{path} has no run, since the files kept-* of its site are missing; {_OTHER_HOST}")
     paths = ", ".join(str(run.path) for run in there)
-    require(len(runs) == 1, f"{path} has {'several runs' if runs else 'no run'}; name one of {paths}")
+    if not runs:  # The script may be about to begin a run with that name.
+        raise NoModelYet(f"{path} has no run; name one of {paths}")
+    require(len(runs) == 1, f"{path} has several runs; name one of {paths}")
     return runs[0]
 
 
@@ -269,17 +331,21 @@ def _only_tree(run: StoredGroupRun, state: GroupState) -> StepResult:
     """Without a loop, the model is the tree of `start_from`. Without that, it is the mean of arrays."""
     results = state.results.values()
     early = f"{run.path} has no model yet, since its script is still before its first round, or has stopped there"
-    require(not any(each.call.position.stage for each in results), f"{early}; {_OTHER_HOST}")
+    if any(each.call.position.stage for each in results):
+        raise NoModelYet(f"{early}; {_OTHER_HOST}")
     trees = [each for each in results if each.start is not None] or [*filter(_is_mean_of_arrays, results)]
-    require(bool(state.results), f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
+    if not state.results:
+        raise NoModelYet(f"{run.path} has no model yet, since its group has had no result; {_OTHER_HOST}")
     cure = "train with group.rounds, or save the model in the script"
-    require(bool(trees), f"{run.path} has no model, since its script has only pooled numbers; {cure}")
+    if not trees:  # Its loop may be still to come.
+        raise NoModelYet(f"{run.path} has no model, since its script has only pooled numbers; {cure}")
     require(len(trees) == 1, f"{run.path} has {len(trees)} pytrees, and any of them may be the model; {cure}")
     # A folder does not show whether a loop was still to come. But weights are averaged again and again, whereas the
     # statistics before a loop are pooled once.
     has_repeated = state.step > state.forgotten + sum(each.call.is_step for each in results)
     is_model = trees[0].start is not None or has_repeated or run.has_ended(state, trees[0])
-    require(is_model, f"{early}; {_OTHER_HOST}")
+    if not is_model:
+        raise NoModelYet(f"{early}; {_OTHER_HOST}")
     return trees[0]
 
 

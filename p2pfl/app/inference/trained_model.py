@@ -350,13 +350,18 @@ def load_run(
         model(x).argmax(1)
 
     The state dict of a group has the tensors that its members have shared. `round`: load the model after so many
-    rounds, if the folder still has it; `loop`: of this loop of the script, counted from 1.
+    rounds, if the folder still has it; `loop`: of this loop of the script, counted from 1. It needs no network, and
+    the script may be running. A folder without a model so far, also one that does not exist, raises NoModelYet.
 
         model.load_state_dict(p2pfl.load_run("state"))
     """
     if is_in_group(path := Path(folder).expanduser()) or is_of_script(path) or fetched_runs(path):
         require(seat is None, f"seat is for a course, but {folder} has only the weights of a group; leave it out")
         return _state_dict_of_group(path, round, loop)
+    if not (path / "course.json").exists():
+        from p2pfl.app.inference.group_model import refuse_unused  # noqa: PLC0415 - a course needs none of it
+
+        refuse_unused(path)
     require(round is None and loop is None, "round and loop are for the folder of a group; leave them out")
     with advice_for_programs():
         if has_table_result(Path(folder)):

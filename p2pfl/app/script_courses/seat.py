@@ -391,11 +391,11 @@ class ScriptSeat:
             await self.node.change()  # `ScriptMeeting.end_after` and `hear_patience` make the changes that matter here.
 
     async def _before_round(self, round: int) -> None:
-        """At a server that samples, hand out the mean of the round before this one, which is committed now."""
-        if round and self.course.returns_means:
-            self.desk.publish(round)
-            if self.course.config().course.hears_all:  # Otherwise the user wants no slow site to hold up a round.
-                await self.referee.await_cohort(round - 1)
+        """Store and hand out the mean of the round before this one, which is committed now."""
+        await self.desk.publish(round)
+        # Without `hears_all`, the user wants no slow site to hold up a round.
+        if round and self.course.returns_means and self.course.config().course.hears_all:
+            await self.referee.await_cohort(round - 1)
 
     # -- the course --------------------------------------------------------------------------------------------------
 

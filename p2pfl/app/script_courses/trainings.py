@@ -103,6 +103,7 @@ class Trainings:
         self, params: Floats, spec: TrainSpec, round: int, correction: Correction | None = None
     ) -> tuple[Floats, float, dict[str, float], float]:
         """The course's training function. A training that no script makes has the weight 0."""
+        await self._seat.desk.note_received(round, params)
         start = await self.site_model(self._vector.layout.views(params), round)
         asked = AskedTraining(start, params, OptimizerAsks(correction, spec.momentum))
         # Before the training and after it, since its mean would follow at once, and be that of this site alone.

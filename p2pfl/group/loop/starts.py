@@ -9,22 +9,24 @@ from __future__ import annotations
 import logging
 import re
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from difflib import SequenceMatcher
 from pathlib import Path
 
 import msgspec
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import JournalError
 from p2pfl.group.loop.sources import SourceFile, own_arguments, own_sources, source_at
 from p2pfl.journal.disk import Folder
+from p2pfl.journal.json_lines import object_of
 from p2pfl.node.events import Note
 from p2pfl.node.node import Node
 from p2pfl.privacy.gate import Gate
 from p2pfl.text import joined, some
 
-__all__ = ["ScriptStarts"]
+__all__ = ["ScriptStarts", "endless_loop_in"]
 
 log = logging.getLogger("p2pfl.events")
 _FILE = "starts.json"
@@ -43,6 +45,13 @@ class _LastStart:
     is_finished: bool = False
     changes: list[str] = field(default_factory=list)
     """A line for each change that the run has taken, the oldest first."""
+    endless_loop: int = 0
+    """The number of the loop without a count, from 1; 0 if the script has begun none."""
+
+
+def endless_loop_in(home: Path) -> object:
+    """See `_LastStart.endless_loop`. None if the file is missing or damaged."""
+    return object_of(home / _FILE).get("endless_loop")
 
 
 class ScriptStarts:
@@ -99,6 +108,9 @@ class ScriptStarts:
         """Call it before the loop gives a model."""
         number = len(self._counts)
         self._counts.append(count)
+        is_endless = count == ENDLESS
+        if is_endless != (self._last.endless_loop == number + 1):
+            self._store(replace(self._last, endless_loop=number + 1 if is_endless else 0))
         if not self._last.is_finished:
             return
         former = self._last.counts[number] if number < len(self._last.counts) else 0
@@ -141,8 +153,12 @@ class ScriptStarts:
             changes = [*changes, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC: {difference}"][-_KEPT_CHANGES:]
             if not self._is_judged:
                 self._node.emit(Note(f"this unfinished run goes on with a changed script: {difference}"))
-        self._last = _LastStart(self._run, self._arguments, self._sources, self._counts, is_finished, changes)
         self._edited = []
+        endless = self._last.endless_loop
+        self._store(_LastStart(self._run, self._arguments, self._sources, self._counts, is_finished, changes, endless))
+
+    def _store(self, last: _LastStart) -> None:
+        self._last = last
         try:
             self._disk.store(_FILE, msgspec.json.encode(self._last), durable=False)
         except JournalError as error:  # a full disk does not end a run

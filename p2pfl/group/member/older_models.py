@@ -1,8 +1,9 @@
-"""Keeps up to three older global models of a run, so that a user can go back to one from before an accident.
+"""Keeps a few older global models of a run, so that a user can go back to one from before an accident.
 
-An older model is a hard link to the held file that has its array, so keeping it writes nothing. The journal never
-writes over a file with a second name. The link is `older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's
-home. A stored run may have one with `.accident` before its suffix, which stays too.
+An older model is a hard link to the held file that has its array, or to the file of last_model.py, so keeping it
+writes nothing. Nobody writes over a file with a second name. The link is
+`older-model-STAGE-ROUNDS-HASH-STAMP.safetensors` in the run's home. A stored run may have one with `.accident` before
+its suffix, which stays too.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import logging
 import re
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -27,12 +28,15 @@ from p2pfl.journal.held import HeldFiles, array_key
 from p2pfl.journal.state import State, nbytes, parse
 from p2pfl.sums.vectors import Vector
 
-__all__ = ["OlderModel", "OlderModels", "drop_older_models", "member_disk", "older_models_in", "rounds_to_keep"]
+__all__ = [
+    "ModelLinks", "OlderModel", "OlderModels", "drop_older_models", "member_disk", "older_models_in", "rounds_to_keep",
+]  # fmt: skip
 
 log = logging.getLogger(__name__)
 
 _FILE = re.compile(r"older-model-(\d+)-(\d+)-([0-9a-f]+)(?:-(\d+)-(\d+))?(\.accident)?\.safetensors")
 _PERIODS = (5, 25, 100)  # the models are then 1 to 5, 6 to 30, and 31 to 130 rounds old
+_LONG_PERIODS = (1_000, 10_000, 100_000)  # A service may make 130 rounds in minutes, and be spoilt for days.
 _SPARE_STATES = 4  # room for the held files that a member may still add, and for an optimizer's first state
 _SPARE_BYTES = 1 << 24  # for votes, pledges and logs, beside a small model
 
@@ -93,15 +97,22 @@ def rounds_to_keep(rounds: Collection[int]) -> set[int]:
 
     >>> sorted(rounds_to_keep(range(137)))
     [100, 125, 135]
+    >>> sorted(rounds_to_keep(range(123_457)))
+    [100000, 120000, 123000, 123400, 123450, 123455]
     """
     kept = set()
     rest = sorted(rounds)
-    for period in _PERIODS:
+    for period in _periods_after(max(rounds, default=0)):
         if rest:
             first = next(each for each in rest if each // period == rest[-1] // period)
             kept.add(first)
             rest = [each for each in rest if each < first]
     return kept
+
+
+def _periods_after(rounds: int) -> tuple[int, ...]:
+    """A short run needs no room for the models of the long periods."""
+    return _PERIODS if rounds < _LONG_PERIODS[0] else (*_PERIODS, *_LONG_PERIODS)
 
 
 def member_disk(path: Path) -> Folder:
@@ -132,7 +143,7 @@ class OlderModels:
         self._held = held
         self._noted: tuple[int, int] | None = None  # the stage and the rounds of the last model
         self._lineage: Lineage = ()
-        self._has_warned = False
+        self._links = ModelLinks(home)
 
     async def note(self, state: GroupState) -> None:
         """Keep the present model if it is due, and delete those that are no longer needed."""
@@ -146,9 +157,27 @@ class OlderModels:
         if common is None or (position := (common.call.position.stage, common.rounds)) == self._noted:
             return
         self._noted = position
+        stamp = stamp_of(self._lineage, common.version)
+        present = OlderModel(*position, common.digest, self._home, stamp=stamp)
+        await self._links.note(present, nbytes(state.held()), partial(self._file_of, common))
+
+    def _file_of(self, common: StepResult) -> Path | None:
+        file = self._held.file_with(array_key(common.content, common.digest))
+        return None if file is None else self._place / file
+
+
+class ModelLinks:
+    """Makes and deletes the older models of one run, in any topology."""
+
+    def __init__(self, home: Path) -> None:
+        self._home = home
+        self._has_warned = False
+
+    async def note(self, present: OlderModel, state_bytes: int, file: Callable[[], Path | None]) -> None:
+        """Link a model if it is due, and delete those that are no longer needed. `file` finds the file that has it."""
         try:
-            if self._has_room(state):
-                await self._keep(common)
+            if self._has_room(state_bytes):
+                await self._keep(present, file)
             else:
                 await asyncio.to_thread(drop_older_models, self._home)
         except OSError as error:
@@ -157,32 +186,24 @@ class OlderModels:
                 log.warning("%s cannot keep the models of older rounds (%s); %s", self._home, error.strerror, cure)
             self._has_warned = True
 
-    def _model_of(self, common: StepResult) -> OlderModel:
-        stamp = stamp_of(self._lineage, common.version)
-        return OlderModel(common.call.position.stage, common.rounds, common.digest, self._home, stamp=stamp)
-
-    def _link(self, model: OlderModel, common: StepResult) -> None:
-        """There is no await in here, or the file could be reused meanwhile."""
-        file = self._held.file_with(array_key(common.content, common.digest))
-        if file is not None and not model.path.exists():
-            model.path.hardlink_to(self._place / file)
-
-    def _has_room(self, state: GroupState) -> bool:
+    def _has_room(self, state_bytes: int) -> bool:
         local_bytes = 0
         for path in self._home.glob("local-state-*"):
             with suppress(FileNotFoundError):  # a rank has just deleted it
                 local_bytes += path.stat().st_size
-        return shutil.disk_usage(self._home).free >= _SPARE_STATES * nbytes(state.held()) + local_bytes + _SPARE_BYTES
+        return shutil.disk_usage(self._home).free >= _SPARE_STATES * state_bytes + local_bytes + _SPARE_BYTES
 
-    async def _keep(self, common: StepResult) -> None:
-        present = self._model_of(common)
+    async def _keep(self, present: OlderModel, file: Callable[[], Path | None]) -> None:
         periodic = (model for model in older_models_in(self._home) if not model.precedes_accident)
         older = [model for model in periodic if model[:2] < present[:2]]
         rounds = [model.rounds for model in older if model.stage == present.stage]
         # A link costs one more sync, since the journal then needs a new file. So most rounds get none.
-        if present.rounds < _PERIODS[0] or present.rounds in rounds_to_keep([*rounds, present.rounds]):
-            self._link(present, common)
+        is_due = present.rounds < _PERIODS[0] or present.rounds in rounds_to_keep([*rounds, present.rounds])
+        target = file() if is_due else None  # No await may come before the link, or the file could be reused.
+        if target is not None and not present.path.exists():
+            present.path.hardlink_to(target)
         needed = rounds_to_keep(rounds)
         older.sort(key=lambda model: model.stage == present.stage and model.rounds in needed)
-        for model in older[: -len(_PERIODS)]:  # while there are free places, the newest of the others stay too
+        places = len(_periods_after(present.rounds))
+        for model in older[:-places]:  # while there are free places, the newest of the others stay too
             await Folder(self._home).delete(model.path.name)

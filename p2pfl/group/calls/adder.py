@@ -153,7 +153,9 @@ class CallAdder(HoldingMember):
     def _check_weight(self) -> None:
         """End the open call if its weight of 0 would make this site missing from a sum without its consent."""
         call = self._open_call
-        if call is None or not call.is_watching or call.is_withdrawn:  # the leader finds out if an outlier is needed
+        if call is None or not call.is_watching:
+            return
+        if call.is_withdrawn or call.may_skip:  # the leader finds out whether the others need this site
             return
         try:
             self._minimums.admit_weight(0)

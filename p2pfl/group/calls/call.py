@@ -71,6 +71,8 @@ class GroupCall:
     """The only members among whom it may be added, once a sum of it is lost; see repeats.py."""
     is_watching: bool = False
     """Whether it has no value to add."""
+    may_skip: bool = False
+    """Whether its program can go on without a result, if the others need a value that it lacks; see quiet.py."""
     is_used: bool = False
     """Whether its member has helped to reveal a sum with such a value before, so that it must not add it."""
     is_ambiguous: bool = False
@@ -114,6 +116,8 @@ class GroupCall:
     outlier_test: OutlierTest = field(default_factory=OutlierTest)
     is_withdrawn: bool = False
     """Whether its member has taken the value back, and only waits for the others' mean."""
+    unequal_share: str = ""
+    """The reason why it is withdrawn, if the others weigh too little to hide its value."""
     excess: Excess | None = None
     """The excess that has made its value an outlier, if any."""
     marks: CallMarks = field(default_factory=CallMarks)
@@ -250,7 +254,7 @@ class CallVector:
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
-        with self._ending_call():
+        with self._ending_call(may_withdraw=self.call.may_skip):
             self.minimums.admit_share(addend.weight, self.cover)
             self.minimums.check_share(_least_share(own, float(unpacked[0])))
         if self.call.id.is_opening:
@@ -290,15 +294,20 @@ class CallVector:
         return signer_of(self.node).draw(KEY_BYTES)
 
     @contextmanager
-    def _ending_call(self) -> Iterator[None]:
+    def _ending_call(self, *, may_withdraw: bool = False) -> Iterator[None]:
         """Give an error to the caller, and not to the leader, to whom its text could show the value or the weight.
 
         The program wakes when the AggregationAborted passes through `CallAdder._watched`, which notifies.
+        `may_withdraw`: whether the call stays open without its value, as in an endless loop.
         """
         try:
             yield
         except (InvalidTree, PolicyError) as error:
-            self.call.outcome = error
+            if may_withdraw:
+                self.call.unequal_share = str(error)
+                self.call.withdraw()
+            else:
+                self.call.outcome = error
             raise AggregationAborted(_WITHDRAWN) from None
 
     def _check_bits(self, members: int) -> None:

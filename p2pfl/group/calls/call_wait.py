@@ -119,6 +119,7 @@ class CallWait:
         workers = [peer for peer, each in linked.items() if each.activity in ("works", "downloads")]
         hung = {peer for peer in workers if usual_ends[peer] <= now or self._seems_frozen(peer)}
         idle = {peer for peer, each in linked.items() if each.activity in ("is missing", "stays out")}
+        idle -= {peer for peer, each in calls.items() if each.status.is_quiet}  # if it is needed, it calls again
         self.coming = {peer.id for peer in linked.keys() - hung - idle}
         self._next_look = min([self._next_look, *(usual_ends[peer] for peer in workers if peer not in hung)])
         # The answer is known now. The rest of the look acts on the members that hold up the others.

@@ -28,7 +28,6 @@ from p2pfl.errors import (
     PolicyError,
     RemoteError,
     RemoteProtocolError,
-    SumLost,
     TooFewMembers,
 )
 from p2pfl.group.calls.adder import CallAdder
@@ -40,9 +39,9 @@ from p2pfl.group.calls.history import Outcome, ambiguous
 from p2pfl.group.calls.identity import NO_ROUND
 from p2pfl.group.calls.lineage import Stamp, is_replaced, stamp_of
 from p2pfl.group.calls.misses import MissWatch, ScriptStanding
-from p2pfl.group.calls.outlier_news import own_excess_words
 from p2pfl.group.calls.own_pace import WorkTimer
 from p2pfl.group.calls.planner import SumPlanner
+from p2pfl.group.calls.refusals import difference_words, lost_step, needed_outlier
 from p2pfl.group.calls.repeats import CallPromises, is_promised_to, promise_name, reason_to_give_up
 from p2pfl.group.calls.results import MAX_REASON, StepResult
 from p2pfl.group.calls.round_calls import RoundCalls
@@ -71,7 +70,6 @@ from p2pfl.sums.masked.member import SessionPledge
 from p2pfl.sums.masked.pledges import Pledges
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.sums.protocols.secagg_client import Client
-from p2pfl.sums.trees.layout import TreeLayout
 from p2pfl.sums.trees.numbers import widened
 from p2pfl.text import plain
 
@@ -249,18 +247,18 @@ class GroupCaller(CallAdder):
         if loss is not None and loss.is_invalid:
             return InvalidTree(plain(loss.reason))
         if (reason := reason_to_give_up(call, state)) is not None:
-            return _lost(state.step, plain(reason), _RENAME)
+            return lost_step(state.step, plain(reason), _RENAME)
         if not self._is_lost(call):
             return None
         if loss is not None and not call.id.is_pooling:
-            return _lost(state.step, plain(loss.reason))
+            return lost_step(state.step, plain(loss.reason))
         # If the others have made the call since, their result serves.
         result = state.results.get(call.id.key)
         if result is not None and call.given_at is not None and result.version > call.given_at:
             return self.history.stored(call, state)
         if call.id.is_pooling:  # `settle` offers it again
             return None
-        return _lost(state.step, "sites that are missing may have unmasked it")
+        return lost_step(state.step, "sites that are missing may have unmasked it")
 
     def _is_lost(self, call: GroupCall) -> bool:
         """Whether the group is past a step whose sum may have been revealed with this call's value."""
@@ -401,6 +399,9 @@ class GroupCaller(CallAdder):
             widened=call.widened if history.may_widen(call, state) else None,
             unnamed_before=self.round_calls.unnamed_before,
             is_of_changed_model=call.is_of_changed_model,
+            may_skip=call.may_skip,
+            skipped=history.skipped,
+            is_endless=history.waits_for_ever(call, state),
         )
 
     # -- reports -----------------------------------------------------------------------------------------------------
@@ -526,10 +527,12 @@ class GroupCaller(CallAdder):
                     self._end(call, self.history.stored(call, self._commits.state))
                 case "too few":
                     self.give_up_call(request.shortage, request.wait)
+                case "skipped" if call.id.is_in_round:
+                    self._end(call, self.history.skip(call, self._commits.state))
                 case "ambiguous":
                     self._end(call, ambiguous(call.id))
                 case "needed" if call.is_withdrawn:
-                    self._end(call, _needed(call))
+                    self._end(call, needed_outlier(call))
         return StateVersion(self._commits.state.version)
 
     @JudgeCall.handler
@@ -572,7 +575,7 @@ class GroupCaller(CallAdder):
         """End a call in whose place the others make another one."""
         call = await self._named_call(peer, request.ticket)
         if call is not None:
-            cause = _difference(call, request)
+            cause = difference_words(call, request)
             self._end(call, InvalidTree(f"{cause}; run the same program with the same model on each host"))
         return StateVersion(self._commits.state.version)
 
@@ -607,32 +610,3 @@ def _may_go_on_with(round: int | None, common: StepResult) -> bool:
     The loop is over, or the others are still in the round whose mean is committed, or they are in the next one.
     """
     return round in (None, max(0, common.rounds - 1), common.rounds)
-
-
-def _difference(call: GroupCall, others: RefuseTree) -> str:
-    """Words for the difference between this member's call and the one that the others make."""
-    has_same_name = call.id.name == others.call.name or call.id.operation == "round.average"  # its name is a setting
-    if call.id.operation == others.call.operation and has_same_name:
-        in_tensors = call.layout.difference(TreeLayout.parse(others.layout))
-        return in_tensors or call.id.other_settings(others.call) or "this site has skipped a call"
-    if call.id.operation == "rounds" and others.call.operation == "buffers":
-        # The others first average their buffers, and this member's model has none.
-        return TreeLayout(()).difference(TreeLayout.parse(others.layout))
-    return f"this site calls {call.id}, and the others call {plain(str(others.call))}"
-
-
-def _needed(call: GroupCall) -> InvalidTree:
-    """The error for an outlier without which the others cannot make a mean."""
-    cause = "its training began with a model that an outlier has spoilt; look at its last warning"
-    if call.excess is not None:
-        cause = own_excess_words(call.excess)
-    return InvalidTree(
-        f"this site must sit round {call.id.position.round + 1} out, but the others are too few for a mean, or it "
-        f"has not consented to being left out: {cause}, and start it again"
-    )
-
-
-def _lost(steps: int, reason: str, cure: str = "") -> SumLost:
-    return SumLost(
-        f"step {steps + 1} is lost ({reason}); go on with new values, since the same ones could be subtracted{cure}"
-    )

@@ -27,6 +27,7 @@ __all__ = [
     "CallVerdict",
     "CheckMembers",
     "EndCall",
+    "EndReason",
     "FetchTree",
     "FirstTree",
     "GiveUpSums",
@@ -63,6 +64,8 @@ Shortage = Literal["left", "weights", "policies", "consent", "folder"]
 
 ABSENCES: tuple[Shortage, ...] = ("consent", "folder")
 """The shortages of a site without which no sum is allowed: it does not make the call, or cannot return as itself."""
+
+EndReason = Literal["passed", "too few", "ambiguous", "needed", "skipped"]
 
 CallVerdict = Literal["types", "order"]
 """The leader's finding about a call; see comparison.py.
@@ -102,6 +105,17 @@ class CallStatus:
     """See RoundCalls."""
     is_of_changed_model: bool = False
     """See `TreeCall.scores_changed_model`."""
+    may_skip: bool = False
+    """See GroupCall."""
+    skipped: Position | None = None
+    """See CallHistory."""
+    is_endless: bool = False
+    """See `CallHistory.waits_for_ever`."""
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the call has no value, and may be skipped; see quiet.py."""
+        return self.may_skip and self.phase in ("watching", "withdrawn")
 
     @property
     def is_adding(self) -> bool:
@@ -253,10 +267,11 @@ class EndCall(Request[StateVersion], tag="group/end", reveals=Reveals.NOTHING):
     `passed`: the others are elsewhere; take the stored result. `too few`: too few members can still make this call.
     `ambiguous`: it stands for several trees, and the receiver cannot know which one is next.
     `needed`: the receiver has withdrawn, and the others are too few without it.
+    `skipped`: weights of 0 hold this call of a round up; see quiet.py.
     """
 
     ticket: str
-    reason: Literal["passed", "too few", "ambiguous", "needed"]
+    reason: EndReason
     shortage: Shortage = "left"
     wait: SiteWait | None = None
     """The sites whose absence the others do not accept, if that is the shortage."""

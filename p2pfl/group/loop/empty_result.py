@@ -1,17 +1,29 @@
-"""The result of a pooled call to which no site has added a value."""
+"""The result of a call as a program keeps it, and that of a pooled call to which no site has added a value."""
 
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pfl.group.loop.program import LastResult
 from p2pfl.sums.trees.flat import FlatTree
-from p2pfl.sums.trees.layout import FLOATS, stored
+from p2pfl.sums.trees.layout import FLOATS, TreeBytes, stored
 
-__all__ = ["empty_result"]
+__all__ = ["LastResult", "empty_result"]
+
+
+class LastResult(NamedTuple):
+    """The result of a program's last call."""
+
+    form: FlatTree[Any]
+    """The containers and types of the call's tree."""
+    content: TreeBytes
+    contributors: tuple[str, ...]
+    is_counted: bool
+    fractions: Sequence[tuple[int, float]] = ()
+    """See `FlatTree.with_fractions`."""
 
 
 def empty_result(form: FlatTree[Any], *, is_mean: bool) -> LastResult:

@@ -11,5 +11,6 @@ With `changes` after LAST, a seed draws what operators do to a long run instead.
 fleet.py has the sites, their script and the checks.
 
 The sites of both kinds consent to being left out. With `absences` after LAST, none, some or all do, and absences.py
-has the members of each sum judged.
+has the members of each sum judged. With `endless`, endless.py does the same to a loop without a count, whose sites are
+also quiet, have bad updates, leave and retire.
 """

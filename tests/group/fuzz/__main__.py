@@ -10,12 +10,13 @@ from pathlib import Path
 import p2pfl
 from tests.group.fuzz.absences import try_absences
 from tests.group.fuzz.changes import try_changes
+from tests.group.fuzz.endless import try_endless
 from tests.group.fuzz.trial import try_seed
 
 
 def main(first, last, kind="faults"):
     logging.disable(logging.CRITICAL)
-    trial = {"faults": try_seed, "changes": try_changes, "absences": try_absences}[kind]
+    trial = {"faults": try_seed, "changes": try_changes, "absences": try_absences, "endless": try_endless}[kind]
     failed = []
     for seed in range(first, last + 1):
         with tempfile.TemporaryDirectory() as folder:

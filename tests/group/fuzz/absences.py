@@ -127,9 +127,14 @@ class AbsenceTrial:
         else:
             assert frozenset(each for each in self.hosts.identities if total >> each & 1) in self.sums
 
+    @property
+    def adding(self):
+        """All sites, apart from newcomers without consent."""
+        return {*self.founders, *self.consenting}
+
     async def goes_on(self):
-        """Wait until all have been in two new means, apart from newcomers without consent."""
-        goals = {site: self.means[site] + 2 for site in {*self.founders, *self.consenting}}
+        """Wait until those have been in two new means."""
+        goals = {site: self.means[site] + 2 for site in self.adding}
         for _ in range(STANDSTILL_SECONDS // 5):
             await asyncio.sleep(5)
             for site, task in self.hosts.tasks.items():
@@ -139,6 +144,9 @@ class AbsenceTrial:
                 return
         waits = {site: self.hosts.nodes[site].waits() for site in self.hosts.tasks}
         raise AssertionError(f"the run stands still: {self.means}, {waits}")
+
+    def leaders(self):
+        return [site for site, group in self.hosts.groups.items() if site in self.hosts.tasks and group.is_leader][:1]
 
     def some(self):
         return self.rng.sample(sorted(self.hosts.tasks), self.rng.choice([1, 1, 2]))
@@ -164,7 +172,7 @@ class AbsenceTrial:
         await self.restart(*self.some())
 
     async def kill_leader(self):
-        await self.restart(*[site for site, group in self.hosts.groups.items() if group.is_leader][:1])
+        await self.restart(*self.leaders())
 
     async def lose_sum(self):
         for _ in range(self.rng.choice([1, 2, 3])):

@@ -36,6 +36,7 @@ class Service:
             self.hosts.start(number, self._script, **options)
 
     async def _script(self, group, number):
+        await asyncio.sleep(15 if number == 4 else 0)  # a newcomer misses some means while it loads its data
         async for round in group.rounds(np.zeros(5), self.count):
             await asyncio.sleep(4)
             if number in self.leaving:
@@ -155,7 +156,7 @@ async def test_sites_join_retire_and_restart_without_a_warning(tmp_path):
     run = Service(hosts := Hosts(4, tmp_path, may_be_left_out=True))
     await run.further(2)
     run.start(4, peers=[*hosts.addresses, "host4"])
-    assert await run.further(3) == [*ALL, 4]
+    assert await run.further(6) == [*ALL, 4]
     await hosts.kill(0)
     assert await run.further(2) == [1, 2, 3, 4]
     # Two of the three hosts that the others list cannot hide them, so this quiet site is needed.
@@ -163,9 +164,9 @@ async def test_sites_join_retire_and_restart_without_a_warning(tmp_path):
     await asyncio.sleep(40)
     run.rows.clear()
     assert await run.further() == [1, 2, 3, 4]
-    await hosts.kill(2)
-    run.start(2)
-    assert await run.further(5) == [1, 2, 3, 4]
+    await hosts.kill(4)
+    run.start(4, peers=[*hosts.addresses, "host4"])
+    assert await run.further(7) == [1, 2, 3, 4]
     assert len(hosts.groups[1]._entry.member.caller.departures.voters) == 4
     await run.end()
     assert run.warnings == []

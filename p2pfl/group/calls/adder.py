@@ -64,6 +64,7 @@ __all__ = ["CallAdder", "SumNotRepeated"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _MAX_SESSIONS = 16  # that a call remembers
+_WITHDRAWAL = Masked(Tensors((), ()), "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,25 +406,35 @@ class CallAdder(HoldingMember):
     async def mask(self, request: Mask, peer: Peer) -> Masked:
         await self._follow_again(peer)
         vector = _vector_of(self._asked(peer, request.session))
-        if not vector.call.id.skips_outliers:
-            return await super().mask(request, peer)
-        if len(request.ranges) < EXACT_BYTES:
-            raise AggregationAborted("the leader has not sent the totals that find outliers")
-        if (excess := vector.excess(request.ranges[-EXACT_BYTES:])) is None:
-            return await super().mask(replace(request, ranges=request.ranges[:-EXACT_BYTES]), peer)
-        self._leave()
-        self.sit_out(vector.call, excess)
-        return Masked(Tensors((), ()), "")
+        call = vector.call
+        if call.id.skips_outliers:
+            if len(request.ranges) < EXACT_BYTES:
+                raise AggregationAborted("the leader has not sent the totals that find outliers")
+            if (excess := vector.excess(request.ranges[-EXACT_BYTES:])) is not None:
+                self._leave()
+                self.sit_out(call, excess)
+                return _WITHDRAWAL
+            request = replace(request, ranges=request.ranges[:-EXACT_BYTES])
+        # The others of an endless loop may have few rows for once. That costs this value, and not the run.
+        if call.may_skip and (refusal := vector.share_refusal(request.ranges, request.cover)):
+            self._leave()
+            call.unequal_share = refusal
+            self._withdraw(call)
+            return _WITHDRAWAL
+        return await super().mask(request, peer)
+
+    def _withdraw(self, call: GroupCall) -> None:
+        call.withdraw()
+        self._was_invited = False  # it has not failed, so the others insist on it in the next sum
+        self._node.notify_change()
 
     def sit_out(self, call: GroupCall, excess: Excess) -> None:
         """Withdraw the value of a round's mean for good, and say so. The call ends with the others' result."""
         call.excess = excess
-        call.withdraw()
-        self._was_invited = False  # it has not failed, so the others insist on it in the next sum
+        self._withdraw(call)
         position = call.id.position
         self.episodes.warn(RoundSatOut(position.round, excess), position, self._node.id)
         self._node.spawn(self._node.tell_all(self._consensus.members(), SittingOut(position.round)))
-        self._node.notify_change()
 
     @SittingOut.handler
     def hear_of_sitting_out(self, news: SittingOut, peer: Peer) -> None:

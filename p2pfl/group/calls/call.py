@@ -254,9 +254,8 @@ class CallVector:
         unpacked = encoding.ranges(ranges)
         with self._ending_call():
             await on_thread_if(self.sum.is_long, encoding.check, addend, unpacked)
-        with self._ending_call(may_withdraw=self.call.may_skip):
-            self.minimums.admit_share(addend.weight, self.cover)
-            self.minimums.check_share(_least_share(own, float(unpacked[0])))
+        with self._ending_call():
+            self._admit_share(own, self.cover, unpacked)
         if self.call.id.is_opening:
             self.call.unequal = encoding.unequal_leaves(unpacked)
         if self.call.check is not None:
@@ -279,6 +278,21 @@ class CallVector:
         first = again()
         return EncodingPass(first.words, self._checked(first.steps), again, noise)
 
+    def share_refusal(self, ranges: bytes, cover: float | None) -> str:
+        """The reason why `encoding` would refuse this member's share of the weight; empty if there is none."""
+        if self._measured is None or self.client.stage != SessionStage.SHARED:
+            return ""
+        try:
+            self._admit_share(self._measured, cover, self.sum.encoding.ranges(ranges))
+        except PolicyError as error:
+            return str(error)
+        return ""
+
+    def _admit_share(self, own: Measurement, cover: float | None, ranges: Doubles) -> None:
+        """Raise PolicyError if the others weigh too little beside this member."""
+        self.minimums.admit_share(self.call.addend.weight, cover)
+        self.minimums.check_share(_least_share(own, float(ranges[0])))
+
     def _pass(self, size: int, ranges: Doubles, secret: bytes, blurred: TreeAddend | None) -> EncodingPass:
         encoding = self.sum.encoding
         addend = self.call.addend if blurred is None else blurred
@@ -294,20 +308,15 @@ class CallVector:
         return signer_of(self.node).draw(KEY_BYTES)
 
     @contextmanager
-    def _ending_call(self, *, may_withdraw: bool = False) -> Iterator[None]:
+    def _ending_call(self) -> Iterator[None]:
         """Give an error to the caller, and not to the leader, to whom its text could show the value or the weight.
 
         The program wakes when the AggregationAborted passes through `CallAdder._watched`, which notifies.
-        `may_withdraw`: whether the call stays open without its value, as in an endless loop.
         """
         try:
             yield
         except (InvalidTree, PolicyError) as error:
-            if may_withdraw:
-                self.call.unequal_share = str(error)
-                self.call.withdraw()
-            else:
-                self.call.outcome = error
+            self.call.outcome = error
             raise AggregationAborted(_WITHDRAWN) from None
 
     def _check_bits(self, members: int) -> None:

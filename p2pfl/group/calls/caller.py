@@ -150,7 +150,7 @@ class GroupCaller(CallAdder):
         self._note_state()
         self._call = call
         self._has_called = True
-        self._misses.note_call(call)
+        self._misses.note_call(call, is_endless=self.history.is_endless)
         self.timer.begin_call(call.id)
         call.made_at = self._commits.state.newest_version
         call.opened_at = self._commits.state.version

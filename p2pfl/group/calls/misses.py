@@ -67,8 +67,16 @@ class MissWatch:
         self._setback: MissReason = "catching up"  # the event that has put it behind since then
         self._has_had_weight = False  # in any mean
         self._is_spectator = False  # whether its last call had no weight, and neither had any mean
+        self._has_loop = False  # whether its script has begun one
+        self._is_endless = False
+        self._held: MeanMissed | None = None  # a newcomer's first miss, until the script shows which loop it has
 
-    def note_call(self, call: GroupCall) -> None:
+    def note_call(self, call: GroupCall, *, is_endless: bool) -> None:
+        """`is_endless`: see CallHistory."""
+        self._is_endless = is_endless
+        self._has_loop |= call.id.position.is_in_loop
+        if self._held is not None and self._has_loop:
+            self._tell(self._held)
         self._has_had_weight |= call.id.is_mean and call.id.is_step and not call.is_watching
         self._is_spectator = call.is_watching and not self._has_had_weight
 
@@ -91,9 +99,19 @@ class MissWatch:
             self._is_told |= missed > 0 and self._is_newcomer and reason != "policy"
             if missed > 0 and reason is not None and not self._is_told:
                 self._is_told = True
-                self._node.emit(MeanMissed(_latest(state, state.tally.stage, missed), reason))
+                miss = MeanMissed(_latest(state, state.tally.stage, missed), reason)
+                if state.has_loops and not (self._has_loop or state.tally.count_of(self._node.id)):
+                    self._held = miss
+                else:
+                    self._tell(miss)
         self._tally = state.tally
         self._links = {peer: peer.active for peer in self._commits.consensus.members()}
+
+    def _tell(self, miss: MeanMissed) -> None:
+        self._held = None
+        # An endless loop rightly goes on while a site starts.
+        if not (self._is_endless and miss.reason in ("not running", "catching up")):
+            self._node.emit(miss)
 
     @property
     def _is_newcomer(self) -> bool:

@@ -400,14 +400,14 @@ class StepMaker:
         nonce = session_nonce(signer_of(self._node))
         tree_sum, session = self._session(step, nonce, step.calls)
         aggregator = session.aggregator
-        # The check holds only the aggregator. If it held the session, that cycle would keep the sum in memory until the
-        # garbage collector runs.
+        # The check holds only the aggregator, since a cycle with the session would keep the sum in memory for longer.
         session.check_size = lambda _: self._check_survivors(aggregator.survivors)
         nbytes = schema_bytes(words_schema(tree_sum.session.terms.ring, tree_sum.encoding.words))
         is_sliced = slicing.is_worth_slicing(len(step.calls), nbytes)
         if is_sliced:
             session.slicing = self._slicing
         session.finds_outliers = step.call.skips_outliers
+        session.allows_withdrawal = True
         session.check_survivors = partial(self._check_members, nonce)
         await self._enlist(step, session)  # nothing is revealed yet, so a failure here loses no sum
         async with self._given_up_on_failure(step, session):

@@ -85,6 +85,7 @@ class OwnIndex:
         self._listed = marks_of(site.hosts if site.network is None or site.network.is_listed else ())[:MOST_INDEXES]
         self._read_index: int | None = None
         self._read_size = 0
+        self._untold: ListDiffers | None = None
 
     @property
     def only_dials(self) -> bool:
@@ -109,6 +110,7 @@ class OwnIndex:
         if index is None or self._held not in (None, index):
             raise ConfigError(self._why_none())
         self._read_index = index
+        self._tell_of_list()
         return index
 
     @property
@@ -116,6 +118,7 @@ class OwnIndex:
         """Raises ConfigError."""
         self._read_size = len(self.table or self._listed)
         require(self._read_size > 0, _TOO_EARLY)
+        self._tell_of_list()
         return self._read_size
 
     def _why_none(self) -> str:
@@ -178,7 +181,14 @@ class OwnIndex:
         if position is not None and self._held is not None and len(self._listed) > 1:
             listed = position, len(self._listed)
             if listed != (committed := (self._held, len(self.table))):
-                self._site.node.emit(ListDiffers(listed, committed))
+                self._untold = ListDiffers(listed, committed)
+                self._tell_of_list()
+
+    def _tell_of_list(self) -> None:
+        """Lists rightly differ once hosts have joined or retired. That matters only to a script that reads them."""
+        if self._untold is not None and (self._read_index is not None or self._read_size):
+            self._site.node.emit(self._untold)
+            self._untold = None
 
 
 class IndexKeeper:

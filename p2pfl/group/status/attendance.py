@@ -174,10 +174,22 @@ class GroupAttendance:
         is_self_unplaced = node.id not in ids.values()
         if len(silent) > len(unplaced) + is_self_unplaced:  # otherwise they may be members that only dial this host
             for address in silent:
-                yield AbsentHost(name=short_address(address), reason="unlinked", address=address)
+                if not self._may_have_retired(address):
+                    yield AbsentHost(name=short_address(address), reason="unlinked", address=address)
         for address, peer_id in ids.items():
             if peer_id and peer_id != node.id and (reason := self._why_absent(address, peer_id, linked.get(peer_id))):
                 yield AbsentHost(name=node.peer(peer_id).name, reason=reason, id=peer_id, address=address)
+
+    def _may_have_retired(self, address: str) -> bool:
+        """Whether an endless loop had a member at a silent address. Each restart would otherwise warn of it again."""
+        seated = self.seated
+        if seated is None:
+            return False
+        is_before_loop = seated.commits.state.has_loops and seated.adder.position.stage == 0  # it may be endless
+        if not (is_before_loop or seated.adder.history.is_endless):
+            return False
+        known = seated.departures.addresses
+        return any(known.get(each) == short_address(address) for each in seated.commits.consensus.seats)
 
     def _has_strayed(self, peer_id: str | None) -> bool:
         """Whether a host in another run still has a seat in this one, and has not left it in order."""

@@ -110,6 +110,8 @@ class SumSession(Generic[AggregatorT]):
         self._counted: Collection[bytes] = ()  # the summands from which the cover was found
         self.finds_outliers = False
         """Whether the members get the first ranges with more digits too; see `exact_totals`."""
+        self.allows_withdrawal = False
+        """Whether a member may answer the ranges without a vector, as an outlier does."""
         self._exact_totals = b""
         self.check_size: Callable[[int], None] = lambda count: None
         """Raises AggregationAborted for a sum that the leader would not use, so that it is not revealed either."""
@@ -295,7 +297,7 @@ class MaskedSum(SumSession[Aggregator]):
         withdrawn: list[Peer] = []
 
         async def take(peer: Peer, masked: Masked) -> None:
-            if self.finds_outliers and not masked.signature:
+            if self.allows_withdrawal and not masked.signature:
                 withdrawn.append(peer)
             elif self.slicing is None:
                 await self._take_words(peer, masked)

@@ -126,12 +126,12 @@ class Waits:
     def __init__(self, node: Services, peers: Iterable[Peer]) -> None:
         self._node = node
         self._peers = peers
-        self._declared: dict[object, tuple[WaitWords, float, WaitKind]] = {}
+        self._declared: dict[object, tuple[WaitWords, float, WaitKind | Callable[[], WaitKind]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._over = False
 
     @contextmanager
-    def declared(self, what: WaitWords, kind: WaitKind) -> Iterator[Callable[[str], None]]:
+    def declared(self, what: WaitWords, kind: WaitKind | Callable[[], WaitKind]) -> Iterator[Callable[[str], None]]:
         """See Node.waiting."""
         key = object()
         since = asyncio.get_running_loop().time()
@@ -172,7 +172,7 @@ class Waits:
                 held.extend(OpenWait(f"{peer.name} {why}", since) for why, since in connection.held_back())
         answers = [OpenWait(_answers(*kind, names), since) for kind, (names, since) in asked.items()]
         declared = [
-            OpenWait(what if isinstance(what, str) else what(), since, kind)
+            OpenWait(what if isinstance(what, str) else what(), since, kind if isinstance(kind, str) else kind())
             for what, since, kind in self._declared.values()
         ]
         return [*declared, *held, *answers]

@@ -89,6 +89,12 @@ class Steering:
         """The shortest wait for a dead or slow site, in seconds. Whoever raises it calls `notify_change`."""
         self.lifted_limits: Collection[str] = ()
         """The settings of [course] that have no effect; see `ScriptCourse.lifted_limits`."""
+        self.wants_training = False
+        """Whether this site's script has a weight now, for the round in which it has answered with the weight 0."""
+        self.lacks_weights = False
+        """At the server: whether no mean can be made until such a script has one. Its writer calls `notify_change`."""
+        self.has_failed = False
+        """At the server: whether an attempt at the present round has failed. Its writer calls `notify_change` too."""
         self.is_used = False
         """Whether this node's rounds can be ended."""
         self._end = math.inf

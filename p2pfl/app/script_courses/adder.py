@@ -77,6 +77,12 @@ class _PlannedCall(NamedTuple):
     needed: int
     """The fewest sites with which the sum keeps the rules of all that add."""
 
+    @property
+    def willing(self) -> set[int]:
+        """The sites that add. In a loop, also those with the weight 0, since no missing site need replace them."""
+        idle = self.blank.idle if self.blank.place.stage is ScriptStage.LOOP else ()
+        return {*self.adding, *idle}
+
 
 class ScriptAdder:
     """Decides when a call is added, and among which sites."""
@@ -152,7 +158,9 @@ class ScriptAdder:
     def _plan(self, place: ScriptPlace, callers: Callers) -> _PlannedCall:
         blank, adding = _usual_call(place, callers)
         left = tuple(seat for seat, each in self._places.present.items() if each.told.exit and not each.has_left)
-        blank = replace(blank, left=left, expected=tuple(self._places.company(place)))
+        deferred = {seat for seat, each in self._places.present.items() if each.told.deferred_round == place.round}
+        idle = (*blank.idle, *sorted(deferred - callers.keys()))
+        blank = replace(blank, idle=idle, left=left, expected=tuple(self._places.company(place)))
         if place.stage is ScriptStage.AFTER and self._meeting.home.facts.is_endless:
             blank = replace(blank, is_provisional=True)
         needed = max(each.told.fewest for each in (adding or callers).values())
@@ -233,9 +241,9 @@ class ScriptAdder:
         places = self._places
         place = plan.blank.place
         passed = {seat for seat, each in places.present.items() if each.told.place > place}
-        if place.is_in_round and self._meeting.home.facts.is_endless:  # A script that has left it may be started again.
+        if self._is_in_endless_loop(place):  # A script that has left it may be started again.
             passed = {seat for seat in passed if places.present[seat].told.exit is None}
-        coming = set(plan.blank.expected) - passed - plan.callers.keys()
+        coming = set(plan.blank.expected) - passed - plan.callers.keys() - set(plan.blank.idle)
         has_recalled = False
         if self._needs_joiners(plan, coming):
             has_recalled = self._referee.recall_joiners(place)
@@ -254,7 +262,7 @@ class ScriptAdder:
         """The names of the sites that a call awaits without a limit, since no sum is allowed without them."""
         present = self._places.present
         # Those that are linked and in time hold nothing up, so a healthy run announces no wait.
-        expected = plan.adding.keys() | (present.keys() & awaited)
+        expected = plan.willing | (present.keys() & awaited)
         wait = self._attendance.wait_of(expected)
         if wait is None or self._meeting.is_cut(plan.blank.place.round):
             return []
@@ -281,7 +289,11 @@ class ScriptAdder:
             return True
         # A call that would fail without them waits too. But a site that restarts has lost its turn in a sampled round.
         can_return = self._course.is_in_step or not plan.blank.place.is_in_round
-        return can_return and len(plan.adding) < plan.needed <= len(plan.adding) + len(coming)
+        return can_return and len(plan.willing) < plan.needed <= len(plan.willing) + len(coming)
+
+    def _is_in_endless_loop(self, place: ScriptPlace) -> bool:
+        is_in_loop = place.stage is ScriptStage.LOOP and not self._meeting.is_cut(place.round)
+        return is_in_loop and self._meeting.home.facts.has_no_count
 
     def _others(self, plan: _PlannedCall) -> list[PlaceTold]:
         return [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
@@ -294,6 +306,10 @@ class ScriptAdder:
             needed += " and the same global model"
         failed = replace(plan.blank, failure=f"it needs {needed}, and has {len(plan.adding)}")
         others = self._others(plan)
+        # A quiet site must cost no error, and nothing but a script's own mistake ends a loop without a count.
+        has_quiet_sites = len(plan.willing) > len(plan.adding) and not self._meeting.is_cut(place.round)
+        if (has_quiet_sites or self._is_in_endless_loop(place)) and not _is_skipped(plan, others):
+            return replace(failed, cause="empty")
         wait = self._attendance.wait_of(plan.adding) if len(plan.adding) >= plan.needed else None
         if wait is not None:
             failed = replace(failed, absence=LastingAbsence(wait))
@@ -336,7 +352,7 @@ class ScriptAdder:
         if open_call.failures < _ATTEMPTS:
             return None
         if _held_sum(adding) is not None:
-            return replace(blank, failure=failure, cause="lost")
+            return replace(blank, failure=failure, cause="empty" if self._is_in_endless_loop(blank.place) else "lost")
         return replace(blank, failure=failure, cause="too few")
 
     async def _sum(self, attempt: CallSum, adding: Callers, needed: int) -> CallOutcome:

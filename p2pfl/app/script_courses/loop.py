@@ -8,6 +8,8 @@ script's task comes here through `GroupRounds`:
 3. `round_mean` answers that training with the update, and waits for the next model. That is usually the start of the
    next training, so the following `round_after` need not wait.
 4. `close` tells the adder how the script has left the loop.
+
+If a mean has to wait for this site's weight, `round_mean` returns without it; see deferrals.py.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.app.course.own_code import refuse_own_code
 from p2pfl.app.host.joining.driver import OwnCode
+from p2pfl.app.script_courses.deferrals import OwnDeferral
 from p2pfl.app.script_courses.exits import company_of_exit
 from p2pfl.app.script_courses.final_weights import FinalWeights
 from p2pfl.app.script_courses.first_weights import OwnFirstWeights, begun_names
@@ -95,6 +98,7 @@ class CourseLoop:
         self._hooks: OptimizerHooks
         self._vector: CourseVector
         self._trainings: Trainings
+        self._deferral: OwnDeferral
         self._checks: TrainingChecks
         self._statistics: tuple[int, ...]
         self._first: OwnFirstWeights
@@ -167,6 +171,7 @@ class CourseLoop:
         program = self._program
         layout = self.form.layout
         self._trainings = Trainings(program, self._vector)
+        self._deferral = OwnDeferral(program, self._trainings)
         own = FirstTensors(layout, self.common.content, self._statistics, self.gate)
         self._first = OwnFirstWeights(self._seat, self._model, self._vector, own)
         self._final = FinalWeights(program, self._trainings, self._vector.layout, self._settings.count)
@@ -213,7 +218,15 @@ class CourseLoop:
 
     # -- the start of a round ----------------------------------------------------------------------------------------
 
+    async def pause(self, seconds: float) -> None:
+        # The writes that `_await_news` names end this wait, since the others would wait for this site from then on.
+        await self._seat.until(self._look_for_news, seconds)
+
     async def round_after(self, last: int | None) -> int | None:
+        repeated = self._deferral.repeat()
+        if repeated is not None:
+            self._program.names.begin_round()
+            return repeated
         # The last round ends before the wait. The others' calls in it would wait for this script otherwise.
         if last is not None:
             self._forget_unended()
@@ -331,7 +344,9 @@ class CourseLoop:
         try:
             with ExitStack() as shown:
                 if not is_mixing:  # Gossip itself names the neighbours that it waits for.
-                    shown.enter_context(self.node.waiting(lambda: model + self._seat.advice()))
+                    shown.enter_context(
+                        self.node.waiting(lambda: model + self._seat.advice(), kind=self._deferral.wait_kind)
+                    )
                 yield
         finally:
             self._report.tell(awaits_model=False)
@@ -378,6 +393,8 @@ class CourseLoop:
             sent = await self._send_update(before, read, weight)
             with self._awaiting_model():
                 outcome = await self._await_outcome(sent)
+        if outcome is None:
+            return self._defer(before)
         self._take_model(before, outcome)
         if outcome.is_lost and sent.weight > 0 and self._trains_further:
             self._keep_trained(read)
@@ -394,15 +411,35 @@ class CourseLoop:
 
     async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
         self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
+        if self._deferral.round is not None:
+            await self._resume_training(weight)
         sent = await self._updates.send(TrainedRound(self._round, start.content, self._training), read, weight)
         # The half ends only now, since the sum of the weights is a pooled call within it.
         self._report.end_half()
-        self._report.tell(abstains=not weight)
+        self._report.tell(abstains=not weight, deferred_round=None)
         return sent
 
-    async def _await_outcome(self, sent: SentUpdate) -> _RoundOutcome:
-        """The model comes before the record, because a later model shows that the round is committed."""
+    async def _resume_training(self, weight: float) -> None:
+        """Find the request that the update of a deferred round answers. With none, the course keeps the weight 0."""
+        if weight:
+            self._deferral.reopen()
+            with self._awaiting_model():
+                await self._await_news()
+        self._training = self._deferral.training(self._round) or self._training
+
+    def _defer(self, start: SiteModel) -> RoundMean:
+        self._unended.forget()  # No update has left.
+        self.common = start
+        self._trained = None
+        self._deferral.begin(self._round)
+        self._program.last = LastResult(self.form, start.content, (), is_counted=False)
+        return RoundMean(start, is_counted=False, is_deferred=True)
+
+    async def _await_outcome(self, sent: SentUpdate) -> _RoundOutcome | None:
+        """None if the mean is deferred. The model comes first, since a later one shows that the round is committed."""
         model = await self._model_after(sent)
+        if model is None:
+            return None
         is_lost = self._program.lost_round == self._round == model.rounds and model is not self._final.model
         is_void = is_lost or self._is_first_mean_lost or self._seat.meeting.is_cut(self._round)
         self._is_first_mean_lost = False
@@ -411,15 +448,19 @@ class CourseLoop:
             record = await self._updates.fetch_record(self._round, sent)
         return _RoundOutcome(model, record, is_lost, is_void)
 
-    async def _model_after(self, sent: SentUpdate) -> SiteModel:
+    async def _model_after(self, sent: SentUpdate) -> SiteModel | None:
         """The model that `round.average` loads. In the last round it is the final one, even after an early end."""
         # The next training of a sampled site may be many rounds away, so such a site fetches its own round's mean.
         if sent.is_taken and self._course.returns_means:
             mean = await self._fetch_sampled_mean()
             if mean is not None:
                 return mean
-        await self._await_news()
-        return await self._newest_model()
+        await self._seat.until(self._ends_wait_for_mean)
+        return await self._newest_model() if self._look_for_news() else None
+
+    def _ends_wait_for_mean(self) -> bool:
+        # Beside the writes that `_await_news` names, `OwnReport._take` stores the verdict of `LoopReferee._defer_mean`.
+        return self._look_for_news() or self._deferral.is_due
 
     async def _fetch_sampled_mean(self) -> SiteModel | None:
         """The mean of the present round. It is None if other news comes first, or the server no longer has it."""
@@ -427,10 +468,10 @@ class CourseLoop:
         self._report.move_to(ScriptPlace(ScriptStage.LOOP, self._round, is_after_mean=True))
         fetching = self._seat.desk.fetch_mean(self._round + 1, self._vector.layout)
         # The server answers after its `ModelDesk.publish`. The writes that `_await_news` names end this wait too.
-        weights = await self._seat.result_of(fetching, unless=self._look_for_news)
+        weights = await self._seat.result_of(fetching, unless=self._ends_wait_for_mean)
         if weights is not None:
             return await self._trainings.site_model(weights, self._round + 1)
-        has_news = self._look_for_news()
+        has_news = self._ends_wait_for_mean()
         if not (has_news or self._seat.meeting.is_over_at_hub):
             # The next model may be far off, so the calls of this half must not wait for this script.
             self._report.move_to(self._report.place.beyond)
@@ -459,6 +500,7 @@ class CourseLoop:
     def _move_past_mean(self, outcome: _RoundOutcome) -> None:
         """Go to the half after the mean. Its calls describe the loaded model, so that model decides the round."""
         self._seats_in_mean = outcome.record.seats
+        self._report.tell(abstains=False)
         round = self.common.rounds - 1
         if self._course.is_in_step:  # A straggler gets its own round's results, and adds nothing to a later one's.
             round = min(round, self._round)
@@ -484,7 +526,9 @@ class CourseLoop:
     async def finish(self, rounds: int | None) -> None:
         self._has_finished = True
         # A straggler may have loaded a later model than its round's, and the run cannot end before that one.
-        self._seat.meeting.end_after(max(rounds or 0, self.common.rounds))
+        # Neither can it end before a mean that the others have made while this site's round was deferred.
+        due = None if self._deferral.round is None else self._trainings.due
+        self._seat.meeting.end_after(max(rounds or 0, (self.common if due is None else due.start).rounds))
 
     def close(self, *, was_entered: bool) -> None:
         self._hooks.remove()
@@ -515,7 +559,8 @@ class CourseLoop:
         """Make the report of an exit without the final model."""
         rounds = self.common.rounds
         leaving = LoopExit(self._report.place, rounds, company_of_exit(self._program, self._seats_in_mean))
-        if self._program.shortage is None and not self._is_abandoned:
+        has_given_up = self._deferral.round is not None and not self._settings.is_endless
+        if self._program.shortage is None and not (self._is_abandoned or has_given_up):
             # Only `finish` ends an endless loop. A service that is stopped leaves it, and all may be stopped at once.
             return replace(leaving, is_settled=self._settings.is_endless)
         # All scripts leave in a shortage. Their exits are settled, or the adder would take them for the end of the run.

@@ -155,19 +155,23 @@ class CallOutcome:
     content: bytes = b""
     failure: str = ""
     idle: tuple[int, ...] = ()
-    """The seats that have made the call with the weight 0, or as newcomers that have not consented."""
+    """The seats with the weight 0 in the call or in its deferred round, and newcomers that have not consented."""
     left: tuple[int, ...] = ()
     """The seats whose scripts have left the loop. In gossip, their nodes still pass models on."""
     expected: tuple[int, ...] = ()
     """The seats that should have made it: all, or those of a round that has only some."""
-    cause: Literal["too few", "lost", "overflow", "calls differ"] = "too few"
-    """The kind of the `failure`."""
+    cause: Literal["too few", "lost", "overflow", "calls differ", "empty"] = "too few"
+    """The kind of the `failure`. An `empty` call raises no error: its result is one without contributors."""
     absence: LastingAbsence | None = None
     """Stands for the `failure`, if the sum would show a site that is not in it."""
     is_provisional: bool = False
     """Whether the call follows an unfinished loop. Its result is not stored, since the run may get another model."""
     is_of_changed_model: bool = False
     """See `PooledResult`."""
+
+    @property
+    def is_result(self) -> bool:
+        return bool(self.seats) or self.cause == "empty"
 
     @property
     def callers(self) -> tuple[int, ...]:
@@ -290,13 +294,17 @@ class PlaceTold(Message, tag="script/place", reveals=Reveals.CALL):
     """Whether it has restarted, and asks whether a call after the last mean still needs it."""
     awaits_model: bool = False
     abstains: bool = False
-    """Whether its last weight in `round.average` was 0."""
+    """Whether it has passed the weight 0 to the `round.average` that it is in."""
+    deferred_round: int | None = None
+    """The round that it repeats until it has a weight; see deferrals.py. No call of that round waits for it."""
     exit: LoopExit | None = None
     has_final_model: bool = False
 
 
-Verdict = Literal["repeat", "go on", "alone"] | Shortage | LastingAbsence
+Verdict = Literal["repeat", "go on", "alone", "quiet"] | Shortage | LastingAbsence
 """A script that joins must `repeat` the last round, or can `go on`. One that has left its loop has done so `alone`.
+
+A script that waits for a mean is told if too many sites are `quiet` for one.
 
 A shortage ends the loop of a script that waits for a mean, and a lasting absence does so with an error.
 """

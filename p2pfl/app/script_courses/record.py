@@ -57,9 +57,13 @@ class ScriptFacts:
     """Whether the run has ended without this site, and has left it only its own last model."""
 
     @property
+    def has_no_count(self) -> bool:
+        return self.rounds == ENDLESS
+
+    @property
     def is_endless(self) -> bool:
         """Whether the loop has no count, and no script has finished it. Sites may then stop and return at any time."""
-        return self.rounds == ENDLESS and self.end is None
+        return self.has_no_count and self.end is None
 
     @property
     def is_done(self) -> bool:

@@ -14,6 +14,7 @@ from p2pfl.app.script_courses.whereabouts import HeardPlace, Whereabouts
 from p2pfl.group.calls.departures import GRACE_SECONDS, Grace
 from p2pfl.group.calls.step_messages import Shortage
 from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.rounds.steering import Steering
 from p2pfl.sums.thresholds import FEWEST_MASKED
 
 __all__ = ["LoopReferee"]
@@ -27,7 +28,12 @@ class LoopReferee:
     """Decides from the scripts' reports alone, so that a restarted adder decides the same."""
 
     def __init__(
-        self, meeting: ScriptMeeting, places: Whereabouts, means: MeanBook, attendance: StarAttendance
+        self,
+        meeting: ScriptMeeting,
+        places: Whereabouts,
+        means: MeanBook,
+        attendance: StarAttendance,
+        steering: Steering,
     ) -> None:
         self.absence: LastingAbsence | None = None
         """Set while the scripts are told that they wait in vain."""
@@ -39,9 +45,10 @@ class LoopReferee:
         self._places = places
         self._means = means
         self._attendance = attendance
+        self._steering = steering
         self._node = meeting.node
         self._course = meeting.course
-        self._judged: dict[int, HeardPlace] = {}  # This has each seat's last report that has got a verdict.
+        self._judged: dict[int, tuple[HeardPlace, Verdict]] = {}  # This has each seat's last verdict, with its report.
         self._shortage = Grace()
 
     @cached_property
@@ -60,7 +67,9 @@ class LoopReferee:
             if leaving is not None and not leaving.is_settled and not self._meeting.is_cut(leaving.rounds):
                 self._judge_exit(seat, leaving)
         # This comes last, since an exit may have ended the run just now, and then too few sites are no shortage.
-        self._end_hopeless_loops()
+        cause = self._cause_of_shortage()
+        self._end_hopeless_loops(cause)
+        self._defer_mean(cause)
 
     def _begin_if_ready(self) -> None:
         """Fix the number of rounds once enough scripts have reached their loops. A script with another one fails."""
@@ -78,9 +87,10 @@ class LoopReferee:
     def _tell(self, seat: int, verdict: Verdict) -> None:
         """Send one verdict for each report. A site reports again over each new link, which makes up for a lost one."""
         heard = self._places.present[seat]
-        if self._judged.get(seat) is heard:
+        report, told = self._judged.get(seat, (None, None))
+        if report is heard and (told != "quiet" or verdict == "quiet"):  # A quiet spell may turn into a shortage.
             return
-        self._judged[seat] = heard
+        self._judged[seat] = heard, verdict
         message = LoopVerdict(heard.told.place, verdict)
         if heard.peer is self._places.own:
             self.tell_own(message)
@@ -156,9 +166,10 @@ class LoopReferee:
         if not awaited:
             self._meeting.end_after(max(each.rounds for each in exits.values()))
 
-    def _end_hopeless_loops(self) -> None:
+    # -- too few updates ---------------------------------------------------------------------------------------------
+
+    def _end_hopeless_loops(self, cause: Shortage | LastingAbsence | None) -> None:
         """End the scripts' loops if too few sites have been able to give an update for a minute, as among peers."""
-        cause = self._cause_of_shortage()
         self.absence = None
         # This starts or clears the period. Its end is checked by `places`, which then also wakes the adder for it.
         self._shortage.is_over(cause is not None, self._meeting.patience)
@@ -181,19 +192,54 @@ class LoopReferee:
         reports = {seat: each.told for seat, each in self._places.present.items()}
         if not reports:  # Only the adder has any. At each site, counting all seats after each change would be in vain.
             return None
-        if self._meeting.home.facts.is_endless:  # It waits for any site that can return.
+        if self._meeting.home.facts.has_no_count:  # It waits for any site that can return.
             return self._attendance.lasting_absence(())
         left = {seat for seat, told in reports.items() if told.exit is not None and told.exit.is_settled}
-        idle = {seat for seat, told in reports.items() if told.abstains and told.awaits_model}
-        absence = self._attendance.lasting_absence(left | idle)
+        quiet = self._quiet_sites()
+        absence = self._attendance.lasting_absence(left | (quiet & reports.keys()))
         if absence is not None:
             return absence
-        able = Counter(self._servers[seat] for seat in self._servers.keys() - left - idle)
+        if quiet - reports.keys() and self._attendance.must_wait(reports.keys() - left - quiet):
+            return "weights"
+        able = Counter(self._servers[seat] for seat in self._servers.keys() - left - quiet)
         fewest = FEWEST_MASKED if self._course.is_masked else 1
         # Each edge server makes a sum of its own, so one of them must have enough sites for that.
-        if max(able.values(), default=0) >= fewest and able.total() >= self._course.shape.settings.min_clients:
-            return None
-        return "weights" if idle else "left"
+        if max(able.values(), default=0) < fewest:
+            return "weights" if quiet else "left"
+        # The server counts links for `min_clients`, so a quiet site does not hold it up.
+        return "left" if len(self._servers.keys() - left) < self._course.shape.settings.min_clients else None
+
+    def _quiet_sites(self) -> set[int]:
+        """The seats that have the weight 0 in the present round.
+
+        One that is lost within a deferred round stays quiet, since its script may have given up waiting for a weight.
+        """
+        places = self._places
+        waiting = {seat for seat, each in places.present.items() if each.told.abstains and each.told.awaits_model}
+        deferred = {seat: each.told.deferred_round for seat, each in places.last.items()}
+        return waiting | {seat for seat, round in deferred.items() if round is not None and round >= self._means.rounds}
+
+    def _defer_mean(self, cause: Shortage | LastingAbsence | None) -> None:
+        """Tell the scripts and the course if the mean needs a site that is quiet; see deferrals.py."""
+        present = self._places.present
+        is_open = self._course.has_server and not (self._meeting.is_over or self._meeting.is_cut(self._means.rounds))
+        quiet = self._quiet_sites() & present.keys() if is_open else set()
+        has_no_count = self._meeting.home.facts.has_no_count
+        lacks_weights = bool(quiet) and (self._are_too_few_without(quiet) if has_no_count else cause is not None)
+        if lacks_weights != self._steering.lacks_weights:
+            self._steering.lacks_weights = lacks_weights
+            self._node.notify_change()  # This ends the server's wait in `RoundAttempts._await_sites`.
+        # No report shows a site that hangs or refuses. But a quiet one may replace it, once it has a weight.
+        if lacks_weights or (quiet and has_no_count and self._steering.has_failed):
+            for seat, heard in present.items():
+                if heard.told.awaits_model:
+                    self._tell(seat, "quiet")
+
+    def _are_too_few_without(self, quiet: set[int]) -> bool:
+        """In a loop without a count, a dead site is not able: it may never return, and nothing would end the wait."""
+        able = {seat: each for seat, each in self._places.present.items() if seat not in quiet and not each.told.exit}
+        fewest = min((each.told.fewest for each in able.values()), default=1)
+        return len(self._attendance.plan(able).members) < fewest
 
     async def await_cohort(self, round: int) -> None:
         """Wait until the sites of a sampled round have ended it. They may end the run, and no later mean may exist."""

@@ -55,11 +55,13 @@ class ScriptResults:
 
     async def keep(self, outcome: CallOutcome) -> None:
         place, call = outcome.place, outcome.call
-        if not outcome.seats or self.at(place, call) is not None:
+        if not outcome.is_result or self.at(place, call) is not None:
             return
         if not outcome.is_provisional:
             await self._home.keep(_file_of(place, call), outcome)
         self._recent = dict([*self._recent.items(), (place, outcome)][-_RECENT:])
+        if not outcome.seats:
+            return
         content = np.frombuffer(outcome.content, np.uint8)
         numbers = numbers_in(call.layout, content, dict(call.curves))
         self._add(place, numbers, outcome.seats, is_of_changed_model=outcome.is_of_changed_model)

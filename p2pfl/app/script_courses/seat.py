@@ -139,9 +139,9 @@ class ScriptSeat:
         self.meeting.seat_in_finished = self.finished.seat_for
         self.missed = EndWatch(self.meeting, self.places, self.results)
         self.attendance = StarAttendance(self.meeting, self.places)
-        self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance)
-        self.referee.advice = self.advice
         self.steering = Steering(self.means.note)
+        self.referee = LoopReferee(self.meeting, self.places, self.means, self.attendance, self.steering)
+        self.referee.advice = self.advice
         self.steering.lifted_limits = course.lifted_limits
         self.steering.scales_changes = course.scales_changes
         self.steering.before_round = self._before_round

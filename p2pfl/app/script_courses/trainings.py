@@ -128,6 +128,7 @@ class Trainings:
         """Offer a training to the loop, until the script has answered it or is known to skip it."""
         node = self._seat.node
         self._asked.append(asked)
+        self._seat.steering.wants_training = False
         node.notify_change()  # This wakes `CourseLoop._await_news`.
         try:
             # `UpdateSender.send` ends this wait with the answer. Two other writes let the training be skipped:

@@ -80,7 +80,7 @@ class UpdateSender:
 
     async def send(self, round: TrainedRound, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
         """Check the trained model, and give the course its update. Raises InvalidTree, PolicyError and ConfigError."""
-        self._seat.floors.admit_weight(weight)
+        self._program.admit_weight(weight)
         form, trained = await copy_tree(read, weight)
         require_same_layout(form.layout, self._layout)
         is_unchanged = partial(self._checks.is_unchanged, trained.content, round.start)

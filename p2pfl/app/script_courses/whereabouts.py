@@ -57,6 +57,8 @@ class Whereabouts:
         self.own = Peer(meeting.node, meeting.node.id)
         self.present: dict[int, HeardPlace] = {}
         """The reports that held at the last `look`, by seat; none unless this node is the adder."""
+        self.last: dict[int, HeardPlace] = {}
+        """The same, but it outlasts a site's link."""
         self.next_look = math.inf
         """The time at which an answer of `is_over` or `awaited` since the last `look` can change by itself."""
         self._meeting = meeting
@@ -67,8 +69,7 @@ class Whereabouts:
         self._rejoin_seconds = meeting.course.shape.settings.rejoin_seconds
         self._pace = Pace(self._rejoin_seconds, is_patient=True)
         self._heard: dict[str, HeardPlace] = {}  # by id
-        self._last: dict[int, HeardPlace] = {}  # by seat, like the next three; it outlasts a site's link
-        self._missing_since: dict[int, float] = {}
+        self._missing_since: dict[int, float] = {}  # by seat, like the next two
         self._dialled_since: dict[int, float] = {}
         self._given_up: dict[int, HeardPlace] = {}  # not awaited again until they move
 
@@ -127,7 +128,7 @@ class Whereabouts:
         if self.adder() == self._node.id:
             found = {self._meeting.seat_of(each.peer): each for each in self._heard.values() if each.holds}
             self.present = {seat: found[seat] for seat in self._course.sites if seat in found}
-        self._last |= self.present
+        self.last |= self.present
         if was_alone:  # the outage was probably here, so the sites' time to return begins only now
             self._missing_since = {}
         now = self._clock()
@@ -151,7 +152,7 @@ class Whereabouts:
         """The seats that may come to a place. If a round has only some sites, it is those that are in that round."""
         if self._course.is_in_step or not place.is_in_round:
             return self._course.sites
-        return [seat for seat, heard in self._last.items() if heard.told.place.half == place.half]
+        return [seat for seat, heard in self.last.items() if heard.told.place.half == place.half]
 
     def may_grow(self, place: ScriptPlace, opened: float) -> bool:
         """Whether a further site may yet turn out to be in the `company` of a call."""
@@ -187,7 +188,7 @@ class Whereabouts:
         if told.awaits_model and told.place < place and not place.is_in_round:
             return "downloads"  # the final model reaches it, even if its edge server has made it miss rounds
         is_there = told.place == place and told.call is not None
-        if told.place > place or is_there or self._given_up.get(seat) is heard:
+        if told.place > place or is_there or told.deferred_round == place.round or self._given_up.get(seat) is heard:
             return "stays out"
         if not place.is_in_round:
             return "works"

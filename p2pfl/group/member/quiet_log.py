@@ -88,9 +88,7 @@ class QuietLog(Observer):
                 log.warning("%s is back", called(peer, self._node.members) or peer[:10])
             case UpdateMissing(cause="lost"):
                 self._log(logging.INFO, event)
-            case Waiting(kind="quiet"):  # a healthy service may get no data for a whole night
-                self._log(logging.INFO if self._patience.tells(event) else logging.DEBUG, event)
-            case Waiting():
+            case Waiting(kind=kind) if kind != "quiet":  # a healthy service may get no data for a whole night
                 self._collect(event)
             case _ if self._patience.tells(event):
                 self._log(event.level, event)

@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Set
 from dataclasses import dataclass
 
-from p2pfl.node.events import AggregationFailed, Event, Trouble
+from p2pfl.node.events import AggregationFailed, Event, Trouble, WaitKind
 from p2pfl.node.node import Node
 from p2pfl.node.waiting import missing_seats
 from p2pfl.node.waits.deadlines import wait_while
@@ -96,6 +96,11 @@ class RoundAttempts:
         `is_first`: whether the course has had no update so far. `announce` gets each new reason for a retry. It is not
         kept, since a leader in a reference cycle would hold its models until a garbage collection.
         """
+        sites = self._clients.sites
+        has_failed = not collected.count
+        if sites is not None and sites.steering.has_failed != has_failed:
+            sites.steering.has_failed = has_failed
+            node.notify_change()
         if collected.must_repeat:
             return True
         if collected.count:
@@ -110,7 +115,6 @@ class RoundAttempts:
         self._abstained = len(abstained)
         if has_new_abstentions and not missing and not self.lacks_sites():
             return True  # nothing has failed, and others can be drawn
-        sites = self._clients.sites
         relinked = set() if sites is None else sites.relinked()  # others may wait for these in a pooled call
         failed = {seat for seat in missing.keys() - relinked if not self._clients.is_needed(seat)}
         self._retries.note(failed, set(self._clients.present(node)) - abstained, self._fewest)
@@ -178,13 +182,23 @@ class RoundAttempts:
         away = [seat for seat in clients.seats if node.at(seat) is None]
         lacking = min(self._needed - clients.available(node), len(away))
         seconds: float | None = self._retries.pause
+        kind: WaitKind = "other"
+        lacked_weights = sites.steering.lacks_weights
         if lacking > 0 and not any(map(sites.is_expected, away)) and not clients.rules.min_clients:
             awaited = missing_seats(node, away, lacking)
             seconds = None
-        elif sites.abstained and not clients.missing:  # it asks again, since a root sees no restart below an edge
+        elif sites.abstained and not clients.missing:
             awaited = f"more sites with a weight above 0 in round {round + 1}"
-        with node.waiting(awaited):
-            await wait_while(node, lambda: not sites.relinked(), seconds)
+            kind = "quiet"
+            if lacked_weights:  # each attempt sends the model to all sites, and a quiet spell may last for days
+                seconds = None
+
+        def is_unchanged() -> bool:
+            has_new_weights = lacked_weights and not sites.steering.lacks_weights
+            return not (has_new_weights or sites.relinked())
+
+        with node.waiting(awaited, kind=kind):
+            await wait_while(node, is_unchanged, seconds)
 
     async def _pause(self, node: Node, awaited: str) -> None:
         """End a long pause early if a client comes or goes, as one does that is mended by a restart."""

@@ -89,6 +89,14 @@ class UpdateCache:
         self._drop()
         self._written = ""
 
+    def forget_abstention(self) -> bool:
+        """Drop an answer with the weight 0, so that the next request trains again. Returns whether there was one."""
+        update = self._finished
+        if update is None or not update.abstains:
+            return False
+        self._drop()
+        return True
+
     def release(self) -> bool:
         """Free a huge update that is saved, and return whether it was. A repeated request reads it from the journal."""
         if not self._is_saved or self._numel < HUGE or self._finished is None:

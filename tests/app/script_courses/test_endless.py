@@ -20,6 +20,7 @@ class Service:
 
     count = None
     consents = False
+    patience = 0
 
     def __init__(self, place=STAR, **settings):
         self.place = place
@@ -30,7 +31,7 @@ class Service:
         return run_sites(self.place, self.site, self.settings, folder)
 
     async def site(self):
-        async with new_group(may_be_left_out=self.consents) as group:
+        async with new_group(may_be_left_out=self.consents, patience=self.patience) as group:
             rounds = group.rounds(np.zeros((ROUNDS, self.sites), np.float32), self.count)
             async for round in rounds:
                 if await self.round(group, round) == "break":

@@ -1,0 +1,74 @@
+"""A site's side of a round whose mean cannot be made without it, while its script has the weight 0.
+
+1. The site answers the course's training with the weight 0, as always. The course repeats that answer by itself, so the
+   server never waits for a script that pauses, and makes the mean as soon as other sites are enough.
+2. `LoopReferee` finds that too many sites are quiet. `round.average` then returns at those, and the round is
+   *deferred*: their scripts repeat it, and its pooled calls are answered from the folder.
+3. A script that has a weight at last *reopens* its training. The server asks again once the reports promise a mean.
+"""
+
+from __future__ import annotations
+
+from p2pfl.app.script_courses.messages import ScriptPlace, ScriptStage
+from p2pfl.app.script_courses.program import CourseProgram
+from p2pfl.app.script_courses.trainings import AskedTraining, Trainings
+from p2pfl.node.events import WaitKind
+
+__all__ = ["OwnDeferral"]
+
+
+class OwnDeferral:
+    """Keeps the deferred round of one loop. That is part of the script's report, since the adder acts on it."""
+
+    def __init__(self, program: CourseProgram, trainings: Trainings) -> None:
+        self._program = program
+        self._report = program.report
+        self._seat = program.seat
+        self._trainings = trainings
+
+    @property
+    def round(self) -> int | None:
+        """None unless the script's present round is deferred."""
+        return self._report.told.deferred_round
+
+    @property
+    def is_due(self) -> bool:
+        """Whether `round.average` must return without a mean. A spent budget does not grow, so that site waits."""
+        return self._report.verdict == "quiet" and self._report.told.abstains and not self._program.noise.is_spent
+
+    def wait_kind(self) -> WaitKind:
+        """The kind of the wait for a model. The last verdict says nothing about a server that is away."""
+        return "quiet" if self._report.verdict == "quiet" and self._seat.places.adder() else "other"
+
+    def begin(self, round: int) -> None:
+        self._program.repeated_round = round
+        self._report.tell(deferred_round=round, abstains=False)
+
+    def repeat(self) -> int | None:
+        """Go back to the start of the deferred round and return it, unless it has got its mean or is left out."""
+        round = self.round
+        if round is None:
+            return None
+        is_over = self._seat.meeting.is_over or self._seat.meeting.is_cut(round) or self._program.shortage
+        if is_over or self._trainings.due is not self._asked_again(round):
+            self._report.tell(deferred_round=None)
+            return None
+        self._report.tell(place=ScriptPlace(ScriptStage.LOOP, round))
+        self._report.timer.begin_work()  # The pause is no part of this script's pace.
+        return round
+
+    def reopen(self) -> None:
+        """Let the course ask for another training. From now on, the calls after the mean wait for this script."""
+        self._seat.steering.wants_training = self._trainings.due is None
+        self._report.tell(deferred_round=None)
+
+    def training(self, round: int) -> AskedTraining | None:
+        """Take the course's new request for a deferred round, if there is one."""
+        asked = self._asked_again(round)
+        if asked is not None:
+            self._program.lost_round = None  # This site had no update in a sum that was lost meanwhile.
+        return asked
+
+    def _asked_again(self, round: int) -> AskedTraining | None:
+        due = self._trainings.due
+        return due if due is not None and due.start.rounds == round else None

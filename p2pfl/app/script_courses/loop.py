@@ -126,6 +126,10 @@ class CourseLoop:
         return LoopPlace(str(home.path), int(ScriptStage.LOOP), home.facts.run, not self._course.is_in_step)
 
     @property
+    def patience(self) -> float:
+        return self._seat.meeting.patience
+
+    @property
     def _start(self) -> SiteModel:
         """The global model of the present round. After a lost mean, `common` is the script's own model instead."""
         if self._training is not None and self.common is self._trained:

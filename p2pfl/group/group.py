@@ -213,6 +213,9 @@ class Group:
     ) -> GroupRounds[TreeT]:
         """The rounds of a model, until the group has made `count`. Each begins with the global model.
 
+        Without `count`, the loop is endless, among peers or on a star: only `finish` ends its run. An update that is
+        not finite, or would ruin the model, then counts as `weight=0`, and its training is undone; see `round.skipped`.
+
         `model`: a torch module, or a list or dict of modules, whose frozen parameters are not sent; or a pytree, which
         `round.state` then holds. The first weights are one member's, and travel without a mask. `momentum`: Nesterov's,
         on the mean change.
@@ -235,6 +238,10 @@ class Group:
         entry = self._open_entry()
         bits = entry.checked_bits(bits)
         settings = LoopSettings.checked(count, momentum, bits, overlap=overlap, local=local, outliers=outliers)
+        if settings.is_endless:
+            entry.check_endless()
+            has_noise = noise is not None or self._noise is not None
+            require(not has_noise, "each round spends the budget of noise, so pass group.rounds a count")
         self._noise = checked_noise(noise) or self._noise
         return entry.rounds(model, replace(settings, noise=noise))
 

@@ -69,6 +69,10 @@ class OptimizerState:
                 scheduler.load_state_dict(scheduler.state_dict() | {key: state[key] for key in state.keys() - changed})
         self._loaded = [(each, each.state_dict(), [deepcopy(group["lr"]) for group in groups]) for each in schedulers]
 
+    def clear_moments(self) -> None:
+        """Let the optimizer begin anew at its next step."""
+        self.optimizer().state.clear()
+
     def undo_catching_up(self, pace: float) -> None:
         """Take back the steps by which a script has moved a loaded schedule to its round, as if that were new.
 

@@ -60,6 +60,11 @@ class FoundOptimizers:
         keys = [self._key_of(each) for each in alive]
         return {f"{key} {keys[:at].count(key)}": alive[at] for at, key in enumerate(keys)} | self._scaler
 
+    def states(self) -> list[OptimizerState]:
+        """Those that are kept, and those that may turn out to outlive their first round."""
+        stepped = (state for state, _ in self._stepped.values())
+        return [each for each in dict.fromkeys([*self._kept, *stepped]) if each.optimizer() is not None]
+
     def has_stepped(self, state: Any) -> bool:
         return isinstance(state, OptimizerState) and state.optimizer() in self._stepped
 
@@ -115,7 +120,8 @@ class FoundOptimizers:
         state, rounds = self._stepped[optimizer]
         if len(rounds) == 1 and self.round not in rounds:
             self._note_outliving(state)
-        rounds.add(self.round)
+        if len(rounds) < 2:  # an endless loop would fill the memory
+            rounds.add(self.round)
 
     def _note_outliving(self, state: OptimizerState) -> None:
         if state not in self._kept:

@@ -128,6 +128,13 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         self._refuse(bits=bits != WIDE_BITS)
         return WIDE_BITS
 
+    def check_endless(self) -> None:
+        super().check_endless()
+        course = self._course
+        is_star = course.has_server and course.shape.entry.receivers != "edge"
+        require(is_star, "a loop without a count runs only among peers and on a star; pass group.rounds a count")
+        require(course.shape.noise.plain, "each round spends the budget of [privacy], so pass group.rounds a count")
+
     async def _new_backend(self, settings: LoopSettings) -> CourseLoop:
         self._refuse(momentum=settings.momentum, overlap=settings.overlap, outliers=settings.outliers != "warn")
         shape = self._course.shape

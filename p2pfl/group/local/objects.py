@@ -36,13 +36,13 @@ class LocalObjects:
                 "state_dict and load_state_dict, or keep the value in a dict",
             )
         self.found: FoundOptimizers | None = None
-        self._named = objects
+        self.named = objects
         self._objects = objects  # without those that are found
         self.waiting: dict[str, Callable[[Any], None]] = {}  # each loads a saved optimizer that is not built yet
         self._devices: list[str] = []
 
     def __bool__(self) -> bool:
-        return bool(self._named or self.found)
+        return bool(self.named or self.found)
 
     def __str__(self) -> str:
         return joined([*_kinds(self._objects), *(key.split()[0] for key in self._kept())])
@@ -51,11 +51,16 @@ class LocalObjects:
         """Add the torch optimizers of the model; see `FoundOptimizers`."""
         from p2pfl.modules.optimizers import FoundOptimizers  # noqa: PLC0415 - needs torch
 
-        self.found = FoundOptimizers(name_of, list(_members(self._named, set())))
-        self._objects = [each for each in self._named if not self.found.covers(each)]
+        self.found = FoundOptimizers(name_of, list(_members(self.named, set())))
+        self._objects = [each for each in self.named if not self.found.covers(each)]
 
     def objects(self) -> tuple[Any, ...]:
-        return *self._named, *self._kept().values()
+        return *self.named, *self._kept().values()
+
+    def steppers(self) -> list[Any]:
+        """The objects one by one, also within dicts and lists, and with each found optimizer and scheduler."""
+        parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
+        return list({id(each): each for each in (*_members(self.named, set()), *parts)}.values())
 
     def _kept(self) -> dict[str, Any]:
         return {} if self.found is None else self.found.kept()
@@ -75,7 +80,7 @@ class LocalObjects:
 
     def _groups(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """The parameter groups of the optimizers among them, each with the name of its class."""
-        optimizers = (each for each in _members(self._named, set()) if hasattr(each, "param_groups"))
+        optimizers = (each for each in _members(self.named, set()) if hasattr(each, "param_groups"))
         return ((type(each).__name__, group) for each in optimizers for group in each.param_groups)
 
     def note_devices(self, tensors: Iterable[Any]) -> None:
@@ -147,7 +152,7 @@ class LocalObjects:
         """The object for each one in a save, which may have optimizers and schedulers that are now found instead."""
         parts = [part for each in self._kept().values() for part in getattr(each, "parts", list)()]
         unique = [each for each in parts if _kinds(parts).count(type(each).__name__) == 1]
-        for objects in (self._objects, self._named):
+        for objects in (self._objects, self.named):
             if _kinds(objects) == about["kinds"]:
                 return list(objects)
         by_kind = dict(zip(_kinds(unique), unique, strict=True))

@@ -99,10 +99,7 @@ class LocalState:
         """
         self._rounds = rounds
         self._skips_rounds = place.skips_rounds
-        found = self._objects.found
         if place.home is None:
-            if found is not None:  # DP-SGD charges the steps in a state that is kept
-                found.forget()
             return False
         self._files = files = LocalFiles(Path(place.home), place.stage, place.origin, self._ranks)
         self._first_settings = self._objects.settings()
@@ -183,12 +180,12 @@ class LocalState:
             about["generators"] = {}  # an update that has left since may have their next numbers as its noise
         self._objects.load(saved.arrays, about, tensors, cure)
 
-    def end_round(self, *, is_last: bool) -> None:
+    def end_round(self, *, is_last: bool, is_skipped: bool = False) -> None:
         """Save the objects, unless the disk is too slow for each round. Raises ConfigError."""
         with self._turn:
             self._rounds += 1
             self._seen += 1
-            while self._objects.waiting:
+            while self._objects.waiting and not is_skipped:  # a quiet round may build no optimizer
                 kind = self._objects.waiting.popitem()[0].split()[0]
                 self._tell(Note(f"the script no longer has the {kind} of its last start, so that state is dropped"))
             if (files := self._files) is None or not self._objects:

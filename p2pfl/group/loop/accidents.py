@@ -6,6 +6,9 @@ far larger than the others' is healthy for a newcomer. So the update must dwarf 
 - its steps have diverged (`Trail.overshoots`), or
 - several means have given the model its scale, and the update dwarfs the site's earlier ones too, or
 - its mean shows that the others' updates are far smaller. Only this comes after the update has left.
+
+An endless loop skips such an update instead. It cannot wait for the third sign, so it holds the update back once: a bad
+batch passes, and a healthy site makes another one like it.
 """
 
 from __future__ import annotations
@@ -60,8 +63,10 @@ class _Suspect(NamedTuple):
 class AccidentCheck:
     """The check of one loop. Other buffers than running statistics may hold anything, and are not judged."""
 
-    def __init__(self, gate: Gate, layout: TreeLayout, buffers: Collection[int]) -> None:
+    def __init__(self, gate: Gate, layout: TreeLayout, buffers: Collection[int], *, is_endless: bool) -> None:
         self._gate = gate
+        self._may_hold_back = is_endless and not gate.accepts("large_update")
+        self._has_held_back = False  # the last update
         self._layout = layout
         running = set(named_statistics(layout))
         spared = running.union(buffers)
@@ -72,9 +77,11 @@ class AccidentCheck:
         self._peaks: dict[str, float] = {}  # of this site's updates, by part
         self._suspects: list[_Suspect] = []  # of the last update
 
-    def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, has_diverged: bool) -> None:
-        """Raises PolicyError."""
+    def check_update(self, own: TreeBytes, start: TreeBytes, round: int, *, has_diverged: bool) -> bool:
+        """Returns whether an endless loop holds the update back. Raises PolicyError."""
         self._suspects = []
+        peaks = {}
+        is_doubtful = False
         for part in self._parameters, self._statistics:
             before = self._sample(start, part)
             change = self._sample(own, part) - before
@@ -92,7 +99,12 @@ class AccidentCheck:
                 self._gate.stop("large_update", f"{found}, which would ruin the global model", _CURE)
             elif ratio > part.limit:
                 self._suspects.append(_Suspect(part, before, change))
-            self._peaks[part.name] = max(peak or 0, _norm(change))
+                is_doubtful |= peak is None or is_jump
+            peaks[part.name] = max(peak or 0, _norm(change))
+        self._has_held_back = is_doubtful and self._may_hold_back and not self._has_held_back
+        if not self._has_held_back:  # an accident must not set the scale for the next one
+            self._peaks = peaks
+        return self._has_held_back
 
     def check_mean(self, after: TreeBytes, own: MeanShare) -> None:
         """Judge the last update by the global model that it has led to. Raises PolicyError.

@@ -42,6 +42,8 @@ class RoundMean(NamedTuple):
     is_deferred: bool = False
     """Whether the mean waits for this site, whose weight was 0. `model` is then the one with which the round began,
     and the next `round_after` gives the same round again, unless the others have made the mean meanwhile."""
+    is_withdrawn: bool = False
+    """Whether this site had a weight, and has taken its update out of the sum, as an outlier does."""
 
 
 class LoopBackend(Protocol):
@@ -60,6 +62,10 @@ class LoopBackend(Protocol):
     @property
     def place(self) -> LoopPlace: ...
 
+    @property
+    def patience(self) -> float:
+        """The largest of any site in the run."""
+
     def begun_names(self) -> list[str] | None:
         """The names of the tensors that this loop shares, if it has begun. Call it before `opening`."""
 
@@ -71,6 +77,9 @@ class LoopBackend(Protocol):
 
     async def round_after(self, last: int | None) -> int | None:
         """Begin the next round, which starts from `common`; None after the last."""
+
+    async def pause(self, seconds: float) -> None:
+        """Wait so long after a deferred mean, or until the others have made it, or the loop is over."""
 
     def note_loaded(self, model: GlobalModel) -> None:
         """The script has got this model."""

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pfl.errors import RoundsAbandoned, UserError
 from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
+from p2pfl.sums.trees.flat import FlatTree
 
 __all__ = ["LastLoop"]
 
@@ -29,9 +32,17 @@ class LastLoop:
             self._rounds.tell_of_dropped()
         self._rounds = rounds
 
-    def watching(self, asked: TreeCall[TreeT]) -> TreeCall[TreeT]:
-        """The same call, which can ask whether the script has changed this loop's model."""
-        return asked if self._rounds is None else asked._replace(has_changed_model=self._rounds.has_changed_model)
+    def watching(self, asked: TreeCall[TreeT], read: Callable[[], FlatTree[Any]] | None = None) -> TreeCall[TreeT]:
+        """The same call, with the weight that this loop allows. It can ask whether the script has changed the model.
+
+        `read`: gives the call's tree, if this process does not have all of it.
+        """
+        if self._rounds is None:
+            return asked
+        if asked.operation != "start_from":
+            read = read or partial(FlatTree.borrowed, asked.tree)
+            asked = asked._replace(weight=self._rounds.weight_of_call(read, asked.weight))
+        return asked._replace(has_changed_model=self._rounds.has_changed_model)
 
     async def finish(self) -> None:
         if self._rounds is None:

@@ -71,7 +71,7 @@ class GroupNoise:
         self._site = site
         self._events: deque[Event] = deque()  # from other threads, too
         self._guard = RecordGuard(site.policy, site.gate, self._note, self._warn)
-        self._rows = RowRule(site.node, site.policy)
+        self.rows = RowRule(site.node, site.policy)
         self._round = 0
         self._kept_steps = 0  # the steps behind the stored epsilon
 
@@ -107,7 +107,7 @@ class GroupNoise:
     async def before_mean(self, weight: float) -> float:
         """Returns the weight with which the model may leave."""
         if self._guard.noise is None:  # otherwise the guard has counted the rows of the loader
-            self._rows.check(weight)
+            self.rows.check(weight)
         home = self._site.home
         if weight and home is not None and self._guard.noise is None:
             had_noise = (home / GROUP_EPSILON).exists()
@@ -130,7 +130,7 @@ class GroupNoise:
         if noise is None or operation == "sum" or not all(noise.trains(leaf) for _, leaf in named):
             await self._guarded(lambda: self._guard.check_values(f"the values of group.{operation}", named))
             if operation in ("average", "sum"):  # first weights have no rows behind them
-                self._rows.check(weight)
+                self.rows.check(weight)
         elif operation == "average":
             await self._guarded(lambda: self._guard.note_unwatched("a model outside of rounds"))
             return await self.before_mean(weight)

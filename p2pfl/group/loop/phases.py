@@ -5,6 +5,7 @@
                                                        +----------------+-- the mean is loaded, or its call has failed
                                                        +-- FragmentDue -+   with overlap
                                                        +-- RoundLost ---+
+                                                       +- RoundDeferred +
 
 `advance` leads to RoundTraining, and `average` out of it. `close` leads to LoopClosed from any phase but the first.
 """
@@ -19,7 +20,7 @@ from p2pfl.sums.vectors import Vector
 
 __all__ = [
     "FragmentDue", "LoopClosed", "LoopEntered", "LoopOpening", "LoopPhase", "LoopUnopened", "RoundAveraging",
-    "RoundLost", "RoundTraining",
+    "RoundDeferred", "RoundLost", "RoundTraining",
 ]  # fmt: skip
 
 
@@ -71,6 +72,13 @@ class RoundLost:
 
 
 @dataclass(frozen=True, slots=True)
+class RoundDeferred:
+    """The mean of this round waits for this member, which had no usable update. It gets the round after a pause."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
 class LoopClosed:
     """The loop has ended, or has failed to open."""
 
@@ -78,5 +86,6 @@ class LoopClosed:
 
 
 LoopPhase = (
-    LoopUnopened | LoopOpening | LoopEntered | RoundTraining | RoundAveraging | FragmentDue | RoundLost | LoopClosed
-)
+    LoopUnopened | LoopOpening | LoopEntered | RoundTraining | RoundAveraging | FragmentDue | RoundLost | RoundDeferred
+    | LoopClosed
+)  # fmt: skip

@@ -6,6 +6,7 @@ A script may cancel `round.average`, or catch its error, and go on. So the phase
 tells `advance` where to go on from.
 
 phases.py has the phases of the loop, and backend.py what it needs from a topology. Among peers, that is `LoopCalls`.
+skips.py decides when a site adds nothing, and how long it pauses if the mean then has to wait for it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LoopPlace
 from p2pfl.group.loop.backend import GlobalModel, LoopBackend
 from p2pfl.group.loop.loop_calls import LoopCalls
+from p2pfl.group.loop.loop_task import LoopTask
 from p2pfl.group.loop.models import frozen_digest
 from p2pfl.group.loop.noise import GroupNoise
 from p2pfl.group.loop.overlap import TravellingMean
@@ -34,15 +36,18 @@ from p2pfl.group.loop.phases import (
     LoopPhase,
     LoopUnopened,
     RoundAveraging,
+    RoundDeferred,
     RoundLost,
     RoundTraining,
 )
 from p2pfl.group.loop.program import ReadOnce, copy_tree
 from p2pfl.group.loop.script_state import ScriptState
 from p2pfl.group.loop.settings import LoopSettings, checked_weight
+from p2pfl.group.loop.skips import RoundEnd, RoundSkips
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.group.loop.unshared import UnsharedWatch
 from p2pfl.group.status.notices import RoundAveraged
+from p2pfl.host.status.health import HealthChanged
 from p2pfl.node.events import Event, Note
 from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
@@ -62,9 +67,11 @@ class GroupRound(Generic[ModelT]):
 
     def __init__(self, rounds: GroupRounds[ModelT], number: int) -> None:
         self.number = number
-        """Counts the group's rounds from 0. It jumps after missed rounds, and repeats if the mean of one is lost."""
+        """Counts the group's rounds from 0. It jumps after missed rounds, and repeats if a round has got no mean."""
         self.counted = False
         """Whether this member's change is in the mean that `average` has loaded, with `overlap` the round before's."""
+        self.skipped = False
+        """Whether `average` has found this member's update unusable, as with `weight=0`. Drop the rows behind it."""
         self._rounds = rounds
 
     @property
@@ -79,11 +86,15 @@ class GroupRound(Generic[ModelT]):
     async def average(self, weight: float = 1) -> None:
         """Average the members' changes since the round began, and load the new global model.
 
-        With `weight=0`, this member adds nothing. Raises InvalidTree for a number that is not finite.
+        With `weight=0`, this member adds nothing. If the others cannot average without it, they wait, and it gets
+        the same round again after a pause. A loop with a count raises TooFewMembers after a minute of that, or after
+        `patience`. It also raises InvalidTree for a number that is not finite, which an endless loop skips.
 
         With `overlap`, it loads the fragment of the round before, and this round's leaves when the next round begins.
         """
-        self.counted = await self._rounds.average(self, checked_weight(weight))
+        end = await self._rounds.average(self, checked_weight(weight))
+        self.counted = end.is_counted
+        self.skipped = end.is_skipped
 
     def __repr__(self) -> str:
         return f"<Round {self.number}>"
@@ -106,10 +117,13 @@ class GroupRounds(Generic[ModelT]):
         self._model = self._script.model
         self._settings = settings
         self._phase: LoopPhase = LoopUnopened()
-        self._task = _LoopTask()
+        self._task = LoopTask()
         self._round: GroupRound[ModelT] | None = None  # the last one that the script has got
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
         self._unshared: UnsharedWatch | None = None  # likewise
+        self._skips: RoundSkips | None = None  # likewise, from LoopEntered on
+        self._is_finished = False  # whether the loop has had its last round
+        self._finishing: int | None = None  # the round in which the script has called `finish`
         self._backend: LoopBackend  # from LoopOpening on
         self._checks: TrainingChecks  # from LoopEntered on
         self._taken: GlobalModel  # from LoopEntered on: the one that was loaded last, whole or in a fragment
@@ -125,7 +139,12 @@ class GroupRounds(Generic[ModelT]):
         self._model.state = tree
 
     def __len__(self) -> int:
+        if self._settings.is_endless:
+            raise TypeError("a loop without a count has no length")  # progress bars then show no total
         return self._settings.count
+
+    def __bool__(self) -> bool:
+        return self._settings.count > 0
 
     def __iter__(self) -> None:
         raise UserError(
@@ -149,6 +168,7 @@ class GroupRounds(Generic[ModelT]):
         # The saved state belongs to one loop and one round, so it can be found only once the loop is open.
         if self._script.needs_restoring:
             await self._restore(round)
+        await self._script.end_deferral(self._global_rounds())
         if round is not None:
             self._script.begin_round(round.number)
             if self._unshared is not None:
@@ -191,6 +211,7 @@ class GroupRounds(Generic[ModelT]):
             self._script.refuse_edit(self._backend.gate)
         training = await self._next_training()
         if training is None:
+            self._is_finished = True
             self.close()
             if self._round is None:  # the script has had no round at all, which its user may not expect
                 self._backend.tell_if_finished(is_in_place=self.state is self._given)
@@ -226,6 +247,8 @@ class GroupRounds(Generic[ModelT]):
                 return await self._send(due)
             case RoundLost() as lost:
                 return await self._repeat(lost)
+            case RoundDeferred(number):
+                return await self._pause(number)
             case LoopClosed():
                 raise UserError("this loop of rounds has ended; call group.rounds again for another one")
 
@@ -237,6 +260,7 @@ class GroupRounds(Generic[ModelT]):
     async def _open(self) -> None:
         """Read and check the model, offer it as the first weights, and get the global model."""
         backend = await self._begin(self, replace(self._settings, local=self._script.local.objects()))
+        is_endless = self._settings.is_endless
         self._model.share_followers(backend.begun_names())
         async with backend.opening(self._model):
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
@@ -253,8 +277,9 @@ class GroupRounds(Generic[ModelT]):
             self._unshared = await asyncio.to_thread(UnsharedWatch, self._model, copies, backend.gate)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
-            self._checks = TrainingChecks(backend.node, backend.gate, form.layout)
+            self._checks = TrainingChecks(backend.node, backend.gate, form.layout, is_endless=is_endless)
             await backend.open(form, addend, terms, self._checks)
+        self._skips = RoundSkips(backend, self._checks, is_endless=is_endless)
         self._taken = backend.common
         self._enter(LoopEntered())
 
@@ -267,6 +292,16 @@ class GroupRounds(Generic[ModelT]):
         replayed = self._backend.replayed if isinstance(self._backend, LoopCalls) else None
         self._load(replayed or self._backend.common)
         return RoundTraining(number)
+
+    async def _pause(self, deferred: int) -> RoundTraining | None:
+        """Go on after a round whose mean has waited for this member."""
+        assert self._skips is not None, "the loop is open"
+        if self._finishing == deferred:  # rows for that round may never come, so the loop ends without it
+            await self._backend.finish(None)
+        else:
+            await self._skips.pause(deferred)
+        self._enter(RoundAveraging(deferred))
+        return await self._next_training()  # the loop may have been closed during the wait
 
     @property
     def _calls(self) -> LoopCalls:
@@ -305,28 +340,32 @@ class GroupRounds(Generic[ModelT]):
 
     # -- the mean ----------------------------------------------------------------------------------------------------
 
-    async def average(self, round: GroupRound[ModelT], weight: float) -> bool:
-        """See `GroupRound.average`. Returns whether this member's change is in the mean."""
+    async def average(self, round: GroupRound[ModelT], weight: float) -> RoundEnd:
+        """See `GroupRound.average`."""
         if round is self._round:  # `_average` refuses any other
             self._script.begin_average(round.number)
-        is_counted = await self._average(round, weight)
-        self._script.end_average(round.number)
-        self._emit(RoundAveraged(round.number + 1, is_counted))
+        end = await self._average(round, weight)
+        if end.is_bad and self.is_open and await self._script.undo_training():
+            self._script.load(*self._global_model())  # see `_restore`
+        self._script.end_average(round.number, end)
+        if not end.is_deferred:
+            self._emit(RoundAveraged(round.number + 1, end.is_counted))
         if self._noise is not None and self._settings.overlap:  # no load will replace what is trained from here on
             self._noise.begin_round(round.number, self._model)
-        return is_counted
+        return end
 
-    async def _average(self, round: GroupRound[ModelT], weight: float) -> bool:
+    async def _average(self, round: GroupRound[ModelT], weight: float) -> RoundEnd:
         """Check the round, take the fragment of the round before if one is travelling, and add this round's change."""
         training = self._phase
         if round is not self._round or not isinstance(training, RoundTraining):
             raise UserError(f"round {round.number + 1} is over; call round.average() once in each round")
+        assert self._skips is not None, "the loop is open"
         self._checks.note_training(self._model.watch.end_training())
         self._script.check_saved(self._backend.gate)
         if weight and self._unshared is not None:
             await self._unshared.check()
         # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
-        weight = await self._backend.noise.before_mean(weight)
+        weight = await self._backend.noise.before_mean(self._skips.allowed_weight(weight))
         number = training.number
         travelling = training.travelling
 
@@ -337,24 +376,34 @@ class GroupRounds(Generic[ModelT]):
             if common is None:
                 # The group is still in the round before. This one sends nothing, and the model keeps its training.
                 self._enter(RoundLost(number - 1))
-                return False
+                return RoundEnd(is_counted=False, is_skipped=not weight)
             read = ReadOnce(self._load_fragment(common, travelling))  # that copy serves for the call too
 
         if not (self._settings.overlap and self._calls.is_overlapped(number)):
-            return await self._average_now(number, read, weight)
+            return await self._average_now(number, read, weight, self._skips)
         # The value is read now, but leaves in `_send`. Otherwise the round's further calls would have to wait for it.
         with self._calls.program.turn():
             self._enter(RoundAveraging(number))
             call = await self._calls.mean_call(read, weight, is_overlapped=True)
             self._enter(FragmentDue(number, call))
-        return travelling is not None and travelling.is_counted
+        return RoundEnd(travelling is not None and travelling.is_counted, is_skipped=not weight)
 
-    async def _average_now(self, number: int, read: Callable[[], FlatTree[Any]], weight: float) -> bool:
-        """Wait for the mean of the whole model, and load it. Returns whether this member's change is in it."""
+    async def _average_now(
+        self, number: int, read: Callable[[], FlatTree[Any]], weight: float, skips: RoundSkips
+    ) -> RoundEnd:
+        """Wait for the mean of the whole model, and load it."""
         with self._backend.averaging():
             self._enter(RoundAveraging(number))
+            is_bad = await skips.is_bad_update(read, weight, self._taken)
+            if is_bad:
+                weight = 0.0
             mean = await self._backend.round_mean(read, weight)
-            if mean.model is None:
+            if mean.is_deferred:
+                skips.note_deferral(number)
+                self._enter(RoundDeferred(number))
+            elif mean.model is None and not weight and self._settings.is_endless:
+                self._enter(RoundLost(number))  # its training is dropped, so it repeats the round from the global model
+            elif mean.model is None:
                 # `_repeat` needs the trained weights, which the load below replaces.
                 self._enter(RoundLost(number, self._flat().content))
             else:
@@ -364,7 +413,14 @@ class GroupRounds(Generic[ModelT]):
             # After a lost mean, the rest of the round sees the last global model. A pooled loss would otherwise be that
             # of the members' own models, and a script could stop on it.
             self._load(mean.model or self._backend.common)
-        return mean.is_counted
+        is_bad = is_bad or mean.is_withdrawn
+        return RoundEnd(mean.is_counted, is_bad or not weight, mean.is_deferred, is_bad)
+
+    def weight_of_call(self, read: Callable[[], FlatTree[Any]], weight: float) -> float:
+        """The weight with which the script's pooled value is added, within this loop or after it."""
+        if self._skips is None or not self.is_open:
+            return weight
+        return self._skips.weight_of_call(read, weight)
 
     async def _arrival(self, number: int, travelling: TravellingMean) -> StepResult | None:
         """Wait for the mean of the round before; None if it is lost."""
@@ -399,9 +455,10 @@ class GroupRounds(Generic[ModelT]):
         if self._phase in (LoopUnopened(), LoopOpening(), LoopClosed(was_entered=False)):
             raise UserError("finish ends a loop of rounds, and none has begun; call it within group.rounds")
         # Outside of a round there is none to complete, so the loop ends with the rounds that are committed.
-        if self._round is None or isinstance(self._phase, LoopClosed):
+        if self._round is None or isinstance(self._phase, LoopClosed | RoundDeferred):
             await self._backend.finish(None)
         else:
+            self._finishing = self._round.number
             await self._backend.finish(self._round.number + 1)
 
     def close(self) -> None:
@@ -420,13 +477,15 @@ class GroupRounds(Generic[ModelT]):
         self._enter(LoopClosed(was_entered=was_entered))
         self._task.note_end()
         self._backend.close(was_entered=was_entered)
+        if self._settings.is_endless and not self._is_finished:  # here, an error in the script looks like `break`
+            self._emit(HealthChanged("the loop of rounds has ended before its run"))
         if was_entered:  # otherwise there is no global model, and the script keeps its own
             self._tell_counts()
             self._load_last_model(phase)
 
     def _tell_counts(self) -> None:
-        """Say who was in how many means, unless all were in all."""
-        counts = self._backend.counts()
+        """Say who was in how many means, unless all were in all, or the sites are meant to come and go."""
+        counts = None if self._settings.is_endless else self._backend.counts()
         if counts is not None and not counts.is_complete:
             self._emit(counts)
 
@@ -499,41 +558,10 @@ class GroupRounds(Generic[ModelT]):
         return self._taken.rounds
 
 
-class _LoopTask:
-    """The task that runs `async for`."""
-
-    def __init__(self) -> None:
-        self._task: asyncio.Task[Any] | None = None
-        self._was_cancelled = False  # when the loop ended
-
-    def note_current(self) -> None:
-        self._task = asyncio.current_task()
-
-    def note_end(self) -> None:
-        self._was_cancelled = self._task is not None and self._task.cancelling() > 0
-
-    @property
-    def failure(self) -> BaseException | None:
-        task = self._task
-        if task is None or not task.done() or task.cancelled():
-            return None
-        return task.exception()
-
-    def is_interrupted(self, *, is_loop_open: bool) -> bool:
-        task = self._task
-        # If the loop's own task leaves the group, the `with` gets any error itself.
-        if task is None or task is asyncio.current_task():
-            return False
-        if task.done() and not task.cancelled():
-            return self.failure is not None
-        # The task still runs, or is cancelled. Unless it had left its loop in order before, it is cut off.
-        return is_loop_open or self._was_cancelled
-
-
 class _Iterator(Generic[ModelT]):
     """The iterator of a loop. Only the `async for` statement holds it, so its end shows that the script has left."""
 
-    def __init__(self, rounds: GroupRounds[ModelT], task: _LoopTask) -> None:
+    def __init__(self, rounds: GroupRounds[ModelT], task: LoopTask) -> None:
         self._rounds = rounds
         self._task = task
 

@@ -7,14 +7,16 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from p2pfl.group.local.files import SiteRanks
 from p2pfl.group.local.objects import LocalObjects
 from p2pfl.group.local.state import LocalState, LoopPlace
+from p2pfl.group.local.undo import FiniteState, ScheduleMark
 from p2pfl.group.loop.change_watch import ChangeWatch, ModelEdit
 from p2pfl.group.loop.models import memory_of, shared_model
 from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.skips import RoundEnd
 from p2pfl.node.events import Event, Note
 from p2pfl.offload import offload
 from p2pfl.privacy.gate import Gate
@@ -22,6 +24,9 @@ from p2pfl.sums.trees.flat import FlatTree
 from p2pfl.sums.trees.layout import TreeBytes
 from p2pfl.sums.trees.walk import walk
 from p2pfl.wire.arrays import is_torch
+
+if TYPE_CHECKING:
+    from p2pfl.modules.optimizer_state import OptimizerState
 
 __all__ = ["ScriptState"]
 
@@ -32,7 +37,8 @@ class _OpenRound(NamedTuple):
     """The round that the script is in."""
 
     number: int
-    point: Literal["training", "averaging", "averaged"]
+    point: Literal["training", "averaging", "averaged", "deferred"]
+    is_skipped: bool = False
 
 
 class ScriptState:
@@ -50,6 +56,12 @@ class ScriptState:
         self._changes = ChangeWatch(self.model)
         self._has_overlap = settings.overlap
         self._count = settings.count
+        self._is_endless = settings.is_endless
+        self._finite: FiniteState | None = None  # in an endless loop, once the state is restored
+        self._has_told_of_undoing = False
+        self._unsaved: list[OptimizerState] = []  # those that were found, if no folder keeps them
+        self._schedule = ScheduleMark(())  # at the start of the round
+        self._deferred: int | None = None  # a round that the script has ended, and may get again
         self._emit = emit
         self._round: _OpenRound | None = None
         self._edit: ModelEdit | None = None  # after the last mean
@@ -85,24 +97,52 @@ class ScriptState:
         local = self._local
         assert local is not None, "it needs restoring"
         self.needs_restoring = False
+        found = self.local.found
+        if self._is_endless:  # its sites come and go, so a state that lacks some rounds needs no note
+            place = place._replace(skips_rounds=True)
+        elif place.home is None and found is not None:  # DP-SGD charges the steps in a state that is kept
+            self._unsaved = found.states()
+            found.forget()
         restoring = partial(local.restore, place, self.model.tensors(), rounds, goes_on=goes_on, is_in_vain=is_in_vain)
-        return await self._in_thread(restoring)
+        is_restored = await self._in_thread(restoring)
+        if self._is_endless:
+            self._finite = await asyncio.to_thread(FiniteState, self.local, self.model.module)
+        return is_restored
+
+    async def end_deferral(self, rounds: int) -> None:
+        """Call it once the next round is known. `rounds`: those of the global model. Raises ConfigError."""
+        deferred = self._deferred
+        self._deferred = None
+        if deferred is None or self._local is None:
+            return
+        if rounds > deferred:  # the others have made its mean meanwhile, so it has been a round like any other
+            await self._in_thread(partial(self._local.end_round, is_last=rounds >= self._count, is_skipped=True))
+        elif self._schedule.schedulers:  # the script will step them again for the same round
+            self._schedule.rewind()
 
     def begin_round(self, number: int) -> None:
         self._round = _OpenRound(number, "training")
         self._changes.forget_finding()
         if self._local is not None:
+            unsaved = (part for each in self._unsaved for part in each.parts())
+            self._schedule = ScheduleMark([*self.local.steppers(), *unsaved])
             self._local.begin_round(number)
             self._tell()
 
     def begin_average(self, number: int) -> None:
-        if self._round == (number, "training"):
+        if self._round == _OpenRound(number, "training"):
             self._round = _OpenRound(number, "averaging")
             self._changes.forget_load()
 
-    def end_average(self, number: int) -> None:
-        if self._round == (number, "averaging"):
-            self._round = _OpenRound(number, "averaged")
+    async def undo_training(self) -> bool:
+        """Reload the last finite local state, after a bad update. Returns whether that has changed anything."""
+        if self._finite is None:
+            return False
+        return await asyncio.to_thread(self._finite.renew, self.model.tensors(), is_after_bad_update=True)
+
+    def end_average(self, number: int, end: RoundEnd) -> None:
+        if self._round == _OpenRound(number, "averaging"):
+            self._round = _OpenRound(number, "deferred" if end.is_deferred else "averaged", end.is_skipped)
 
     async def end_round(self) -> None:
         """Call it when the script asks for the next round. Raises ConfigError."""
@@ -111,13 +151,29 @@ class ScriptState:
             return
         self._round = None
         local = self._local
+        if ended.point == "deferred":
+            self._deferred = ended.number
         if local is not None and not local.is_round_in_vain:
-            await self._in_thread(lambda: local.end_round(is_last=ended.number + 1 >= self._count))
+            await self._in_thread(partial(self._save, local, ended))
         self._edit = await offload(self._changes.numel, self._changes.edit)
         # This follows the review, since a local object may hold the model, and put older weights back.
         if local is not None and local.is_round_in_vain:
             await self._in_thread(partial(local.undo_round, self.model.tensors()))
         self._tell()
+
+    def _save(self, local: LocalState, ended: _OpenRound) -> None:
+        self._keep_finite(ended)
+        if ended.point != "deferred":  # a restart gets that round again, and must begin it as this start has
+            local.end_round(is_last=ended.number + 1 >= self._count, is_skipped=ended.is_skipped)
+
+    def _keep_finite(self, ended: _OpenRound) -> None:
+        """Call it before each save. A moment that has overflowed, or an empty batch, leaves the update finite."""
+        if self._finite is None or not self._finite.renew(self.model.tensors()):
+            return
+        self._changes.forget_load()  # a local object may hold the model, and have put older weights back
+        if not (ended.is_skipped or self._has_told_of_undoing):
+            self._has_told_of_undoing = True
+            self._notices.append(Note("a part of the local state is not finite, so it gets its last finite value"))
 
     def refuse_edit(self, gate: Gate) -> None:
         """Call it after `end_round`, before a load drops a change from after the mean. Raises PolicyError."""
@@ -146,8 +202,12 @@ class ScriptState:
                 f"the loop was left in round {left.number + 1}, and the global model has replaced the change of "
                 f"{edit.name}; to keep it, make it before round.average() or after the loop"
             )
-        if self._local is not None and (left is None or left.point == "averaged"):  # else it may be in mid-step
-            self._local.leave(has_averaged=left is not None)
+        # At any other point, the state may be in mid-step, or have the steps of a round that is still to come.
+        if self._local is not None and left is not None and left.point == "averaged":
+            self._keep_finite(left)
+            self._local.leave(has_averaged=True)
+        elif self._local is not None and left is None and self._deferred is None:
+            self._local.leave(has_averaged=False)
         self._tell()
 
     def tell_of_dropped(self) -> None:

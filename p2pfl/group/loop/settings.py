@@ -59,6 +59,7 @@ class LoopSettings:
         require(is_count, f"count is {count!r}; it must be a whole number of rounds, as in rounds(model, 100)")
         require(0 <= momentum < 1, f"momentum is {momentum}; it must be at least 0 and below 1")
         require(overlap in (True, False), f"overlap is {overlap!r}; it must be True or False")
+        require(count < ENDLESS or not overlap, "overlap gives one model only at the loop's end, so pass a count")
         require(outliers in get_args(Outliers), f'outliers is {outliers!r:.100}; it must be "warn" or "skip"')
         return cls(min(int(count), ENDLESS), float(momentum), bits, bool(overlap), local_objects(local), outliers)
 

@@ -23,8 +23,9 @@ __all__ = ["TrainingChecks"]
 class TrainingChecks:
     """Finds the mistakes in one loop that no other site could see. Rounds count from 0."""
 
-    def __init__(self, node: Node, gate: Gate, layout: TreeLayout) -> None:
+    def __init__(self, node: Node, gate: Gate, layout: TreeLayout, *, is_endless: bool) -> None:
         self._node = node
+        self._is_endless = is_endless
         self._gate = gate
         self._layout = layout
         self._training = TrainingFacts()
@@ -40,7 +41,7 @@ class TrainingChecks:
         self._trained = sorted(set(range(len(self._layout.leaves))) - set(statistics))
         self._variances = variances
         self._masks = MaskCheck(self._gate, self._layout, statistics)
-        self._accidents = AccidentCheck(self._gate, self._layout, statistics)
+        self._accidents = AccidentCheck(self._gate, self._layout, statistics, is_endless=self._is_endless)
 
     def note_training(self, facts: TrainingFacts) -> None:
         """They count only if an update follows. A site that sends nothing may train what it likes."""
@@ -54,10 +55,15 @@ class TrainingChecks:
         self._has_changed = self._has_changed or not self.is_unchanged(own, start)
         if not self._has_changed:
             self._check_idle(round)
-        if not skips_outliers:  # such a site sits the round out instead
-            self._accidents.check_update(own, start, round, has_diverged=self._training.has_diverged)
+        # Such a site sits the round out instead, and an endless loop has looked before it has chosen the weight.
+        if not (skips_outliers or self._is_endless):
+            self.check_accident(own, start, round)
         self._masks.check_update(own, start)
         self._variances.note_own(own)
+
+    def check_accident(self, own: TreeBytes, start: TreeBytes, round: int) -> bool:
+        """See `AccidentCheck.check_update`."""
+        return self._accidents.check_update(own, start, round, has_diverged=self._training.has_diverged)
 
     def check_model(self, content: TreeBytes) -> None:
         """Look at the model that a round has given. Raises PolicyError."""

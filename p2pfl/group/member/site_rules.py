@@ -43,6 +43,15 @@ class RowRule:
         self._node = node
         self._min_rows = policy.min_rows or 1  # the default is for courses, which count the rows themselves
         self._has_told = False
+        self._has_held_back = False
+
+    def holds_back(self, weight: float) -> bool:
+        """Whether `check` would raise, for a caller that then adds nothing instead. It says so the first time."""
+        is_short = 1 < weight < self._min_rows
+        if is_short and not self._has_held_back:
+            self._has_held_back = True
+            self._node.emit(Note(f"min_rows is {self._min_rows}, so a smaller weight counts as 0; collect more rows"))
+        return is_short
 
     def check(self, weight: float) -> None:
         """Raise PolicyError for too few rows. Tell once of the default weight or a fraction, which count nothing."""

@@ -134,6 +134,9 @@ class RankEntry:
     def checked_bits(self, bits: int) -> int:
         return self._entry.checked_bits(bits)
 
+    def check_endless(self) -> None:
+        self._entry.check_endless()
+
     async def ready(self) -> None:
         await self._voice.together(lambda: self._voice.spoken("ready", ProcessEntry.ready))
 
@@ -145,7 +148,7 @@ class RankEntry:
         async def speak(speaker: ProcessEntry[Any]) -> Sequence[tuple[int, float]]:
             nonlocal result
             program = await speaker.admitted()
-            await program.call(self._loop.watching(asked), tree.whole)
+            await program.call(self._loop.watching(asked, tree.whole), tree.whole)
             assert program.last is not None, "the call has a result"
             last: LastResult = program.last
             result = last.content

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.consensus.host_list import HostList
 from p2pfl.errors import LinkFault
 from p2pfl.group.status.absences import ABSENCE_WORDS
@@ -41,7 +42,6 @@ from p2pfl.text import plain
 __all__ = ["GroupBoard"]
 
 _MAX_ROWS = 12  # of troubles; the table of members has the rest
-_ENDLESS = 10**6  # rounds; a program that asks for so many means no end
 _MAX_LINKS = 1000  # whose last change is remembered
 _HELD_UP_SECONDS = 5.0  # beyond the usual time of a round, before a slow member gets a row
 _STALLED_SECONDS = 60.0  # the same, before the run counts as waiting; its members warn then, too
@@ -190,7 +190,7 @@ class GroupBoard(Bystander, Observer):
         counted = means_counted(self._hosts, seated)
         group.means = counted.total
         group.counted = counted.counts
-        if not counted.is_complete:
+        if not counted.is_complete and self.script.count != ENDLESS:  # its sites are meant to come and go
             title = "Not every site was counted each time"
             advice = (
                 "Each site's log says why. Masked sums show a site that was left out. For a site that has consented, "
@@ -205,7 +205,7 @@ class GroupBoard(Bystander, Observer):
         record = self.record
         count = self.script.count
         status.round = record.done if self._is_after_loop else min(status.round, max(record.done, count))
-        if count >= _ENDLESS:
+        if count == ENDLESS:
             return
         status.rounds = count
         if status.state == "running" and record.curve and not (is_held_up or self._is_after_loop):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.node.events import Note
 
 __all__ = ["finished_note", "joined_note"]
@@ -17,6 +18,7 @@ def joined_note(run: str, point: str) -> Note:
 def finished_note(run: str, rounds: int, count: int, *, is_in_place: bool, can_grow: bool) -> Note:
     """For a loop that was over before this site had run a round. `is_in_place`: whether the user's model was loaded."""
     model = "its model is loaded" if is_in_place else "its model is in `rounds.state`, not in your pytree"
+    can_grow = can_grow and count != ENDLESS
     cure = f"pass a count above {count} to train further, or {_NEW_RUN}" if can_grow else f"pass {_NEW_RUN}"
     if rounds >= count or not can_grow:
         return Note(f"{run} has finished after {rounds} rounds, so the loop is skipped and {model}; {cure}")

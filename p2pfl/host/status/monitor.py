@@ -12,6 +12,7 @@ from typing import Self
 import orjson
 
 from p2pfl.errors import ConfigError
+from p2pfl.host.status.health import HealthWatch
 from p2pfl.host.status.progress import CourseProgress
 from p2pfl.host.status.prometheus import CONTENT_TYPE, NodeMetrics, StatusSource
 from p2pfl.host.status.routes import live_routes
@@ -67,6 +68,8 @@ class NodeMonitor:
         self._makers = makers
         self._node = node
         self._status, self._reason = "starting", ""
+        self._work = HealthWatch()
+        node.observe(self._work)
         self._kept = ExitStack()
 
     async def __aenter__(self) -> Self:
@@ -80,6 +83,7 @@ class NodeMonitor:
     async def __aexit__(self, *ending: object) -> None:
         self._kept.close()
         self.metrics.has_left = True
+        self._work.has_left = True
         if self.port is not None:
             self.port.close()
 
@@ -109,9 +113,11 @@ class NodeMonitor:
     def _health(self) -> Page:
         node, lag, now = self._node, self._lag.longest(_LATELY_SECONDS), asyncio.get_running_loop().time()
         status = "stuck" if self._status == "ok" and lag > STUCK_SECONDS else self._status
+        if status == "ok" and self._work.problem:
+            status = "failing"
         said = {
             "status": status,
-            "reason": self._reason,
+            "reason": self._reason or self._work.problem,
             "node": node.id,
             "name": node.name,
             "seat": node.seat,

@@ -26,6 +26,7 @@ from p2pfl.group.loop.entry import GroupEntry
 from p2pfl.group.loop.program import Program, TreeCall, read_at_once
 from p2pfl.group.loop.rounds import GroupRound, GroupRounds
 from p2pfl.group.loop.settings import LoopSettings
+from p2pfl.group.loop.skips import RoundEnd
 from p2pfl.group.loop.stay import ProcessEntry
 from p2pfl.group.member.site import GroupOptions
 from p2pfl.group.places.placing import chosen, on_trial, with_consent
@@ -387,7 +388,7 @@ class SimulatedRounds(GroupRounds[TreeT]):
         round = await super().advance()
         self._note_step()
         if is_first and round is not None:
-            self._start.tell(GroupRecord.note_loop, len(self) - round.number)
+            self._start.tell(GroupRecord.note_loop, self._settings.count - round.number)
             self._start.show_model(self._model.tree)
             self._start.claim([("the model", self._given)] if is_nnx(self._given) else walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))
@@ -396,7 +397,7 @@ class SimulatedRounds(GroupRounds[TreeT]):
             self._start.new_deadlines.forget()
         return round
 
-    async def average(self, round: GroupRound[TreeT], weight: float) -> bool:
+    async def average(self, round: GroupRound[TreeT], weight: float) -> RoundEnd:
         self._start.show_model(self._model.tree)
         await self._start.train(weight, self._start.new_deadlines.of_current_task())
         return await super().average(round, weight)

@@ -433,7 +433,7 @@ async def test_members_with_one_strict_policy_only_wait_for_a_further_one():
 @pytest.mark.costly
 async def test_the_status_of_an_endless_loop_is_saved_after_a_restart_too(tmp_path, boards, monkeypatch):
     async def program(group, number):
-        async for round in group.rounds(0.0, 10**9):
+        async for round in group.rounds(0.0):
             await asyncio.sleep(1)
             await round.average()
 

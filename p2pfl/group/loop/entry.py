@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import InvalidTree, TooFewMembers, UserError
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.program import Program
@@ -109,6 +110,8 @@ class GroupEntry(ProcessEntry[Program]):
         ending = self.member.script.ending
         if ending is None:  # a program that has only sent messages of its own has no results to return
             return self.last is not None
+        if self.member.script.count == ENDLESS:  # a service that is stopped may leave its loop by `break`
+            return ending == "finish"
         return ending in ("count", "finish", "break")
 
     async def _leave(self, program: Program, error: type[BaseException] | None) -> None:

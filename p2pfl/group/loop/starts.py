@@ -115,7 +115,7 @@ class ScriptStarts:
             return
         former = self._last.counts[number] if number < len(self._last.counts) else 0
         if count > former and self._can_grow:
-            if not self._raises_only(count, former):
+            if not (is_endless or self._raises_only(count, former)):  # an endless run takes every change
                 self._refuse_change()
             self._is_judged = True  # the user has asked for the change, and needs no note
             self._take(is_finished=False)

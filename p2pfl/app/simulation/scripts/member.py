@@ -388,7 +388,8 @@ class SimulatedRounds(GroupRounds[TreeT]):
         round = await super().advance()
         self._note_step()
         if is_first and round is not None:
-            self._start.tell(GroupRecord.note_loop, self._settings.count - round.number)
+            if not self._settings.is_endless:
+                self._start.tell(GroupRecord.note_loop, len(self) - round.number)
             self._start.show_model(self._model.tree)
             self._start.claim([("the model", self._given)] if is_nnx(self._given) else walk(self._model.tree())[0])
             self._start.claim((f"local[{number}]", each) for number, each in enumerate(self._settings.local))

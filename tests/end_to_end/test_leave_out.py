@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import shlex
+import signal
 import sys
 from asyncio.subprocess import PIPE, STDOUT
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -28,7 +29,7 @@ with p2pfl.Group(run="first") as group:
         while name == "west" and os.path.exists(f"hold-{round.number}"):
             print("held", flush=True)
             time.sleep(0.2)
-        w += {"north": 1, "east": 2, "south": 3, "west": 10}[name]
+        w += {"north": 1, "east": 2, "south": 3, "west": 10, "centre": 4}[name]
         round.average(weight=20)
 print("model", json.dumps(w.tolist()), flush=True)
 """
@@ -40,8 +41,8 @@ class Sites:
         self.hosts = {name: f"127.0.0.1:{free_port()}" for name in (("server",) if self.is_star else NAMES)}
         self.processes, self.lines, self.started = {}, {}, []
 
-    async def start(self, name):
-        words = ["--network-key", "network.key", "--name", name, *STAR * self.is_star]
+    async def start(self, name, *more):
+        words = ["--network-key", "network.key", "--name", name, *STAR * self.is_star, *more]
         if name in self.hosts:
             words += ["--listen", self.hosts[name]]
         if name != "server":
@@ -123,6 +124,22 @@ async def test_a_site_retires_by_its_own_consent(tmp_path, capsys):
         await sites.kill_west(2)
         await sites.assert_models(2 * 4 + 4 * 2)
         assert not any("waits for west," in line for name in OTHERS for line in sites.lines[name])
+
+
+async def test_a_site_joins_a_star_and_another_retires(tmp_path, capsys):
+    async with running(tmp_path, "star", held=(2, 4)) as sites:
+        await sites.says("west", "held")
+        await sites.start("centre", "--may-be-left-out", "--topology.n", "6")
+        await sites.says("centre", "round 3")
+        (tmp_path / "hold-2").unlink()
+        await sites.says("west", "round 5")
+        assert await typed("leave-out", tmp_path / "west") == 0 and "can stop" in capsys.readouterr().out
+        sites.processes["west"].send_signal(signal.SIGINT)
+        await sites.assert_models(2 * 16 / 4 + 2 * 20 / 5 + 2 * 10 / 4)
+        await sites.says("centre", "^model")
+        await sites.says("server", "next: ")
+        lines = [line for name in (*OTHERS, "centre", "server") for line in sites.lines[name]]
+        assert all("not every site was counted" in line for line in lines if "WARNING" in line)
 
 
 async def test_the_hosts_of_a_course_name_a_site_and_leave_it_out(tmp_path, capsys):

@@ -20,7 +20,7 @@ from p2pfl.learn.specs import TrainSpec
 from p2pfl.learn.training.per_seat import NodeSpec, TrainSpecs
 from p2pfl.privacy.spec import PrivacySpec
 from p2pfl.rounds.common_settings import CommonSettings, Setting, value_at
-from p2pfl.rounds.secure_settings import HOOD, PRIVACY
+from p2pfl.rounds.secure_settings import CONSISTENT, HOOD, PRIVACY, SECAGG
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["OWN_MODEL", "SCRIPT_MODEL", "CourseShape", "Flow", "Membership"]
@@ -179,6 +179,11 @@ class CourseShape:
     @property
     def absence_cause(self) -> str:
         """The first reason why the masked sums of updates cannot wait for all sites; empty if they can."""
+        return self._partial_cause if self.masks_updates else ""
+
+    @property
+    def _partial_cause(self) -> str:
+        """The first reason why a mean of a healthy run may have only some sites; empty if there is none."""
         course = self.settings
         causes = {
             f"a sum of {self.algorithm} has only some sites": self.flow != "server" or self.entry.receivers != "usual",
@@ -190,7 +195,19 @@ class CourseShape:
             "course.unseen keeps some sites from training": course.unseen,
             "course.robust.groups gives each group of sites its own sum": course.robust_groups > 1,
         }
-        return next(filter(causes.get, causes), "") if self.masks_updates else ""
+        return next(filter(causes.get, causes), "")
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether this is a script's star that takes further sites while it runs. `topology.n` then only begins it."""
+        course = self.settings
+        has_rounds_of_all = self.is_built_in and self.entry.module != "fedbuff" and not self._partial_cause
+        # Noise, shares and short or clipped words are planned for the number of sites, and a file names each seat.
+        has_usual_sums = course.privacy in ("plain", SECAGG, CONSISTENT) and not (
+            course.secagg_bits or course.secagg_clip
+        )
+        is_planned = self.noise_mode != "plain" or not has_usual_sums or bool(self.topology_file)
+        return self.model_name == OWN_MODEL and has_rounds_of_all and not is_planned
 
     @property
     def waits_for_sites(self) -> bool:

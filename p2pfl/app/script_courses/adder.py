@@ -160,7 +160,7 @@ class ScriptAdder:
         left = tuple(seat for seat, each in self._places.present.items() if each.told.exit and not each.has_left)
         deferred = {seat for seat, each in self._places.present.items() if each.told.deferred_round == place.round}
         idle = (*blank.idle, *sorted(deferred - callers.keys()))
-        blank = replace(blank, idle=idle, left=left, expected=tuple(self._places.company(place)))
+        blank = replace(blank, idle=idle, left=left, expected=self._places.expected(place))
         if place.stage is ScriptStage.AFTER and self._meeting.home.facts.is_endless:
             blank = replace(blank, is_provisional=True)
         needed = max(each.told.fewest for each in (adding or callers).values())
@@ -243,14 +243,15 @@ class ScriptAdder:
         passed = {seat for seat, each in places.present.items() if each.told.place > place}
         if self._is_in_endless_loop(place):  # A script that has left it may be started again.
             passed = {seat for seat in passed if places.present[seat].told.exit is None}
-        coming = set(plan.blank.expected) - passed - plan.callers.keys() - set(plan.blank.idle)
+        company = places.company(place)
+        coming = set(company) - passed - plan.callers.keys() - set(plan.blank.idle)
         has_recalled = False
         if self._needs_joiners(plan, coming):
             has_recalled = self._referee.recall_joiners(place)
         awaited: Collection[int] = coming
         if not (has_recalled or self._has_no_deadline(plan, passed, coming)):
             key = plan.blank.call.identity(place).key
-            awaited = places.awaited(place, plan.blank.expected, plan.callers, key, plan.needed)
+            awaited = places.awaited(place, company, plan.callers, key, plan.needed)
         indispensable = self._note_indispensable(plan, coming, awaited)
         if not (awaited or indispensable):
             return places.may_grow(place, self._open[place].opened)

@@ -62,7 +62,7 @@ class StarAttendance:
     @property
     def first_sites(self) -> int:
         """The number of sites without which a run does not begin, unless a script's patience is over."""
-        return self._course.shape.settings.min_clients or len(self._course.sites)
+        return self._course.shape.settings.min_clients or len(self._course.first_sites)
 
     @property
     def lacks_founders(self) -> bool:
@@ -85,7 +85,7 @@ class StarAttendance:
         """A site that comes later is a newcomer, so each absent one first gets its time to mend a link."""
         present = self._places.present
         members = self._meeting.node.members
-        expected = [seat for seat in self._course.sites if seat in present or not members.given_up(seat)]
+        expected = [seat for seat in self._meeting.roll.expected if seat in present or not members.given_up(seat)]
         is_enough = len(present) >= min(self.first_sites, len(expected)) or self._meeting.patience > 0
         return is_enough and len(present) >= FEWEST_MASKED and not self._is_anyone_awaited(expected)
 

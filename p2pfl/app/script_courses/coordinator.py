@@ -6,6 +6,7 @@ import asyncio
 import shlex
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, closing, nullcontext
+from copy import copy
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
@@ -143,7 +144,7 @@ class _Coordinator:
         options = self._options_at(home)
         display = self._process.display
         home.make_latest()
-        seat = ScriptSeat(self._course, options, self._process)
+        seat = ScriptSeat(copy(self._course), options, self._process)  # Each run has sites of its own.
         seat.is_own_program = True
         opened = asyncio.get_running_loop().time()
         seat.meeting.ask_for_other_run = partial(self._answer_other_run, seat, opened)
@@ -196,7 +197,7 @@ class _Coordinator:
         if seat.meeting.has_sites:
             # The rounds of this run may wait for the very site that must first finish an earlier fold.
             return seat.home.facts.rounds is None and other.facts.rounds is not None
-        is_ending = len(seat.referee.unfinished) < len(self._course.sites)  # it must be stored as finished
+        is_ending = len(seat.referee.unfinished) < len(seat.meeting.roll.expected)  # it must be stored as finished
         return not is_ending
 
     def _show(self, known_step: int, result: PooledResult) -> None:
@@ -273,7 +274,7 @@ async def coordinate_trial(
     """Be such a node in one run, unless that is over. `beside`: is entered while its node runs."""
     while not RunHome(options.runs).facts.is_done:
         with closing(new_process(options)) as process:
-            seat = ScriptSeat(course, options, process)
+            seat = ScriptSeat(copy(course), options, process)  # A script in this process may have the same course.
             async with seat.running(trains=False), beside(seat):
                 try:
                     return await seat.coordinate()

@@ -12,7 +12,14 @@ import numpy as np
 
 from p2pfl.app.course.building.bare import prepare_bare
 from p2pfl.app.course.building.default_masks import with_masks
-from p2pfl.app.course.building.script_tables import REPLACED_SETTINGS, USED_TABLES, Tables, graph_config, sites_of
+from p2pfl.app.course.building.script_tables import (
+    REPLACED_SETTINGS,
+    USED_TABLES,
+    Tables,
+    graph_config,
+    sites_of,
+    with_sites,
+)
 from p2pfl.app.course.building.seats import build_topology
 from p2pfl.app.course.catalogue import ALGORITHMS
 from p2pfl.app.course.config import (
@@ -37,10 +44,14 @@ from p2pfl.rounds.gossip.sampled import SamplingSettings
 from p2pfl.rounds.gossip.settings import GossipSettings
 from p2pfl.rounds.server.asynchronous import AsyncSettings
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.topology.file import loads
+from p2pfl.wire.reveals import Reveals
 
 __all__ = ["ScriptCourse"]
 
+_MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
+_NODES = "topology.n"
 _STAND_IN_NUMBERS = 1000  # enough for any compression to select some
 
 
@@ -49,7 +60,15 @@ class ScriptCourse:
 
     def __init__(self, tables: Tables, *, masked: bool) -> None:
         """`tables`: see `with_sites`. Raises ConfigError."""
-        self.sites = sites_of(tables)
+        self._masked = masked
+        self._build(tables)
+
+    def _build(self, tables: Tables) -> None:
+        masked = self._masked
+        self.first_sites = sites_of(tables)
+        """The seats of the sites that begin a run."""
+        self.sites = self.first_sites
+        """The seats of the run's indexes; see `grow_to`."""
         self._given = tables
         graph = graph_config(tables)
         shape = graph.shape
@@ -66,11 +85,32 @@ class ScriptCourse:
                 used = _working(with_settings(used, {"course.finish": "agree"}))
         self._config = with_settled_weights(from_mapping(_working(used)))
         self.shape = self._config.shape
+        first = self.sites[0]
+        self.site_seats = range(first, first + MOST_MEMBERS) if self.shape.can_grow else self.sites
+        """All seats that a site can get, by their indexes."""
         self.settings = agreed_settings(to_mapping(self._config))
         """Equal at all nodes."""
         members = loads(self.shape.topology_text).members if self.shape.topology_text else ()
         self.names = {member.seat: member.name for member in members}
         """Those that a topology file gives to seats."""
+
+    def grow_to(self, size: int) -> None:
+        """Give the run so many indexes, unless it has more."""
+        if size > len(self.sites):
+            self.sites = self.site_seats[:size]
+
+    def begin_with(self, nodes: int) -> None:
+        """Take the `topology.n` with which a run has begun, if this course can grow. Raises ConfigError."""
+        if self.shape.can_grow and nodes != self.shape.seats:
+            self._build(with_sites(with_settings(self._given, {_NODES: nodes}), None))
+
+    def resume(self, stored: Mapping[str, str]) -> None:
+        """`begin_with`, for the `settings` of a stored run."""
+        self.begin_with(int(stored.get(_NODES, self.shape.seats)))
+
+    def at_own_size(self, settings: Mapping[str, str]) -> dict[str, str]:
+        """Other `settings` as they count once a run has begun. The first size of a course that can grow does not."""
+        return {**settings, _NODES: self.settings[_NODES]} if self.shape.can_grow else dict(settings)
 
     def differences(self, stored: Mapping[str, str]) -> str:
         """Say how the `settings` of a stored run differ from these. One that p2pfl has got since has its default."""
@@ -162,6 +202,15 @@ class ScriptCourse:
             return 1
         return course.client_rounds(build_topology(self._config).union, self.sites[0]) // course.rounds
 
+    @property
+    def own_kinds(self) -> frozenset[Reveals]:
+        """The kinds of messages that the node of a script sends beside those of its course."""
+        kinds = {Reveals.CALL, Reveals.RANGES}
+        if self.shape.noise.plain:  # With noise, `CourseProgram.call` refuses pooled calls.
+            kinds.add(Reveals.POOLED)
+            kinds.update(_MASKED_KINDS if self.is_masked else [Reveals.PLAIN_SUMS])
+        return frozenset(kinds)
+
     def unused(self) -> list[str]:
         """The tables and settings that the script replaces."""
         given = self._given
@@ -174,7 +223,7 @@ class ScriptCourse:
 
     def name_of_seat(self, seat: int) -> str:
         """Words for a node that has no name of its own. The number of a site is its `group.index`."""
-        return site_name(self.sites.index(seat)) if seat in self.sites else coordinator_name(seat)
+        return site_name(self.site_seats.index(seat)) if seat in self.site_seats else coordinator_name(seat)
 
     def rounds_for(self, count: int) -> int:
         """The rounds of the course, for those of a script's loop. Raises ConfigError."""

@@ -208,7 +208,8 @@ class FinishedRuns:
     async def give_record(self, request: FetchRecord, peer: Peer) -> MeanRecord:
         home = self._finished_for(peer, request.run)
         seat = self._seat_of(peer, home)
-        if not (seat and self._course.has_server and not self._course.differences(home.facts.settings)):
+        course = self._course
+        if not (seat and course.has_server and not course.differences(course.at_own_size(home.facts.settings))):
             return MeanRecord()  # Only its own course can read the record, since that has the graph.
         means = await asyncio.to_thread(StoredMeans, self._course, home)
         return means.record_for(seat, request.round)

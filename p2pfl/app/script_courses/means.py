@@ -63,6 +63,7 @@ class _Count:
     total: int = 0
     misses: Counter[int] = field(default_factory=Counter)
     streaks: dict[int, int] = field(default_factory=dict)
+    seen: set[int] = field(default_factory=set)  # A newcomer has missed nothing before its first mean.
 
 
 class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a round"):
@@ -125,7 +126,7 @@ class StoredMeans:
     def sites_beside(self, seat: int) -> list[int]:
         """The sites whose means are made by the same node as those of this seat. In gossip, that is the seat alone."""
         maker = self.server_of(seat)
-        return [each for each in self._course.sites if self.server_of(each) == maker]
+        return [each for each in self._course.first_sites if self.server_of(each) == maker]
 
     def record_for(self, seat: int, round: int) -> MeanRecord:
         return replace(self._mean_of(seat, round), tally=self._tally_for(seat, round + 1))
@@ -151,7 +152,9 @@ class StoredMeans:
         if not inside and self._course.has_server and self.server_of(seat) == 0:
             count.streaks = {}
             return
-        missing = set(self.sites_beside(seat)).difference(inside)
+        if self._course.shape.can_grow:
+            count.seen.update(inside)
+        missing = count.seen.union(self.sites_beside(seat)).difference(inside)
         count.total += 1
         count.misses.update(missing)
         count.streaks = {each: count.streaks.get(each, 0) + 1 for each in missing}
@@ -172,7 +175,7 @@ class StoredMeans:
         last_of_edges = (entry.round + 1) * self._edge_rounds - 1
         count = 0
         for seat in entry.seats:
-            if seat in self._course.sites:
+            if seat in self._course.site_seats:
                 count += 1
             elif (below := self._entries.get((seat, last_of_edges))) is not None:
                 count += self._sites_in(below)
@@ -213,6 +216,7 @@ class MeanBook(StoredMeans):
             await self._meeting.ask_hub(ReportMean(entry))
         else:
             await self._write(entry)
+        self._meeting.roll.note_mean(seats)
         if seats and entry.maker not in self._course.sites and set(seats) <= set(self._course.sites):
             self._results.note_mean(mean.round, seats)
 

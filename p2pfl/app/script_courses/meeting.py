@@ -18,6 +18,7 @@ from p2pfl.app.host.options import NodeOptions
 from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.messages import RunNews, ScriptSeated, SeatScript
 from p2pfl.app.script_courses.record import RunHome
+from p2pfl.app.script_courses.roll import SiteRoll
 from p2pfl.consensus.founding import SETTLE_SECONDS
 from p2pfl.consensus.settings import disagreement
 from p2pfl.errors import LinkError, RemoteError, RemoteProtocolError, RemoteUnready, require
@@ -27,6 +28,7 @@ from p2pfl.node.connection import Connection
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.node.waits.deadlines import change_by, wait_while
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.text import plain
 from p2pfl.wire.message import Message, Request
 
@@ -55,9 +57,9 @@ async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Messa
         await node.change(looked)
 
 
-def objection_to(request: SeatScript, settings: dict[str, str]) -> str:
-    """The reason why a node can have no seat in any run with these settings; empty if it can."""
-    said = disagreement(request.settings, settings)
+def objection_to(request: SeatScript, course: ScriptCourse, *, has_begun: bool) -> str:
+    """The reason why a node can have no seat in a run of this course; empty if it can."""
+    said = disagreement(course.at_own_size(request.settings) if has_begun else request.settings, course.settings)
     if said:
         return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
     return ""
@@ -93,10 +95,13 @@ class ScriptMeeting:
         self._heard: dict[Peer, RunNews] = {}  # News waits here for `spread`, which begins once this node has a seat.
         facts = home.facts
         if facts.run:
+            if facts.seat or facts.rounds:  # Before the loop, the hub's own `sites` must take effect, or be refused.
+                course.resume(facts.settings)
             said = course.differences(facts.settings)
             require(not said, f"{home.path} has this run with other settings ({said}); restore them, or {ANEW}")
         is_same = not facts.run or options.seat in (None, facts.seat)
         require(is_same, f"--seat is {options.seat}, but this node has seat {facts.seat} in its run; leave it out")
+        self.roll = SiteRoll(node, course, home, self._may_retire)
 
     @property
     def seat(self) -> int:
@@ -140,6 +145,16 @@ class ScriptMeeting:
     def has_sites(self) -> bool:
         return any(self.is_here(peer) and self.seat_of(peer) in self.course.sites for peer in self._links)
 
+    def _may_retire(self, peer: Peer) -> bool:
+        """With patience, the scripts have asked to wait for a site that stops."""
+        if self.patience or not self.course.shape.can_grow:
+            return False
+        exchange = exchange_of(self.node)
+        if exchange is not None:
+            return exchange.rule.excuses(peer.id)
+        news = self._latest.get(peer)
+        return self.home.facts.is_endless or (news is not None and news.may_be_left_out)
+
     def _welcome(self, peer: Peer) -> None:
         self._links[peer] = peer.active
         self.node.notify_change()
@@ -172,13 +187,17 @@ class ScriptMeeting:
                 await self._ask_for_seat(request)
         if self.seat == 0:
             journal = Journal(self.home.disk, self.home.facts.run)
-            self._seats = SeatAllocator("", self.course.shape.seats, 0, {}, node.members, journal, self._options.gone)
+            self._seats = SeatAllocator("", self._seat_count, 0, {}, node.members, journal, self._options.gone)
             self._seats.linked = lambda peer_id: node.peer(peer_id).connected
             self._seats.warn_of_unknown_gone()
             self._note_members()
             if self.course.has_server:
                 node.is_passing = self._is_passing
         node.notify_change()
+
+    @property
+    def _seat_count(self) -> int:
+        return len(self.course.coordinators) + len(self.course.site_seats)
 
     def _is_passing(self, peer: Peer, link: Connection) -> bool:
         """A site that restarts goes through its finished runs first, and says goodbye at the end of each."""
@@ -249,13 +268,16 @@ class ScriptMeeting:
 
     def _take_seat(self, answer: ScriptSeated, request: SeatScript, giver: Peer) -> None:
         if not answer.members:
-            self.home.update(run=answer.run, hub=giver.id, seat=answer.seat, settings=request.settings)
+            self.course.begin_with(answer.nodes)
+            self.home.update(run=answer.run, hub=giver.id, seat=answer.seat, settings=self.course.settings)
+            self.roll.note_seat(answer.seat)
             self._welcome(giver)
             return
         # The run has finished. This site trusts the giver as it would trust a hub, and takes the end from it.
         members = () if self.course.has_server else answer.members
         hub = members[0] if members else giver.id
         self.home.update(run=answer.run, hub=hub, seat=answer.seat, settings=request.settings, members=members)
+        self.roll.note_seat(answer.seat)
 
     async def call_server(self, name: str | None, is_needless: Callable[[], bool]) -> None:
         """Ask a server that is in no run, or in another one, for this one. Raises ConfigError if it refuses.
@@ -285,9 +307,10 @@ class ScriptMeeting:
 
     def _seats_for(self, request: SeatScript) -> list[int]:
         """The seats that would satisfy a request. The node's former one comes first, so that it keeps its index."""
-        seats = self.course.coordinators if request.run is None else self.course.sites
+        seats = self.course.coordinators if request.run is None else self.course.site_seats
         allowed = (seat for seat in seats if seat and request.seat in (None, seat))
-        return sorted(allowed, key=lambda seat: seat != request.former)
+        former = request.former if request.former in range(self.course.shape.seats) else None  # It would leave a gap.
+        return sorted(allowed, key=lambda seat: seat != former)
 
     # -- the answer to a request for a seat --------------------------------------------------------------------------
 
@@ -323,7 +346,8 @@ class ScriptMeeting:
         # A site of this run may ask a moment before the course has ended here.
         if request.resumes or (is_other_run and (self.is_over or self.seat_of(peer) is not None)):
             return ScriptSeated()
-        objection = objection_to(request, self.course.settings)
+        is_full = len(self._seats.taken) >= self.course.shape.seats
+        objection = objection_to(request, self.course, has_begun=is_full or facts.rounds is not None)
         if objection:
             return ScriptSeated(refusal=objection)
         if is_other_run:
@@ -334,7 +358,7 @@ class ScriptMeeting:
 
     async def _give_seat(self, seats: SeatAllocator, request: SeatScript, peer: Peer) -> ScriptSeated:
         """Give a peer of this run the first free seat that would satisfy it, or say why there is none."""
-        sites = self.course.sites
+        sites = self.course.site_seats
         refusal = (
             f"the course has no such seat; sites with a script have {sites[0]} to {sites[-1]}, and servers the rest"
         )
@@ -344,13 +368,19 @@ class ScriptMeeting:
                 if request.run is not None:  # A server has no script, so it learns the run's name from its sites.
                     self.home.update(name=request.run)
                 self._note_members()
+                self.roll.note_seat(answer.seat)
                 self._welcome(peer)
-                return ScriptSeated(self.home.facts.run, answer.seat)
+                return ScriptSeated(self.home.facts.run, answer.seat, nodes=self.course.shape.seats)
             refusal = self._why_seatless(seats, request, answer.refusal)
         return ScriptSeated(refusal=refusal)
 
     def _why_seatless(self, seats: SeatAllocator, request: SeatScript, refusal: str) -> str:
         """The words for a node whose seat is taken. `refusal`: those of the allocator."""
+        if request.seat is None and request.run is not None and self.course.shape.can_grow:
+            return (
+                f"all {len(self.course.site_seats)} seats are taken, and a site that has retired keeps its own; to "
+                "free one, start the server again with --gone and the id of such a site"
+            )
         lost = self._advice_for_lost_folder(seats)
         if request.seat is None:
             return f"all seats are taken; {lost}; for a further site, raise topology.n in a run with another --run"
@@ -412,6 +442,9 @@ class ScriptMeeting:
             has_left=facts.has_left,
             members=self._members if is_list_due else (),
             seat=facts.seat,
+            size=0 if facts.seat else facts.size,
+            outside=() if facts.seat else facts.outside,
+            may_be_left_out=self._options.may_be_left_out,
         )
 
     async def spread(self) -> None:
@@ -439,17 +472,21 @@ class ScriptMeeting:
             self.node.notify_change()
         if news.run != facts.run:
             return  # `call_server` and `EndWatch` find out whether the hub still has this run.
+        seat = self.seat_of(peer)
         if is_hub:
+            self.roll.adopt(news.size, news.outside)
             self.is_over_at_hub = news.is_over
             self.is_closed = news.is_closed
             if len(news.members) == len(self.course.sites):
                 self._keep_members(news.members)
             if news.rounds is not None:
                 self.begin(news.rounds)  # Its `notify_change` also wakes the waits for the two flags above.
-        elif self.seat_of(peer) is None:
+        elif seat is None:
             if self._seats is not None and not facts.has_left and not peer.id.startswith(self._options.gone):
                 self.node.spawn(self._restore_seat(self._seats, peer, news.seat))
             return
+        elif self._seats is not None:
+            self.roll.note_link(seat, peer)
         self.hear_patience(math.inf if news.patience is None else news.patience)
         if news.end is not None:
             self.end_after(max(0, news.end))
@@ -461,11 +498,14 @@ class ScriptMeeting:
 
     async def _restore_seat(self, seats: SeatAllocator, peer: Peer, seat: int) -> None:
         """Store a seat that this hub has given and forgotten. Its holder never asks again, so all would wait for it."""
-        if not 0 < seat < self.course.shape.seats:
+        if not 0 < seat < self._seat_count:
             return
         answer = await seats.join(Join("", peer.name, seat), peer)
         if answer.seat is None:
             self._warn_about(peer, f"has a seat in this run that is another node's now; {ANEW}")
+        else:
+            self.roll.note_seat(seat)
+            self.roll.note_link(seat, peer)
         self._note_members()
         self.node.notify_change()
 

@@ -192,6 +192,8 @@ class ScriptSeated(Message, reveals=Reveals.COURSE):
     """The name of the run that the server must end first."""
     members: tuple[str, ...] = ()
     """Set if the run has finished: the id in each seat. Any node that has finished it gives this answer."""
+    nodes: int = 0
+    """From the hub: the `topology.n` with which the run has begun."""
 
 
 class SeatScript(Request[ScriptSeated], reveals=Reveals.COURSE, task="admit this site"):
@@ -227,6 +229,11 @@ class RunNews(Message, reveals=Reveals.NOTHING):
     """From the hub of gossip, once the loop has begun: see ScriptFacts."""
     seat: int = 0
     """The sender's, for a hub whose folder comes from a backup that lacks it."""
+    size: int = 0
+    outside: tuple[int, ...] = ()
+    """These two come from the hub; see ScriptFacts."""
+    may_be_left_out: bool = False
+    """The sender's setting. It counts only without masks, where no consent is signed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ class Neighbours:
 
     @cached_property
     def _indexes(self) -> dict[int | None, int]:
-        return {seat: index for index, seat in enumerate(self._course.sites)}
+        return {seat: index for index, seat in enumerate(self._course.site_seats)}
 
     def index_of(self, peer_id: str) -> int | None:
         """See `Peer.index`."""
@@ -35,14 +35,18 @@ class Neighbours:
             return facts.members.index(peer_id)
         return self._meeting.seat_of(self._node.peer(peer_id))
 
-    @cached_property
+    @property
     def _seats(self) -> set[int]:
         """Read it only once this node has its seat. A site of a hierarchy gets the server, which outlasts any edge."""
         own = self._meeting.seat
         if self._course.has_server:
             return {0} if own else set(self._course.sites) - {0}
+        return self._seats_in_gossip
+
+    @cached_property
+    def _seats_in_gossip(self) -> set[int]:
         graph = build_topology(self._course.config()).union
-        return {*graph.neighbors(own), *graph.senders(own)}
+        return {*graph.neighbors(self._meeting.seat), *graph.senders(self._meeting.seat)}
 
     @property
     def linked(self) -> list[Peer]:

@@ -108,7 +108,8 @@ class OwnMisses:
         self._known = max(self._known, rounds)
 
     def _tell(self, last: int, count: int, reason: MissReason) -> None:
-        if not self._is_told:
+        meeting = self._seat.meeting
+        if not self._is_told and meeting.seat not in meeting.roll.outside:
             self._is_told = True
             reason = self._setback or ("cut off" if self._was_cut_off else reason)
             self._seat.node.emit(MeanMissed(last_means(last, count), reason))

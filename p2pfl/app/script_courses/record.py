@@ -53,6 +53,10 @@ class ScriptFacts:
     """At a server that has left: the seats of the sites that it has not seen end with the final model."""
     folderless: tuple[str, ...] = ()
     """At a server: the ids of the sites that have no folder, and so cannot return after a restart."""
+    size: int = 0
+    """On a star that can grow: the number of its indexes."""
+    outside: tuple[int, ...] = ()
+    """There, the seats for which nobody waits; see roll.py."""
     lacks_final_model: bool = False
     """Whether the run has ended without this site, and has left it only its own last model."""
 

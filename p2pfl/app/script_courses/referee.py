@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
-from functools import cached_property
 
 from p2pfl.app.script_courses.attendance import StarAttendance
 from p2pfl.app.script_courses.means import MeanBook
@@ -51,7 +50,7 @@ class LoopReferee:
         self._judged: dict[int, tuple[HeardPlace, Verdict]] = {}  # This has each seat's last verdict, with its report.
         self._shortage = Grace()
 
-    @cached_property
+    @property
     def _servers(self) -> dict[int, int]:
         """The seat that makes the means of each site."""
         return {seat: self._means.server_of(seat) for seat in self._course.sites}
@@ -143,7 +142,7 @@ class LoopReferee:
         A site that has died in that round may have missed the reason to stop. It follows the others, if they are most.
         """
         places = self._places
-        company = [each for each in self._course.sites if each in leaving.company]
+        company = [each for each in self._meeting.roll.expected if each in leaving.company]
         reports = {each: places.present[each].told for each in company if each in places.present}
         exits = {each: told.exit for each, told in reports.items() if told.exit is not None}
         stayers = {each: told for each, told in reports.items() if each not in exits}
@@ -264,13 +263,15 @@ class LoopReferee:
     def unfinished(self) -> list[int]:
         """The seats of the sites that this process has not seen end with the final model."""
         present = self._places.present
-        return [seat for seat in self._course.sites if seat not in present or not present[seat].told.has_final_model]
+        seats = self._meeting.roll.expected
+        return [seat for seat in seats if seat not in present or not present[seat].told.has_final_model]
 
     @property
     def have_all_left(self) -> bool:
         """Whether all scripts have said goodbye."""
         self._places.look()  # The caller may be woken by a report before the adder's task has looked at it.
-        return sum(each.has_left for each in self._places.present.values()) == len(self._course.sites)
+        present = self._places.present
+        return all(each.has_left for each in present.values()) and present.keys() >= set(self._meeting.roll.expected)
 
     async def await_return(self, seats: tuple[int, ...], at_least: int) -> bool:
         """Wait for so many of these sites, but at most ten minutes. Returns whether they have come."""

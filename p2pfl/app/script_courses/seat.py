@@ -61,7 +61,6 @@ from p2pfl.sums.absences.exchange import ConsentExchange
 from p2pfl.sums.masked.member import signer_of
 from p2pfl.sums.minimums import SiteMinimums
 from p2pfl.text import joined
-from p2pfl.wire.reveals import Reveals
 
 __all__ = ["ScriptSeat", "at_home", "make_home"]
 
@@ -72,7 +71,6 @@ _QUESTION_SECONDS = 1.0  # A late site that has just been linked has so long to 
 _SAVE_SECONDS = 5.0  # between two attempts on a full disk
 _START_ANY = "if the others have finished, start any one of their scripts again"
 _SUMS = "courses.sums"  # It lies in the script's folder, so that `sessions_per_hour` counts over all its runs.
-_MASKED_KINDS = (Reveals.MASKED_SUMS, Reveals.MASKED_EXTENTS, Reveals.MASKED_SUM)
 
 
 class _EndMissed(CourseError):
@@ -80,18 +78,6 @@ class _EndMissed(CourseError):
 
     fetched: FetchedModel | None = None
     """In gossip, their final model, if they offer one."""
-
-
-def _own_kinds(course: ScriptCourse) -> frozenset[Reveals]:
-    """The kinds of messages that the node of a script sends beside those of its course."""
-    kinds = {Reveals.CALL, Reveals.RANGES}
-    if course.shape.noise.plain:  # With noise, `CourseProgram.call` refuses pooled calls.
-        kinds.add(Reveals.POOLED)
-        if course.is_masked:
-            kinds.update(_MASKED_KINDS)
-        else:
-            kinds.add(Reveals.PLAIN_SUMS)
-    return frozenset(kinds)
 
 
 def at_home(options: NodeOptions, home: Path) -> NodeOptions:
@@ -130,7 +116,7 @@ class ScriptSeat:
             if refusal:
                 raise ConfigError(refusal)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
-        self.results = ScriptResults(self.home, course.sites)
+        self.results = ScriptResults(self.home, course.site_seats)
         self.comparison = FirstComparison(self.node, lambda: [*filter(self.meeting.is_here, self.node.peers)])
         self.means = MeanBook(self.meeting, self.results)
         self.desk = ModelDesk(self.meeting)
@@ -148,7 +134,9 @@ class ScriptSeat:
         self.steering.on_refusal = self._fail
         self.steering.awaits_company = lambda: self.missed.is_alone
         self.steering.has_gone_on = self.missed.has_gone_on
-        self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=_own_kinds(course))
+        if course.shape.can_grow:
+            self.steering.seats = self.meeting.roll.in_rounds
+        self.policy = PolicyCheck(self.node, options, process.display, process.board.sent, own_kinds=course.own_kinds)
         self.policy.has_own_roles = True  # A program can add them to its node at any time, as among peers.
         self.policy.sums_file = self.home.path.parent.parent / _SUMS
         self.shown_folder = ""
@@ -388,6 +376,8 @@ class ScriptSeat:
             if self.steering.patience != self.meeting.patience:
                 self.steering.patience = self.meeting.patience
                 self.node.notify_change()
+            if self.steering.seats is not None:
+                self.process.board.tracker.facts.follow_sites(self.meeting.roll.in_rounds())
             await self.node.change()  # `ScriptMeeting.end_after` and `hear_patience` make the changes that matter here.
 
     async def _before_round(self, round: int) -> None:
@@ -572,7 +562,7 @@ class ScriptSeat:
             return False
         if not self.referee.have_all_left:
             return False
-        return len(self.referee.unfinished) == len(self.course.sites)
+        return self.referee.unfinished == self.meeting.roll.expected
 
     async def _see_sites_off(self) -> None:
         """Serve the sites to the ends of their scripts, and note those that a later start must wait for."""
@@ -582,7 +572,7 @@ class ScriptSeat:
             if self.places.present:
                 await self._outlast_outages(owed)
         else:
-            owed = tuple(self.course.sites)
+            owed = tuple(self.meeting.roll.expected)
             await self._outlast_outages(owed)
         await self._store_end(tuple(seat for seat in self.referee.unfinished if seat in owed))
 

@@ -54,14 +54,15 @@ class ServerRuns:
 
     def refusal(self, request: SeatScript, name: str) -> str:
         """The reason why a site cannot have the run with this name; empty if it can."""
-        if objection := objection_to(request, self.course.settings):
-            return objection
         facts = self.named(name).facts
+        has_begun = facts.rounds is not None and not (self.is_fresh and not request.resumes)
+        if objection := objection_to(request, self.course, has_begun=has_begun):
+            return objection
         if request.resumes and request.resumes != facts.run:
             return f"the server has lost this site's run {name!r}, or set it aside; restore its folder, or {ANEW}"
         if not facts.run or (self.is_fresh and not request.resumes):
             return ""
-        if said := self.course.differences(facts.settings):
+        if said := self.course.differences(self.course.at_own_size(facts.settings) if has_begun else facts.settings):
             return f"the server has the run {name!r} with other settings ({said}); restore them, or {ANEW}"
         if facts.has_left and not request.resumes:
             return (

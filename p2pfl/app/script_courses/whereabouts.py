@@ -154,6 +154,13 @@ class Whereabouts:
             return self._course.sites
         return [seat for seat, heard in self.last.items() if heard.told.place.half == place.half]
 
+    def expected(self, place: ScriptPlace) -> tuple[int, ...]:
+        """Those of the `company` that a result should have. A site that retires leaves its loop before it stops."""
+        roll = self._meeting.roll
+        leaving = (seat for seat, each in self.present.items() if each.told.exit and roll.may_retire(each.peer))
+        excused = roll.outside.union(leaving if place.is_in_round else ())
+        return tuple(seat for seat in self.company(place) if seat not in excused)
+
     def may_grow(self, place: ScriptPlace, opened: float) -> bool:
         """Whether a further site may yet turn out to be in the `company` of a call."""
         return len(self.company(place)) < len(self._course.sites) and not self.is_over(opened + _SAMPLE_SECONDS)
@@ -162,6 +169,9 @@ class Whereabouts:
         self, place: ScriptPlace, seats: Collection[int], ready: Collection[int], call: str = "", needed: int = 1
     ) -> list[int]:
         """Those of these seats that are still waited for at a place. For `call` and `needed`, see `deadlines`."""
+        # Before and after the loop, a linked site is waited for in any case, since it needs the adder.
+        outside = self._meeting.roll.outside.difference(ready, () if place.is_in_round else self.present)
+        seats = [seat for seat in seats if seat not in outside]
         members = {seat: self._member(seat, place, is_ready=seat in ready) for seat in seats}
         patience = 0.0 if place.stage is ScriptStage.LEFT else self._meeting.patience  # nothing is left to miss
         ends = deadlines(members, call, needed, patience)

@@ -90,6 +90,15 @@ class CourseFacts:
         """The seats to which this node needs links."""
         return self.below if self.above is None else (self.above, *self.below)
 
+    def follow_sites(self, seats: Sequence[int]) -> None:
+        """Note the seats that train on a star whose sites join and retire."""
+        self.learners = len(seats)
+        if self.view == "server":
+            self.below = [seat for seat in seats if seat != self.seat]
+            self.seats = len(self.below) + 1
+        else:
+            self.seats = max(seats, default=0) + 1
+
     def follow(self, leader: int) -> None:
         """Note the seat that leads."""
         if leader == self.seat:

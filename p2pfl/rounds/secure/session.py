@@ -39,6 +39,7 @@ from p2pfl.sums.protocols.additive import MAX_CLIENTS
 from p2pfl.sums.protocols.secagg_masks import UnmaskedSum
 from p2pfl.sums.secagg import AggregationSession, SessionTerms, digest_of
 from p2pfl.sums.thresholds import FEWEST_MASKED, Resilience, plan
+from p2pfl.sums.trees.digits import MOST_MEMBERS
 from p2pfl.sums.trees.updates import UpdateEncoding, WeightedVector, has_short_words
 from p2pfl.sums.vectors import words_schema
 from p2pfl.wire.tensor import Schema
@@ -148,6 +149,9 @@ class SecAggContext:
         based = len(strategy.base(torch.empty(strategy.down.numel, device="meta")))
         bounds = spec.clip, clip_weight, spec.most_loss
         whole = UpdateEncoding(strategy.up.spans, clients, bits, *bounds, is_short, based=based)
+        if context.can_grow:  # the words are as large as before, and each session's list decides its threshold
+            whole = replace(whole, members=MOST_MEMBERS, first_members=clients)
+            clients = MOST_MEMBERS
         encoding: UpdateEncoding | Distributed = whole
         if spec.asks_for_narrow_words and settings.privacy in NARROWING and not shares_noise:
             asked = clients if opening else settings.rules.asked(trainers)

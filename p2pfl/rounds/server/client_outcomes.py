@@ -36,6 +36,8 @@ class ClientOutcomes(CohortDraws):
     def missed(self, node: Node, round: int, peer: Peer, error: Exception, seconds: float) -> None:
         """Record that a client has sent nothing, or nothing usable, until `seconds` after the request."""
         seat = seat_of(peer)
+        if self.sites is not None and peer.has_left and seat not in self.sites.seats:  # it has retired
+            return
         if isinstance(error, TimeoutError):  # an immediate failure says nothing about speed
             self.sampler.note(seat, ClientRecord(seconds, round=round))
         missing = UpdateMissing.because(round + 1, peer.name, error)

@@ -113,7 +113,24 @@ class ClientRoster:
         self.sites = ScriptSites(node, steering, self.seats, self.pace, self.rules.rejoin_seconds)
         self.pace.nested_waits = nested_waits
         self.overdue.on_free = node.notify_change
+        self.follow_sites()
         node.spawn(self.sites.follow())
+
+    def follow_sites(self) -> None:
+        """Take in the sites of a script that have joined, and forget those that have retired."""
+        if self.sites is not None and self.sites.seats != self.seats:
+            self._take_seats(self.sites.seats)
+            self._awake = None
+
+    def _take_seats(self, seats: tuple[int, ...]) -> None:
+        self.seats = seats
+        self.trainers = seats if self.own is None else tuple(sorted((*seats, self.learner.seat)))
+        self.total = len(self.trainers)
+
+    def present_trainers(self) -> tuple[int, ...]:
+        """`trainers`, also while a round waits."""
+        self.follow_sites()
+        return self.trainers
 
     @property
     def _asks_absent(self) -> bool:
@@ -136,6 +153,7 @@ class ClientRoster:
         """See `ScriptSites.begin_attempt`."""
         if self.sites is not None:
             self.sites.begin_attempt(round)
+            self.follow_sites()
 
     def state(self) -> RoleState:
         """An adaptive deadline, and the clients of an open course. A restarted server gives them time to return."""
@@ -154,11 +172,10 @@ class ClientRoster:
 
     def count(self, node: Node) -> None:
         """In an open course, take the clients that are linked now as all clients."""
+        self.follow_sites()
         if self._roll is not None:
-            self.seats = self._roll.call(node)
+            self._take_seats(self._roll.call(node))
             self._awake = self.seats
-            self.trainers = self.seats if self.own is None else tuple(sorted((*self.seats, self.learner.seat)))
-            self.total = len(self.trainers)
 
     def awake(self, node: Node) -> tuple[int, ...]:
         """Seats that stay connected. All others are started on demand; see Membership.on_call."""

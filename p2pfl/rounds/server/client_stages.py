@@ -60,7 +60,11 @@ class ClientStages(ClientOutcomes):
             requests = {seat: self.to_seat(seat, request) for seat in seats}
         else:
             requests = dict(await self.address(request, seats))
-        return SiteReplies(self.sites, requests, lambda seat: seat in cohort.absent and seat in self.overdue.by_seat)
+
+        def is_busy(seat: int) -> bool:
+            return seat in cohort.absent and seat in self.overdue.by_seat
+
+        return SiteReplies(self.sites, requests, is_busy, lambda seat: self.to_seat(seat, request))
 
     def to_each(self, peers: Iterable[Peer], request: RequestT) -> dict[Peer, RequestT]:
         """A request with the field `counted`, such as Train, as each of these clients gets it."""
@@ -136,7 +140,8 @@ class ClientStages(ClientOutcomes):
                     if not await use(peer, reply):
                         continue
                     came += 1
-                    if came >= enough and not self._grant_grace(limit):
+                    newcomers = len(asking.newcomers) if isinstance(asking, SiteReplies) else 0  # they outrun nobody
+                    if came >= enough + newcomers and not self._grant_grace(limit):
                         break
         if unread is not None:
             self.missed_own(node, round, TimeoutError(LATE))

@@ -17,6 +17,7 @@ from p2pfl.rounds.server.absences import RoundRepeated
 from p2pfl.rounds.server.client_roster import ClientRoster
 from p2pfl.rounds.server.profiles import ProfileCollector
 from p2pfl.rounds.server.round_rules import RoundRules
+from p2pfl.sums.trees.digits import MOST_MEMBERS
 
 __all__ = ["Cohort", "CohortDraws", "group_numbers"]
 
@@ -52,6 +53,7 @@ class CohortDraws(ClientRoster):
 
         Waits for clients that were cut off a short time ago. Leaves out clients that keep failing, if there are others.
         """
+        self.follow_sites()
         self.missing = {}
         self._reported = {seat: each for seat, each in self._reported.items() if each.round == round + 1}
         if self._asks_absent and many is None:
@@ -147,7 +149,10 @@ class CohortDraws(ClientRoster):
         own = [self.learner.seat] if cohort.own else []
         expected = [] if self.sites is None else list(filter(self.sites.is_expected, cohort.absent))
         unexpected = [seat for seat in cohort.absent if seat not in expected]
-        return sorted([*map(seat_of, cohort.peers), *own, *expected]) + unexpected
+        ranks = sorted([*map(seat_of, cohort.peers), *own, *expected]) + unexpected
+        if self.sites is not None and self.sites.steering.seats is not None:  # a newcomer may enter the round
+            ranks += sorted(set(range(MOST_MEMBERS + 1)).difference(ranks))
+        return ranks
 
     def seats_in(self, cohort: Cohort) -> set[int]:
         """The seats of a cohort, with the server's own if it trains in it."""

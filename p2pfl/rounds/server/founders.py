@@ -6,7 +6,7 @@ come. If the rule allows none, the leader waits here, and then begins another at
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -27,8 +27,10 @@ __all__ = ["FounderWatch", "Founders"]
 class Founders:
     """The sites of one leader, as the rule on absences sees them."""
 
-    def __init__(self, node: Node, exchange: ConsentExchange, seats: Sequence[int], last_sum: Collection[str]) -> None:
-        """`seats`: those that train. `last_sum`: the ids in the run's last committed sum, if it has one."""
+    def __init__(
+        self, node: Node, exchange: ConsentExchange, seats: Callable[[], Sequence[int]], last_sum: Collection[str]
+    ) -> None:
+        """`seats`: gives those that train. `last_sum`: the ids in the run's last committed sum, if it has one."""
         self.exchange = exchange
         self._node = node
         self._seats = seats
@@ -39,8 +41,9 @@ class Founders:
     def linked(self) -> dict[str, object]:
         """The links to the sites that are there, by id. This node has None, if it trains."""
         node = self._node
-        links: dict[str, object] = {peer.id: peer.active for peer in filter(None, map(node.at, self._seats))}
-        if node.seat in self._seats:
+        seats = self._seats()
+        links: dict[str, object] = {peer.id: peer.active for peer in filter(None, map(node.at, seats))}
+        if node.seat in seats:
             links[node.id] = None
         return links
 
@@ -75,7 +78,7 @@ class Founders:
 
     def _dial_missing(self) -> list[int]:
         """Returns the seats without a link."""
-        away = [seat for seat in self._seats if seat != self._node.seat and self._node.at(seat) is None]
+        away = [seat for seat in self._seats() if seat != self._node.seat and self._node.at(seat) is None]
         self._node.want(away)
         return away
 

@@ -39,7 +39,7 @@ class ScriptSites:
         """The seats that have an update for the present round."""
         self.abstained: set[int] = set()
         """Those whose last answer in this round had the weight 0."""
-        self._seats = seats
+        self._seats = tuple(seats)
         self._pace = pace
         self._round = -1
         self._peers: dict[int, Peer] = {}  # the last one that was linked in each seat
@@ -54,7 +54,24 @@ class ScriptSites:
                 self._look()
                 await self.node.change()
 
+    @property
+    def seats(self) -> tuple[int, ...]:
+        """The present seats, without the server's own."""
+        self._look()
+        return self._seats
+
+    def _follow_seats(self) -> None:
+        """A newcomer begins as a site that is away, so that its link counts as a return."""
+        if self.steering.seats is None:
+            return
+        seats = tuple(seat for seat in self.steering.seats() if seat)
+        if seats != self._seats:
+            away_since = dict.fromkeys(set(seats).difference(self._seats), _now()) | self._away_since
+            self._away_since = {seat: away_since[seat] for seat in seats if seat in away_since}
+            self._seats = seats
+
     def _look(self) -> None:
+        self._follow_seats()
         self._pace.patience = self.steering.patience
         for seat in self._seats:
             if (peer := self.node.at(seat)) is None:
@@ -74,6 +91,8 @@ class ScriptSites:
 
     def _grace_end(self, seat: int) -> float:
         since = self._away_since[seat]
+        if seat not in self._peers:  # like all others at the start
+            since = self._outage_ended_at
         if since <= self._outage_ended_at:  # sites return one by one, and the first must not make the mean alone
             return self._outage_ended_at + max(self.rejoin_seconds, self.steering.patience)
         return max(self._pace.awaited_until(self._peers[seat]), since + self.steering.patience)
@@ -84,7 +103,7 @@ class ScriptSites:
 
     def begin_attempt(self, round: int) -> None:
         """Note the present links. A new round also forgets the answers to the last one."""
-        self._attempt_links = {seat: self._link(seat) for seat in self._seats}
+        self._attempt_links = {seat: self._link(seat) for seat in self.seats}
         if round != self._round:
             self._round = round
             self.trained.clear()
@@ -92,7 +111,11 @@ class ScriptSites:
 
     def relinked(self) -> set[int]:
         """The seats that have come, gone or got a new link since the attempt began."""
-        return {seat for seat, link in self._attempt_links.items() if self._link(seat) is not link}
+        return {seat for seat, link in self._attempt_links.items() if self._link(seat) is not link} | self.newcomers()
+
+    def newcomers(self) -> set[int]:
+        """The seats that have been added since the attempt began."""
+        return set(self.seats).difference(self._attempt_links)
 
     def _link(self, seat: int) -> Connection | None:
         return None if (peer := self.node.at(seat)) is None else peer.active
@@ -117,9 +140,20 @@ class SiteReplies(Replies[ReplyT]):
     may_grow = True
 
     def __init__(
-        self, sites: ScriptSites, requests: Mapping[int, Request[ReplyT]], is_busy: Callable[[int], bool]
+        self,
+        sites: ScriptSites,
+        requests: Mapping[int, Request[ReplyT]],
+        is_busy: Callable[[int], bool],
+        request_for: Callable[[int], Request[ReplyT]],
     ) -> None:
-        """`is_busy`: whether a seat must not be asked yet. Whoever frees one calls `notify_change`."""
+        """`is_busy`: whether a seat must not be asked yet. Whoever frees one calls `notify_change`.
+
+        `request_for`: gives the request for a newcomer. The others may need that site in a pooled call of this round.
+        """
+        self.newcomers: set[int] = set()
+        """The seats that are asked beyond the `requests`."""
+        self._request_for = request_for
+        self._first_seats = set(requests)
         self._by_peer: dict[Peer, Request[ReplyT]] = {}
         super().__init__(sites.node, self._by_peer, sites.rejoin_seconds)
         self._sites = sites
@@ -144,6 +178,7 @@ class SiteReplies(Replies[ReplyT]):
 
     def _admit_linked(self) -> list[Peer]:
         """Move the sites that can be asked now into `waiting`, and return them."""
+        self._add_newcomers()
         admitted = []
         for seat in [*self._unasked]:
             if not self._is_busy(seat) and (peer := self._sites.node.at(seat)) is not None:
@@ -153,6 +188,11 @@ class SiteReplies(Replies[ReplyT]):
                 admitted.append(peer)
         self.waiting.update(admitted)
         return admitted
+
+    def _add_newcomers(self) -> None:
+        for seat in sorted(self._sites.newcomers() - self._first_seats - self.newcomers):
+            self.newcomers.add(seat)
+            self._unasked[seat] = self._request_for(seat)
 
     async def _keep_open(self) -> None:
         try:
@@ -179,6 +219,7 @@ class SiteReplies(Replies[ReplyT]):
                     await change_by(node, node.changes, until)
 
     def _is_idle_until(self, until: float) -> bool:
+        self._add_newcomers()
         can_ask = any(self._sites.node.at(seat) is not None for seat in self._unasked if not self._is_busy(seat))
         return _now() < until and not can_ask
 

@@ -121,6 +121,8 @@ class UpdateEncoding:
     """The leading entries that are sent as their change from a base."""
     narrow: int = 0
     """The leading entries whose large tensors are quantized to `bits`. All other tensors then have full words."""
+    first_members: int = 0
+    """The members with which a run begins, if `members` is only the limit of its growth."""
 
     # -- the form of each leaf ---------------------------------------------------------------------------------------
 
@@ -147,7 +149,7 @@ class UpdateEncoding:
         """`stop`: the end of the tensor in the vector."""
         has_base = 0 < stop <= self.based
         steps = self._steps(has_base=has_base)
-        has_spare_bits = self.sum_bits == _SUM_BITS and self.members <= _FEW_MEMBERS
+        has_spare_bits = self.sum_bits == _SUM_BITS and (self.first_members or self.members) <= _FEW_MEMBERS
         form = LeafForm(1, _BLUR_BITS if has_spare_bits else 1, has_base, is_change=has_base, is_clipped=True)
         if span.is_wide and not (span.is_trained and span.size >= FEW_ENTRIES and steps >= LARGE_STEPS):
             return form._replace(digits=self._wide_digits)

@@ -68,9 +68,9 @@ def trains_in_part(config: Config[Any]) -> bool:
 
 
 def training_seats(config: Config[Any], topology: Topology) -> Sequence[int]:
-    """The seats that have examples. Those of an open course include every seat beyond `topology.n`."""
+    """The seats that have examples. Those of a course that can grow include every seat beyond `topology.n`."""
     seats = ALGORITHMS[config.course.name].holders(topology, config.course)
-    return OpenSeats(range(seats[0], topology.n)) if config.topology.open else seats
+    return OpenSeats(range(seats[0], topology.n)) if config.topology.open or config.shape.can_grow else seats
 
 
 def source_of_seat(spec: DataSpec, seat: int) -> str:

@@ -234,6 +234,11 @@ class SeatAllocator:
         """The seat that this peer was given, if any."""
         return next((seat for seat, holder in self._holders.items() if holder == peer_id), None)
 
+    @property
+    def taken(self) -> Collection[int]:
+        """The seats that have a holder, with this node's own."""
+        return self._holders.keys()
+
     def given_up(self, seat: int) -> bool:
         """Whether nobody has this seat, after the operator has declared nodes as gone or has removed its node."""
         return self._holder(seat) is None and (bool(self.gone) or seat in self._holders)

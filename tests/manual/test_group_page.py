@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
 from functools import cache
 from typing import Any
 
-import aiohttp
 import numpy as np
 import pytest
 import torch
@@ -19,7 +17,6 @@ from tests.group.members import Hosts, all_of
 from tests.group.test_guests import add, running
 from tests.link import certificates
 from tests.manual.test_docs import blocks
-from tests.node.test_mounting import served
 
 pytestmark = pytest.mark.slow
 *DEFINITIONS, IN_ONE_PROCESS = blocks("docs/how-to/group.md", "python")
@@ -138,30 +135,6 @@ async def test_a_deadline_ends_a_call() -> None:
         return await (asyncio.sleep(100) if number else page()["average_or_keep"](group, 7.0))
 
     assert await Hosts(3).run(program) == [7.0, None, None]
-
-
-@pytest.mark.costly
-@pytest.mark.sockets
-async def test_services_train_while_they_answer(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    p2pfl.NetworkKey.generate().save("network.key")
-    ports = [free_port() for _ in range(3)]
-    hosts = [f"127.0.0.1:{port}" for port in ports]
-
-    async def first_weight(host):
-        async with session.get(f"http://{host}/weights") as response:
-            return (await response.json())["0.weight"][0][0]
-
-    async with asyncio.timeout(60), AsyncExitStack() as stack:
-        session = await stack.enter_async_context(aiohttp.ClientSession())
-        for number, port in enumerate(ports):
-            app = page()["service"](hosts, tied_model(), adding(number), f"state-{number}")
-            await stack.enter_async_context(served(app, port))
-            if number == 0:
-                assert await first_weight(hosts[0]) == 0
-        while (weight := await first_weight(hosts[0])) < 3:  # noqa: ASYNC110 - this host itself adds nothing
-            await asyncio.sleep(0.05)
-        assert weight == pytest.approx(round(weight), abs=1e-4)
 
 
 @pytest.mark.smoke

@@ -1,0 +1,1 @@
+"""The web services of the manual, as they are printed there."""

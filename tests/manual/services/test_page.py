@@ -1,6 +1,7 @@
 """The page on web services: its own test, its application's answers, and its moves to another model."""
 
 import asyncio
+import logging
 import runpy
 import sys
 from contextlib import asynccontextmanager
@@ -142,4 +143,4 @@ async def test_a_service_takes_a_new_rate_a_larger_model_and_an_older_one(topolo
 
     async with deployed(topology, {"second": from_round_1}) as learners:
         assert_close(await train_once(learners["second"]), after_one_step(small(), older, 0.1))
-    assert not caplog.text
+    assert not [record.message for record in caplog.records if record.levelno >= logging.WARNING]

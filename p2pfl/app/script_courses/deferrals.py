@@ -18,18 +18,15 @@ __all__ = ["OwnDeferral"]
 
 
 class OwnDeferral:
-    """Keeps the deferred round of one loop. That is part of the script's report, since the adder acts on it."""
+    """Keeps the deferred round of one loop, and tells the adder of it."""
 
     def __init__(self, program: CourseProgram, trainings: Trainings) -> None:
+        self.round: int | None = None
+        """None unless the script's present round is deferred. The report names it longer, for calls after its mean."""
         self._program = program
         self._report = program.report
         self._seat = program.seat
         self._trainings = trainings
-
-    @property
-    def round(self) -> int | None:
-        """None unless the script's present round is deferred."""
-        return self._report.told.deferred_round
 
     @property
     def is_due(self) -> bool:
@@ -41,6 +38,7 @@ class OwnDeferral:
         return "quiet" if self._report.verdict == "quiet" and self._seat.places.adder() else "other"
 
     def begin(self, round: int) -> None:
+        self.round = round
         self._program.repeated_round = round
         self._report.tell(deferred_round=round, abstains=False)
 
@@ -51,7 +49,7 @@ class OwnDeferral:
             return None
         is_over = self._seat.meeting.is_over or self._seat.meeting.is_cut(round) or self._program.shortage
         if is_over or self._trainings.due is not self._asked_again(round):
-            self._report.tell(deferred_round=None)
+            self.round = None
             return None
         self._report.tell(place=ScriptPlace(ScriptStage.LOOP, round))
         self._report.timer.begin_work()  # The pause is no part of this script's pace.
@@ -59,8 +57,16 @@ class OwnDeferral:
 
     def reopen(self) -> None:
         """Let the course ask for another training. From now on, the calls after the mean wait for this script."""
+        self.round = None
         self._seat.steering.wants_training = self._trainings.due is None
         self._report.tell(deferred_round=None)
+
+    def note_sent(self, weight: float) -> None:
+        """From here on, the adder hears from `abstains` that this script is quiet, and it comes to the next call."""
+        self.round = None
+        if self._report.told.deferred_round == self._report.place.round:
+            self._report.tell(deferred_round=None)
+        self._report.tell(abstains=not weight)
 
     def training(self, round: int) -> AskedTraining | None:
         """Take the course's new request for a deferred round, if there is one."""

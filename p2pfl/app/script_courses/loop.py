@@ -420,7 +420,7 @@ class CourseLoop:
         sent = await self._updates.send(TrainedRound(self._round, start.content, self._training), read, weight)
         # The half ends only now, since the sum of the weights is a pooled call within it.
         self._report.end_half()
-        self._report.tell(abstains=not weight, deferred_round=None)
+        self._deferral.note_sent(weight)
         return sent
 
     async def _resume_training(self, weight: float) -> None:

@@ -162,6 +162,8 @@ def _chunks(leaf: TensorSpec, entries: Vector) -> Iterator[Vector]:
 
 
 def _fits(leaf: TensorSpec, entries: Vector) -> bool:
-    limit = _LARGEST_REAL if leaf.dtype in FLOATS else _LARGEST_WHOLE
+    # This counter passes the limit in a service that trains for months, and nothing depends on its last digits.
+    may_be_rounded = leaf.dtype in FLOATS or leaf.name.endswith("num_batches_tracked")
+    limit = _LARGEST_REAL if may_be_rounded else _LARGEST_WHOLE
     within = (-limit <= float(each.min()) and float(each.max()) <= limit for each in _chunks(leaf, entries))
     return entries.size > 0 and all(within)

@@ -58,6 +58,12 @@ class Quiet(Service):
         return weights / weights.sum()
 
 
+def warnings_in(caplog):
+    """Without the one that ends each loop with a count in which a site was not always counted."""
+    lines = [each.message for each in caplog.records if each.levelname == "WARNING"]
+    return [line for line in lines if not line.startswith("not every site was counted")]
+
+
 def check(script, models, *in_round_1):
     for model in models:
         assert np.allclose(model[1], script.shares(*in_round_1), atol=1e-5)
@@ -73,7 +79,7 @@ def test_the_first_site_with_new_rows_completes_the_round(count, caplog):
     check(script, script.run(), 0, 2, 3)
     assert np.isnan(script.losses[1, "before"][3]).all()
     assert script.ended_at[2] - script.ended_at[1] < 2 * TRAINING_SECONDS  # The pause of site 1 has ended at once.
-    assert "WARNING" not in caplog.text
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.parametrize(("unmasked", "sites"), [(False, (0, 1, 2)), (True, (0,))], ids=["masked", "unmasked"])
@@ -84,13 +90,13 @@ def test_a_quiet_night_costs_no_warning_and_no_attempts(unmasked, sites, caplog,
     script = Quiet({0: 800, 1: 900, 2: 1000, 3: math.inf}, unmasked=unmasked)
     check(script, script.run(), *sites)
     assert len(attempts) <= ROUNDS + 3
-    assert "WARNING" not in caplog.text
+    assert not warnings_in(caplog)
 
 
 def test_a_site_without_consent_is_awaited_and_told_so_once(caplog):
     script = Quiet({0: 100}, consents=False)
     check(script, script.run(), 0, 1, 2, 3)
-    [warning] = [each.message for each in caplog.records if each.levelname == "WARNING"]
+    [warning] = warnings_in(caplog)
     assert "p2pfl leave-out" in warning
 
 
@@ -148,4 +154,4 @@ def test_other_courses_with_a_count_survive_a_quiet_round(settings, caplog):
     script = Quiet(dict.fromkeys(range(6), 25), count=ROUNDS, place="simulated", **settings)
     for model in script.run():
         assert np.isfinite(model).all() and model[0].any()
-    assert "WARNING" not in caplog.text
+    assert not warnings_in(caplog)

@@ -5,13 +5,14 @@ import gc
 import sys
 import time
 
+from tests.app.script_courses.histories.endless import ServiceTrial, draw_service, judge_service
 from tests.app.script_courses.histories.plan import COLUMNS, draw_plan
 from tests.app.script_courses.histories.trial import Trial, judge
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("topology", choices=COLUMNS)
+    parser.add_argument("topology", choices=[*COLUMNS, "endless"])
     parser.add_argument("first", type=int)
     parser.add_argument("last", type=int)
     parser.add_argument("--show", action="store_true", help="print every step of each history")
@@ -21,8 +22,12 @@ def main():
     gc.disable()  # each simulation collects at its end
     for seed in seeds:
         gc.freeze()  # the modules that are loaded by now
-        record = Trial(draw_plan(options.topology, seed)).run()
-        breaches = judge(record)
+        if options.topology == "endless":
+            record = ServiceTrial(draw_service(seed)).run()
+            breaches = judge_service(record)
+        else:
+            record = Trial(draw_plan(options.topology, seed)).run()
+            breaches = judge(record)
         if options.show:
             print(record)
         if breaches or options.show:

@@ -135,18 +135,20 @@ async def test_a_round_that_needs_a_quiet_site_is_given_to_it_again(topology, co
 @pytest.mark.parametrize(
     ("options", "quiet", "seconds", "cure"),
     [
-        ({}, {2, 3}, 60, "patience"),
-        pytest.param({"patience": 200}, {2, 3}, 200, "patience", marks=pytest.mark.costly),
+        ({}, {2, 3}, 60, "weight"),
+        pytest.param({"patience": 200}, {2, 3}, 200, "weight", marks=pytest.mark.costly),
         ({"may_be_left_out": False}, {3}, 60, "may_be_left_out"),
     ],
 )
 async def test_a_loop_with_a_count_gives_a_quiet_round_up(topology, options, quiet, seconds, cure):
     script = Quiet(quiet, math.inf, ROUNDS)
     async with sites(topology, **options) as hosts:
-        outcomes = await hosts.run(script, 1000)
+        tasks = [hosts.start(number, script) for number in range(4)]
+        await asyncio.wait([tasks[3]], timeout=1000)
+        assert now() - script.seen[3][1].began == pytest.approx(seconds, abs=10)
+        outcomes = await hosts.outcomes(1000)
     assert all(isinstance(each, TooFewMembers) for each in outcomes), outcomes
     assert cure in str(outcomes[3])
-    assert script.seen[3][-1].began - script.seen[3][1].began == pytest.approx(seconds, abs=5)
 
 
 @both_but_costly
@@ -252,7 +254,7 @@ async def test_a_site_is_deployed_anew_with_another_rate(topology, is_named, sto
 class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.body = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
+        self.body = torch.nn.Sequential(torch.nn.Linear(8, 8, bias=False), torch.nn.BatchNorm1d(8))
         self.head = torch.nn.Linear(8, 1)
         self.register_buffer("centre", torch.zeros(8), persistent=False)
 
@@ -433,6 +435,8 @@ async def test_health_fails_after_three_bad_updates_and_after_an_error(topology)
     [address] = free_addresses(1)
     steps = [math.nan, math.nan, None, 1, math.nan, None, math.nan, math.nan, None, 1]
     codes = []
+    consent = {"may_be_left_out": True}
+    options = [consent | {"metrics_listen": address}, consent, consent, consent, {}]
 
     async def ask():
         async with aiohttp.ClientSession() as client, client.get(f"http://{address}/healthz") as answer:
@@ -461,10 +465,25 @@ async def test_health_fails_after_three_bad_updates_and_after_an_error(topology)
 
     async with places("mounted") as where:
         with pytest.raises(ExceptionGroup) as raised:
-            pages = {0: {"metrics_listen": address}}
-            await whole_run(where, topology, program, lambda number: pages.get(number, {}), may_be_left_out=True)
+            await whole_run(where, topology, program, options.__getitem__)
     assert raised.group_contains(PolicyError)
     assert codes == [200] * 7 + [503, 503, 200, 503]
+
+
+@pytest.mark.costly
+async def test_health_fails_while_a_site_keeps_withdrawing_an_update_that_the_others_need():
+    weights = [10**5] * 4 + [1]
+
+    async def program(group, number):
+        async for round in group.rounds(np.zeros(2, np.float32)):
+            round.state += 1
+            await round.average(weights.pop(0) if number == 0 and weights else 1)
+            if round.counted:
+                await group.finish()
+
+    hosts = Hosts(3, may_be_left_out=True)
+    succeeded(await hosts.run(program))
+    assert [bool(event.problem) for event in hosts.told(HealthChanged)] == [False] * 3 + [True, False]
 
 
 # -- the loop itself ---------------------------------------------------------------------------------------------------

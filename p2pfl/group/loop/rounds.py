@@ -122,7 +122,7 @@ class GroupRounds(Generic[ModelT]):
         self._noise: GroupNoise | None = None  # from LoopOpening on, at the rank that has the node
         self._unshared: UnsharedWatch | None = None  # likewise
         self._skips: RoundSkips | None = None  # likewise, from LoopEntered on
-        self._is_finished = False  # whether the loop has had its last round
+        self._is_finished = False  # whether the loop has had its last round, or the script has called `finish`
         self._finishing: int | None = None  # the round in which the script has called `finish`
         self._backend: LoopBackend  # from LoopOpening on
         self._checks: TrainingChecks  # from LoopEntered on
@@ -398,8 +398,8 @@ class GroupRounds(Generic[ModelT]):
             if is_bad:
                 weight = 0.0
             mean = await self._backend.round_mean(read, weight)
+            skips.note_mean(number, mean)
             if mean.is_deferred:
-                skips.note_deferral(number)
                 self._enter(RoundDeferred(number))
             elif mean.model is None and not weight and self._settings.is_endless:
                 self._enter(RoundLost(number))  # its training is dropped, so it repeats the round from the global model
@@ -460,6 +460,7 @@ class GroupRounds(Generic[ModelT]):
         else:
             self._finishing = self._round.number
             await self._backend.finish(self._round.number + 1)
+        self._is_finished = True
 
     def close(self) -> None:
         """End the loop, and load the last common state."""

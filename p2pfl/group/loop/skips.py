@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.errors import InvalidTree, PolicyError, TooFewMembers
 from p2pfl.group.calls.departures import GRACE_SECONDS
-from p2pfl.group.loop.backend import GlobalModel, LoopBackend
+from p2pfl.group.loop.backend import GlobalModel, LoopBackend, RoundMean
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.host.status.health import HealthChanged
 from p2pfl.node.events import Note, Trouble
@@ -61,6 +61,8 @@ class RoundSkips:
         self._checks = checks
         self._is_endless = is_endless
         self._bad_updates = 0  # since the last good one
+        self._withdrawals = 0  # since the last update that was counted
+        self._is_failing = False
         self._has_told_of_value = False
         self._deferred: int | None = None  # the last round that was deferred; the next three are about it
         self._since = 0.0
@@ -86,20 +88,21 @@ class RoundSkips:
             self._count_bad_update(start.rounds, str(error))
             return True
         if not is_doubtful:
-            self._count_good_update()
+            self._bad_updates = 0
+            self._tell_health()
         return is_doubtful
 
     def _count_bad_update(self, round: int, problem: str) -> None:
         self._bad_updates += 1
         if self._bad_updates == 1:
             self._backend.node.emit(UpdateSkipped(round + 1, problem))
-        if self._bad_updates == _MOST_BAD_UPDATES:
-            self._backend.node.emit(HealthChanged(f"this site has skipped {_MOST_BAD_UPDATES} bad updates in a row"))
+        self._tell_health()
 
-    def _count_good_update(self) -> None:
-        if self._bad_updates >= _MOST_BAD_UPDATES:
-            self._backend.node.emit(HealthChanged(""))
-        self._bad_updates = 0
+    def _tell_health(self) -> None:
+        is_failing = self._is_endless and max(self._bad_updates, self._withdrawals) >= _MOST_BAD_UPDATES
+        if is_failing != self._is_failing:
+            self._is_failing = is_failing
+            self._backend.node.emit(HealthChanged("this site keeps skipping bad updates" if is_failing else ""))
 
     def allowed_weight(self, weight: float) -> float:
         """0 in an endless loop if the site's policy asks for more rows. A quiet round must not end that loop."""
@@ -119,7 +122,11 @@ class RoundSkips:
 
     # -- a round that waits for this site ----------------------------------------------------------------------------
 
-    def note_deferral(self, round: int) -> None:
+    def note_mean(self, round: int, mean: RoundMean) -> None:
+        self._withdrawals = 0 if mean.is_counted else self._withdrawals + mean.is_withdrawn
+        self._tell_health()
+        if not mean.is_deferred:
+            return
         now = asyncio.get_running_loop().time()
         if round != self._deferred:
             self._deferred = round

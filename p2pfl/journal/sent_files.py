@@ -6,6 +6,8 @@
 
 A rotation is one rename, so each line is in exactly one file at any moment. The totals are written afterwards. If a
 crash prevents that, readers take the rest from the files, and the next writer catches up.
+
+Another program, such as logrotate, may rename sent.jsonl too. The next item then begins a new file.
 """
 
 from __future__ import annotations
@@ -88,11 +90,21 @@ class SentFile:
 
     def rotate_if_full(self) -> None:
         """Call this before an item, since the lines of one item must stay in one file."""
+        if self._has_moved():
+            self._lines.close()  # `_write` opens a new one
+            self._room = _FULL_BYTES
         if self._room > 0 or self._is_shared or self.closed:
             return
         self._lines.close()  # Windows renames no open file
         has_rotated = rotate_if_full(self._path.parent)
         self._room = _FULL_BYTES if has_rotated else _RETRY_BYTES
+
+    def _has_moved(self) -> bool:
+        """Whether another program has taken the open file away. Its further lines could be lost."""
+        try:
+            return not (self._lines.closed or os.path.samestat(os.fstat(self._lines.fileno()), self._path.stat()))
+        except OSError:
+            return True
 
     def close(self) -> None:
         """Close the file."""

@@ -3,7 +3,8 @@
 A hub that begins a new run must get neither more sums in an hour, nor a second sum from the same model.
 
 The record is bounded: a full file replaces the one before it, and begins again. A hub gains little from a forgotten
-model, since it may always send a slightly different one.
+model, since it may always send a slightly different one. A script that may go on for months has a short record, of at
+least its last 1,000 revealed sums. That keeps the models of sums with an unknown end for as long as a long one would.
 
 A member's pledges go into the same lines, so that one sync covers both; see masked/pledges.py.
 """
@@ -29,6 +30,7 @@ __all__ = ["SumRecord"]
 
 _HOUR = 3600.0
 _LINES = 100_000  # of a full file; a sum takes two, and one for its pledge that is not counted
+_SHORT_LINES = 2_000
 _MAX_GIVEN = 16
 
 
@@ -50,8 +52,12 @@ class SumRecord:
     methods raise JournalError if the file is damaged or cannot be written. Nothing may be sent then.
     """
 
-    def __init__(self, path: Path | None = None, run: str = "", node: str = "") -> None:
+    def __init__(self, path: Path | None = None, run: str = "", node: str = "", *, is_short: bool = False) -> None:
+        """`is_short`: only for the record of one script, whose sums all have the same limit."""
         self._path, self._run, self._node = path, run, node
+        self._is_short = is_short
+        self._full_lines = _SHORT_LINES if is_short else _LINES
+        self._counts_hour = True  # whether a limit may need all sums of the last hour
         self.given: deque[str] = deque(maxlen=_MAX_GIVEN)
         """The digests of the last vectors that this node has sent in this run."""
         self.revealed_session = ""
@@ -60,6 +66,7 @@ class SumRecord:
         self._read = 0  # bytes of the file
         self._begun: deque[float] = deque()
         self._models: dict[str, None] = {}
+        self._revealed: deque[str] = deque()  # those of the models that a short record may forget
         self._lines = 0  # of the file
         self._former: tuple[int, int] | None = None  # identifies the full file before it, as it was read
         self._former_end = 0.0  # the time of the last sum in that file
@@ -77,8 +84,9 @@ class SumRecord:
         Without `durable`, the line survives a power failure only after `flush`. Other processes see it at once.
         """
         now = asyncio.get_running_loop().time() if self._path is None else time.time()
+        self._counts_hour = bool(most) or not self._is_short
         with self._turn() as file:
-            while self._begun and self._begun[0] < now - _HOUR:
+            while self._begun and (self._begun[0] < now - _HOUR or not self._counts_hour):
                 self._begun.popleft()
             if most and len(self._begun) >= most:
                 raise SessionsExceeded(f"more than {most} sessions within an hour break sessions_per_hour of this site")
@@ -132,13 +140,22 @@ class SumRecord:
                 former = self._path.with_name(f"{self._path.name}.old")
                 self._read_former(former)
                 self._catch_up(file)
-                if self._lines >= _LINES and self._former_end < time.time() - _HOUR:
+                is_former_needed = self._counts_hour and self._former_end >= time.time() - _HOUR
+                if self._lines >= self._full_lines and not is_former_needed:
                     with whole_file(former) as part:
-                        part.write_bytes(self._path.read_bytes())
+                        part.write_bytes(self._carried_over(former) + self._path.read_bytes())
                     file.truncate(0)  # after a crash before this, sums count twice
                 yield file
         except (OSError, msgspec.DecodeError) as error:
             raise self._unusable(error) from error
+
+    def _carried_over(self, former: Path) -> bytes:
+        """The lines that outlast their file. A hub could push them out of a short one by sums that it never ends."""
+        if not (self._is_short and former.exists()):
+            return b""
+        lines = msgspec.json.Decoder(_Line).decode_lines(former.read_bytes())
+        unended = [line for line in lines if line.model and not line.session]
+        return msgspec.json.Encoder().encode_lines(unended[-_LINES:])
 
     def _read_former(self, path: Path) -> None:
         """Begin again with the full file, if any process has replaced it."""
@@ -146,6 +163,7 @@ class SumRecord:
             lines = msgspec.json.Decoder(_Line).decode_lines(path.read_bytes())
             self._former, self._former_end = found, max((line.time or 0.0 for line in lines), default=0.0)
             self._read, self._lines, self._begun, self._models = 0, 0, deque(), {}
+            self._revealed.clear()
             for line in lines:
                 self._take(line)
 
@@ -180,6 +198,10 @@ class SumRecord:
             self._begun.append(line.time)
         if line.model:
             self._models[line.model] = None
+        if self._is_short and line.session:
+            self._revealed.append(line.model)
+            if len(self._revealed) > _SHORT_LINES // 2:
+                self._models.pop(self._revealed.popleft(), None)
         if line.run == self._run and line.given:
             self.given.append(line.given)
         if line.run == self._run and line.session:

@@ -226,6 +226,17 @@ def test_the_file_is_bounded_and_keeps_the_latest_rounds_whole(tmp_path, monkeyp
     assert (rounds[0] == 1) == (name == "loss")
 
 
+def test_an_endless_loop_has_a_bound_of_its_own_and_thins_no_other_loop(monkeypatch):
+    monkeypatch.setattr(pooled, "_ENDLESS_BYTES", 10_000)
+    results = [
+        PooledResult(n, 1 if n <= 200 else 3, n, {"loss": 9.0 if n == 301 else 0.5}, ("a",), is_endless=n > 200)
+        for n in range(1, 1001)
+    ]
+    kept = PooledHistory(results).results
+    assert kept[:200] == results[:200] and kept[-45:] == results[-45:] and results[300] in kept
+    assert sum(len(each.line) for each in kept[200:]) <= 10_000
+
+
 @pytest.mark.smoke
 def test_a_long_curve_is_bounded_and_keeps_its_jumps():
     curves = PooledCurves()

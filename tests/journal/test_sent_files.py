@@ -150,6 +150,24 @@ def test_archived_files_stay_in_the_totals_and_their_numbers_are_not_used_again(
     assert earlier(tmp_path)[0] > archived[-1]
 
 
+@pytest.mark.parametrize("creates", [False, True], ids=["nocreate", "create"])
+def test_logrotate_may_rename_and_compress_the_open_file(tmp_path, creates):
+    path = tmp_path / "sent.jsonl"
+    archived = []
+    file = SentFile(tmp_path)
+    for round in range(1, 10):
+        file.rotate_if_full()
+        file.add(line(round))
+        if round % 3 == 0:
+            moved = path.rename(tmp_path / "sent.jsonl.1")
+            if creates:
+                path.touch()
+            archived += moved.read_text().splitlines()
+            moved.unlink()
+    file.close()
+    assert archived == [line(round) for round in range(1, 10)]
+
+
 def test_damaged_totals_are_made_again(tmp_path):
     write(tmp_path, range(1, 51))
     (tmp_path / "sent-earlier/totals.json").write_text("{")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.errors import AggregationAborted, JournalError
+from p2pfl.errors import AggregationAborted, JournalError, SessionsExceeded
 from p2pfl.sums.sum_record import SumRecord
 
 
@@ -38,3 +38,22 @@ def test_a_cut_line_is_dropped_and_damage_stops_all_sums(tmp_path: Path) -> None
     file.write_bytes(b"x" + file.read_bytes())
     with pytest.raises(JournalError, match="sums"):
         SumRecord(file, "d", "me")
+
+
+@pytest.mark.parametrize("limit", [0, 30])
+def test_a_short_record_has_the_last_sums_and_the_unended_ones_and_keeps_its_limit(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr("p2pfl.sums.sum_record._SHORT_LINES", 10)
+    path = tmp_path / "courses.sums"
+    record = SumRecord(path, "run", is_short=True)
+    assert record.use("unended")
+    for number in range(30):
+        record.begin(limit, durable=False)
+        assert record.use(str(number), "session", durable=False)
+        restarted = SumRecord(path, "run", is_short=True)
+        assert all(restarted.is_used(str(each)) for each in range(max(0, number - 4), number + 1))
+    assert record.is_used("unended") and restarted.is_used("unended")
+    if limit:
+        with pytest.raises(SessionsExceeded):
+            restarted.begin(limit)
+    else:
+        assert sum(len(file.read_bytes().splitlines()) for file in tmp_path.iterdir()) <= 22

@@ -9,6 +9,7 @@ import numpy as np
 
 from p2pfl.app.script_courses.messages import CallOutcome, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.app.script_courses.record import RunHome, digest_of
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.loop.recorder import numbers_in
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
@@ -93,9 +94,9 @@ class ScriptResults:
         if numbers:
             counted = tuple(site_name(index) for index, seat in enumerate(self._sites) if seat in seats)
             round = place.round + 1 if place.is_in_round else None
-            result = PooledResult(
-                self.step, int(place.stage), round, numbers, counted, is_of_changed_model=is_of_changed_model
-            )
+            is_endless = place.is_in_round and self._home.facts.rounds == ENDLESS
+            marks = is_of_changed_model, is_endless
+            result = PooledResult(self.step, int(place.stage), round, numbers, counted, (), None, *marks)
             self.history.add(result)
             self._file.add(result)
 

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from p2pfl.bounds import ENDLESS
 from p2pfl.group.calls.identity import CallId
 from p2pfl.group.calls.lineage import Lineage, is_replaced, stamp_of
 from p2pfl.group.calls.results import StepResult
@@ -172,7 +173,10 @@ class HistoryRecorder:
         position = result.call.position
         round = position.round + 1 if result.call.is_in_round else None
         stamp = stamp_of(self._member.state.lineage, result.version)
-        pooled = PooledResult(result.step, position.stage, round, numbers, counted, absent, stamp, is_of_changed_model)
+        is_endless = position.stage == self._member.script.stage and self._member.script.count == ENDLESS
+        pooled = PooledResult(
+            result.step, position.stage, round, numbers, counted, absent, stamp, is_of_changed_model, is_endless
+        )
         self.history.add(pooled)
         if self._file is not None:
             self._file.add(pooled)

@@ -16,9 +16,10 @@ MEAN = "round.average"
 """The name of a round's mean in the history. Its value is the number of members in it."""
 MOST_BYTES = 4 << 20
 """Of all results as lines of JSON. That is about 10,000 rounds of four members with a few numbers."""
+_ENDLESS_BYTES = 1 << 18  # for those of an endless loop, about 1,000 rounds; a service must reach its size early
 _OF_CHANGED_MODEL = " (changed model)"
 _THINNED_SHARE = 0.8  # of those bytes at most, so that thinning is rare
-_EXTREMES_SHARE = 0.4  # enough for 128 curves with names of 25 characters
+_EXTREMES_SHARE = 0.4  # of MOST_BYTES, enough for 128 curves with names of 25 characters
 
 
 class PooledNumber(TypedDict):
@@ -54,6 +55,8 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """None for a result that no leader has stamped, as in a course."""
     is_of_changed_model: bool = False
     """Whether one of its sites had changed the shared weights since the end of the last loop."""
+    is_endless: bool = False
+    """Whether it is from a round of a loop without a count. Such results have a bound of their own."""
 
     @property
     def shown(self) -> dict[str, int | float]:
@@ -72,13 +75,13 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class PooledHistory:
-    """Has each step once. Beyond MOST_BYTES, the older half is thinned."""
+    """Has each step once. Beyond its bound, the older half is thinned."""
 
     def __init__(self, results: Iterable[PooledResult] = ()) -> None:
         self.thinnings = 0
         self.on_drop: Callable[[int], None] = lambda step: None
         self._results: dict[int, PooledResult] = {}  # by step
-        self._bytes = 0
+        self._bytes: Counter[bool] = Counter()  # by `is_endless`
         self._followers: list[Callable[[PooledResult], None]] = []
         for result in results:
             self.add(result)
@@ -120,22 +123,24 @@ class PooledHistory:
         if result.step in self:
             return
         self._results[result.step] = result
-        self._bytes += len(result.line)
-        if self._bytes > MOST_BYTES:
-            self._thin()
+        self._bytes[result.is_endless] += len(result.line)
+        most = _ENDLESS_BYTES if result.is_endless else MOST_BYTES
+        if self._bytes[result.is_endless] > most:
+            self._thin(most, is_endless=result.is_endless)
         for follower in self._followers:
             follower(result)
 
     def drop(self, step: int) -> None:
         """Remove a result, so that its step can be added again."""
         if step in self:
-            self._bytes -= len(self._results.pop(step).line)
+            result = self._results.pop(step)
+            self._bytes[result.is_endless] -= len(result.line)
             self.on_drop(step)
 
-    def _thin(self) -> None:
+    def _thin(self, most: int, *, is_endless: bool) -> None:
         """Each call loses every second result on its own, so that a rare one keeps its share. Extremes stay."""
-        results = self.results
-        extremes = _extremes(results)
+        results = [result for result in self.results if result.is_endless == is_endless]
+        extremes = _extremes(results, _EXTREMES_SHARE * most)
         seen: Counter[object] = Counter()
         kept = []
         for place, result in enumerate(results):
@@ -144,25 +149,24 @@ class PooledHistory:
             if seen[call] % 2 or place >= len(results) // 2 or result.step in extremes:
                 kept.append(result)
         kept.sort(key=lambda result: result.step in extremes)
-        self._bytes = 0
-        fitting = {}
+        self._bytes[is_endless] = 0
+        fitting = {step: result for step, result in self._results.items() if result.is_endless != is_endless}
         for result in reversed(kept):  # names with a counter never repeat, so their oldest must go
-            if self._bytes + len(result.line) > _THINNED_SHARE * MOST_BYTES:
+            if self._bytes[is_endless] + len(result.line) > _THINNED_SHARE * most:
                 break
-            self._bytes += len(result.line)
+            self._bytes[is_endless] += len(result.line)
             fitting[result.step] = result
         self._results = fitting
         self.thinnings += 1
 
 
-def _extremes(results: list[PooledResult]) -> set[int]:
-    """The steps with the lowest and the highest value of each curve, as far as they leave room for the last rounds."""
+def _extremes(results: list[PooledResult], room: float) -> set[int]:
+    """The steps with the lowest and the highest value of each curve, as far as they fit into so many bytes."""
     curves: defaultdict[tuple[int, str], dict[int, float]] = defaultdict(dict)
     for result in results:
         for name, value in result.numbers.items():
             curves[result.stage, name][result.step] = value
     sizes = {result.step: len(result.line) for result in results}
-    room = _EXTREMES_SHARE * MOST_BYTES
     steps: set[int] = set()
     for curve in sorted(curves.values(), key=len, reverse=True):
         new = {min(curve, key=curve.__getitem__), max(curve, key=curve.__getitem__)} - steps

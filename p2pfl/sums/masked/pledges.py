@@ -79,7 +79,7 @@ class Pledges:
 
         Raises JournalError if the saved record is damaged.
         """
-        self.record = minimums.record or SumRecord()
+        self.record = minimums.record or SumRecord(is_short=is_endless)
         """The sums of other runs too."""
         self.given: deque[str] = deque(maxlen=_MAX_REMEMBERED)
         """The digests of the vectors that were sent."""

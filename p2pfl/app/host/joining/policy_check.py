@@ -136,7 +136,7 @@ class PolicyCheck:
         if self.sums_file is None:
             record = self.options.ledgers.sums(run, self.node.id)
         else:
-            record = SumRecord(self.sums_file, run, self.node.id)
+            record = SumRecord(self.sums_file, run, self.node.id, is_short=terms.is_endless)
         exchange = exchange_of(self.node)
         absences = None if exchange is None else exchange.rule
         floors = replace(self.options.floors, needs_masks=True, record=record, absences=absences)

@@ -171,25 +171,22 @@ class GroupAttendance:
         linked = {peer.id: peer for peer in node.peers}
         silent = [address for address, peer_id in ids.items() if peer_id is None]
         unplaced = {peer.id for peer in linked.values() if peer.seat is not None} - set(ids.values())
+        unplaced |= self._perhaps_retired() - {node.id, *ids.values()}
         is_self_unplaced = node.id not in ids.values()
         if len(silent) > len(unplaced) + is_self_unplaced:  # otherwise they may be members that only dial this host
             for address in silent:
-                if not self._may_have_retired(address):
-                    yield AbsentHost(name=short_address(address), reason="unlinked", address=address)
+                yield AbsentHost(name=short_address(address), reason="unlinked", address=address)
         for address, peer_id in ids.items():
             if peer_id and peer_id != node.id and (reason := self._why_absent(address, peer_id, linked.get(peer_id))):
                 yield AbsentHost(name=node.peer(peer_id).name, reason=reason, id=peer_id, address=address)
 
-    def _may_have_retired(self, address: str) -> bool:
-        """Whether an endless loop had a member at a silent address. Each restart would otherwise warn of it again."""
+    def _perhaps_retired(self) -> set[str]:
+        """The ids of all members of an endless loop. Each restart would otherwise warn of one that has retired."""
         seated = self.seated
         if seated is None:
-            return False
+            return set()
         is_before_loop = seated.commits.state.has_loops and seated.adder.position.stage == 0  # it may be endless
-        if not (is_before_loop or seated.adder.history.is_endless):
-            return False
-        known = seated.departures.addresses
-        return any(known.get(each) == short_address(address) for each in seated.commits.consensus.seats)
+        return set(seated.commits.consensus.seats) if is_before_loop or seated.adder.history.is_endless else set()
 
     def _has_strayed(self, peer_id: str | None) -> bool:
         """Whether a host in another run still has a seat in this one, and has not left it in order."""

@@ -308,6 +308,32 @@ def a_site_with_shards_sits_out_as_an_outlier():
     torch.testing.assert_close(whole(model)["1.bias"], network()[1].bias.detach() + 0.02)
 
 
+def all_ranks_skip_a_bad_batch_and_a_quiet_round():
+    model = parallel(network())
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    seen = []
+    with group_of("endless", may_be_left_out=True) as group:
+        rounds = group.rounds(model)
+        with pytest.raises(TypeError):
+            len(rounds)
+        for each in rounds:
+            if each.number == 2:  # `finish` has come too late for this site
+                each.average(0)
+                continue
+            is_bad = (SITE, len(seen)) in ((0, 0), (0, 2))
+            optimizer.zero_grad()
+            model(torch.full((2, 3), torch.nan if is_bad and RANK == 1 else 1.0)).sum().backward()
+            optimizer.step()
+            each.average((SITE, len(seen)) != (1, 1))
+            seen.append((each.number, each.skipped))
+            if each.number == 1 and each.counted:
+                assert group.average(1.0) == 1
+                group.finish()
+    expected = [(0, True)] * (SITE == 0) + [(0, False)] + [(1, True)] * (SITE < 2) + [(1, False)]
+    assert seen == expected
+    assert all(tensor.isfinite().all() for tensor in whole(model).values())
+
+
 def a_dead_rank_ends_only_its_site():
     model = {"w": 0.0}
     with pytest.raises(RankLost) if SITE == 1 else nullcontext(), group_of("killed", masked=False) as group:
@@ -337,6 +363,7 @@ if __name__ == "__main__":
         all_ranks_get_each_error,
         lambda: asyncio.run(a_deadline_ends_the_call_on_all_ranks()),
         a_site_with_shards_sits_out_as_an_outlier,
+        all_ranks_skip_a_bad_batch_and_a_quiet_round,
         rank_0_may_take_part_alone,
         a_dead_rank_ends_only_its_site,
     ):

@@ -6,8 +6,8 @@ Edge servers report to the hub, which alone knows whether their means have reach
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from contextlib import closing, suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -19,7 +19,8 @@ from p2pfl.app.script_courses.messages import NewsTaken
 from p2pfl.app.script_courses.record import RunHome
 from p2pfl.app.script_courses.results import ScriptResults
 from p2pfl.atomic import sync_descriptor
-from p2pfl.errors import RemoteProtocolError
+from p2pfl.bounds import ENDLESS
+from p2pfl.errors import JournalError, RemoteProtocolError
 from p2pfl.journal.json_lines import Lines
 from p2pfl.node.peer import Peer
 from p2pfl.rounds.durable import NotDurable
@@ -30,6 +31,8 @@ from p2pfl.wire.reveals import Reveals
 __all__ = ["MeanBook", "MeanRecord", "MissTally", "StoredMeans"]
 
 _MEANS = "means.jsonl"
+_KEPT = 500  # entries of an endless run. A site asks for that of its own round, which is seldom behind at all.
+_SLACK = 100  # further ones, so that the file is seldom written anew
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +64,16 @@ class _Count:
 
     rounds: int = 0
     total: int = 0
-    misses: Counter[int] = field(default_factory=Counter)
+    misses: dict[int, int] = field(default_factory=dict)
     streaks: dict[int, int] = field(default_factory=dict)
     seen: set[int] = field(default_factory=set)  # A newcomer has missed nothing before its first mean.
+
+
+@dataclass(frozen=True, slots=True)
+class _Earlier:
+    """The first line of an endless run's file: the count of the means whose entries are gone."""
+
+    earlier: _Count
 
 
 class ReportMean(Request[NewsTaken], reveals=Reveals.RANGES, task="record a round"):
@@ -111,7 +121,11 @@ class StoredMeans:
         self._edge_rounds = course.shape.settings.edge_rounds or 1
         self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
         self._counts: dict[int, _Count] = {}  # by maker; with these, no request has to go through all rounds
-        for line in bytes(home.disk.read(_MEANS) or b"").splitlines():
+        self._earlier = _Count()
+        lines = bytes(home.disk.read(_MEANS) or b"").splitlines()
+        with suppress(ValueError, IndexError):
+            self._earlier = msgspec.json.decode(lines[0], type=_Earlier).earlier
+        for line in lines:
             with suppress(ValueError):  # a line that a crash has cut belongs to a round that was not committed
                 self._remember(msgspec.json.decode(line, type=_Entry))
 
@@ -138,9 +152,11 @@ class StoredMeans:
         # The number comes from a peer, which must not keep this node counting.
         rounds = min(rounds, (self._home.facts.rounds or 0) * self._course.trainings)
         maker = self.server_of(seat)
-        count = self._counts.setdefault(maker, _Count())
+        if rounds < self._earlier.rounds:
+            return None
+        count = self._counts.get(maker) or self._counts.setdefault(maker, deepcopy(self._earlier))
         if count.rounds > rounds:  # a straggler asks
-            count = _Count()
+            count = deepcopy(self._earlier)
         while count.rounds < rounds:
             self._count_round(count, seat)
         return MissTally(count.total, tuple(sorted(count.misses.items())), count.streaks.get(seat, 0))
@@ -156,7 +172,7 @@ class StoredMeans:
             count.seen.update(inside)
         missing = count.seen.union(self.sites_beside(seat)).difference(inside)
         count.total += 1
-        count.misses.update(missing)
+        count.misses |= {each: count.misses.get(each, 0) + 1 for each in missing}
         count.streaks = {each: count.streaks.get(each, 0) + 1 for each in missing}
 
     def _mean_of(self, seat: int, round: int) -> MeanRecord:
@@ -181,10 +197,21 @@ class StoredMeans:
                 count += self._sites_in(below)
         return count
 
+    def _forget_oldest(self) -> bytes:
+        """Add the oldest means of a star to the count of the earlier ones. Returns the new content of the file."""
+        while len(self._entries) > _KEPT:
+            round = self._earlier.rounds
+            self._count_round(self._earlier, self._course.sites[0])
+            self._entries.pop((0, round), None)
+        self._counts = {}
+        return msgspec.json.Encoder().encode_lines([_Earlier(self._earlier), *self._entries.values()])
+
     def _remember(self, entry: _Entry) -> None:
         """A round that is made again after a crash replaces its entry."""
         self._entries[entry.maker, entry.round] = entry
         # A count that has this round already is outdated. The hub's own entry concerns those of all its edges.
+        if entry.round < self._earlier.rounds:  # The server has lost all its later rounds.
+            self._earlier = _Count(entry.round)
         if entry.maker == self._home.facts.seat:
             self.rounds = (entry.round + 1) * self._course.trainings
             self._counts = {maker: count for maker, count in self._counts.items() if count.rounds < self.rounds}
@@ -240,6 +267,9 @@ class MeanBook(StoredMeans):
         except OSError as error:  # like the round itself, it then lives only in memory
             self._node.emit(NotDurable(f"the record of round {entry.round + 1}", str(error)))
         self._remember(entry)
+        if self._home.facts.rounds == ENDLESS and len(self._entries) >= _KEPT + _SLACK:
+            with suppress(JournalError):  # the file is then only longer, and the next line reports the disk
+                await self._home.disk.write(_MEANS, self._forget_oldest())
 
     @ReportMean.handler
     async def take_report(self, report: ReportMean, peer: Peer) -> NewsTaken:

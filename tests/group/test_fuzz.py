@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.group.fuzz import endless
 from tests.group.fuzz.absences import FAULTS, AbsenceTrial, try_absences
 from tests.group.fuzz.changes import CHANGES, changes_of, try_changes
+from tests.group.fuzz.endless import EndlessTrial, try_endless
 from tests.group.fuzz.trial import try_seed
 from tests.sweeps import SEEDS, sweep
 
@@ -20,6 +22,7 @@ IN_CI = (
 )
 CHANGES_IN_CI = (5, 12, 37, 124, 165)
 ABSENCES_IN_CI = (1, 15, 22, 24)
+ENDLESS_IN_CI = (0, 1, 2, 9)
 
 
 @pytest.mark.costly
@@ -37,6 +40,18 @@ async def test_a_run_keeps_its_indexes_and_one_past_through_changes(seed, tmp_pa
 @pytest.mark.parametrize("seed", sweep(range(100), ABSENCES_IN_CI))
 async def test_no_sums_show_a_site_without_consent_and_the_run_ends_once_all_are_back(seed, tmp_path):
     await try_absences(seed, tmp_path)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", sweep(range(100), ENDLESS_IN_CI))
+async def test_an_endless_loop_has_true_means_and_goes_on_after_any_faults(seed, tmp_path):
+    await try_endless(seed, tmp_path)
+
+
+async def test_the_seeds_in_ci_draw_every_fault_of_an_endless_loop(tmp_path):
+    trials = [EndlessTrial(seed, tmp_path) for seed in ENDLESS_IN_CI]
+    assert {fault for trial in trials for fault in trial.faults} == set(endless.FAULTS)
+    assert {trial.is_masked for trial in trials} == {True, False}
 
 
 async def test_the_seeds_in_ci_draw_every_absence(tmp_path):

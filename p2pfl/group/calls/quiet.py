@@ -18,9 +18,13 @@ from p2pfl.node.peer import Peer
 __all__ = ["behind_skipped", "held_up_by_quiet"]
 
 
-def held_up_by_quiet(choice: CallChoice) -> list[Peer]:
+def held_up_by_quiet(choice: CallChoice, *, may_others_come: bool) -> list[Peer]:
     """The members that skip the next call, because it needs values from some that are quiet."""
     quiet = {peer: report for peer, report in choice.callers.items() if report.status.is_quiet}
+    if may_others_come:
+        # One that was in no mean may only evaluate. In a loop with a count, a minute of repeats would end its script.
+        tally = choice.state.tally
+        quiet = {peer: each for peer, each in quiet.items() if each.status.is_endless or tally.count_of(peer.id)}
     if not quiet or (choice.contributors(set()) and not choice.needs_all):
         return []
     # If their values would not be enough either, another site is missing, and the quiet ones wait for it like the rest.

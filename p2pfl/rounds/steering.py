@@ -91,6 +91,8 @@ class Steering:
         """The settings of [course] that have no effect; see `ScriptCourse.lifted_limits`."""
         self.wants_training = False
         """Whether this site's script has a weight now, for the round in which it has answered with the weight 0."""
+        self.is_withdrawn = False
+        """Whether its last update may enter no sum, so that the weight 0 takes its place."""
         self.lacks_weights = False
         """At the server: whether no mean can be made until such a script has one. Its writer calls `notify_change`."""
         self.has_failed = False

@@ -9,9 +9,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from p2pfl.app.script_courses.messages import ScriptPlace, ScriptStage
 from p2pfl.app.script_courses.program import CourseProgram
 from p2pfl.app.script_courses.trainings import AskedTraining, Trainings
+from p2pfl.app.script_courses.updates import SentUpdate
+from p2pfl.errors import P2pflError
 from p2pfl.node.events import WaitKind
 
 __all__ = ["OwnDeferral"]
@@ -27,6 +32,9 @@ class OwnDeferral:
         self._report = program.report
         self._seat = program.seat
         self._trainings = trainings
+        self._sent: SentUpdate | None = None  # The script waits for the mean of this update.
+        self._fail = program.seat.steering.on_refusal
+        program.seat.steering.on_refusal = self.withdraw
 
     @property
     def is_due(self) -> bool:
@@ -61,12 +69,32 @@ class OwnDeferral:
         self._seat.steering.wants_training = self._trainings.due is None
         self._report.tell(deferred_round=None)
 
-    def note_sent(self, weight: float) -> None:
-        """From here on, the adder hears from `abstains` that this script is quiet, and it comes to the next call."""
+    @contextmanager
+    def awaiting_mean(self, sent: SentUpdate, weight: float) -> Iterator[None]:
+        """The block after an update. The adder now hears from `abstains` that this script is quiet."""
         self.round = None
         if self._report.told.deferred_round == self._report.place.round:
             self._report.tell(deferred_round=None)
         self._report.tell(abstains=not weight)
+        self._sent = sent
+        try:
+            yield
+        finally:
+            self._sent = None
+
+    def withdraw(self, error: P2pflError) -> None:
+        """Take the refusal of this site's update in its sum. That ends the script, or leaves it with the weight 0."""
+        if not self._program.withdraws_for(error):
+            self._fail(error)
+            return
+        steering = self._seat.steering
+        steering.is_withdrawn = True
+        if self._sent is None:  # The update is from before a restart, so the script has yet to train this round.
+            steering.wants_training = True
+            return
+        self._sent.weight = 0
+        self._sent.is_withdrawn = True
+        self._report.tell(abstains=True)
 
     def training(self, round: int) -> AskedTraining | None:
         """Take the course's new request for a deferred round, if there is one."""

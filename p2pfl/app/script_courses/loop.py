@@ -395,10 +395,10 @@ class CourseLoop:
         before = self._start
         with self._misses.averaging(self._round + 1, weight):
             sent = await self._send_update(before, read, weight)
-            with self._awaiting_model():
+            with self._deferral.awaiting_mean(sent, weight), self._awaiting_model():
                 outcome = await self._await_outcome(sent)
         if outcome is None:
-            return self._defer(before)
+            return self._defer(before, sent)
         self._take_model(before, outcome)
         if outcome.is_lost and sent.weight > 0 and self._trains_further:
             self._keep_trained(read)
@@ -411,7 +411,7 @@ class CourseLoop:
             await self._check_share(before, record, sent.weight)
         await self._misses.note_mean(self._round + 1, record, sent, self.common.rounds)
         self._raise_if_short()
-        return RoundMean(self.common, is_counted)
+        return RoundMean(self.common, is_counted, is_withdrawn=sent.is_withdrawn)
 
     async def _send_update(self, start: SiteModel, read: Callable[[], FlatTree[Any]], weight: float) -> SentUpdate:
         self._report.end_work(CallId("round.average", position=Position(ScriptStage.LOOP, self._round)))
@@ -420,7 +420,6 @@ class CourseLoop:
         sent = await self._updates.send(TrainedRound(self._round, start.content, self._training), read, weight)
         # The half ends only now, since the sum of the weights is a pooled call within it.
         self._report.end_half()
-        self._deferral.note_sent(weight)
         return sent
 
     async def _resume_training(self, weight: float) -> None:
@@ -431,13 +430,13 @@ class CourseLoop:
                 await self._await_news()
         self._training = self._deferral.training(self._round) or self._training
 
-    def _defer(self, start: SiteModel) -> RoundMean:
+    def _defer(self, start: SiteModel, sent: SentUpdate) -> RoundMean:
         self._unended.forget()  # No update has left.
         self.common = start
         self._trained = None
         self._deferral.begin(self._round)
         self._program.last = LastResult(self.form, start.content, (), is_counted=False)
-        return RoundMean(start, is_counted=False, is_deferred=True)
+        return RoundMean(start, is_counted=False, is_deferred=True, is_withdrawn=sent.is_withdrawn)
 
     async def _await_outcome(self, sent: SentUpdate) -> _RoundOutcome | None:
         """None if the mean is deferred. The model comes first, since a later one shows that the round is committed."""

@@ -129,6 +129,7 @@ class Trainings:
         node = self._seat.node
         self._asked.append(asked)
         self._seat.steering.wants_training = False
+        self._seat.steering.is_withdrawn = False
         node.notify_change()  # This wakes `CourseLoop._await_news`.
         try:
             # `UpdateSender.send` ends this wait with the answer. Two other writes let the training be skipped:

@@ -52,6 +52,8 @@ class SentUpdate:
     """0 if the update adds nothing."""
     is_taken: bool = False
     """Whether the course has still waited for the update."""
+    is_withdrawn: bool = False
+    """Whether it has left its sum again; see `OwnDeferral.withdraw`."""
 
 
 class UpdateSender:

@@ -100,6 +100,11 @@ class Outbox:
         key = f"{round}/{await self._learner.digest_of_sent(received, params)}"
         if steering is not None and salt:  # a script repeats a round from the same model, and must train for it
             key += f"/{salt}"
+        if steering is not None and steering.is_withdrawn and round == self._last_round:
+            if not steering.wants_training:
+                return Update.abstention(round)
+            self.forget()
+            self._last_round = round - 1
         if steering is not None and steering.wants_training and self._owed.forget_abstention():
             self._last_round = round - 1  # no sum was lost if it trains again
         return await self._owed.update(node, key, train, outlasts_request=is_elected or steering is not None)

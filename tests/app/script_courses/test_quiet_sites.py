@@ -119,6 +119,27 @@ def test_a_quiet_site_replaces_one_that_hangs():
     assert np.allclose(script.run()[0][1], script.shares(0, 1, 2), atol=1e-5)
 
 
+@pytest.mark.parametrize("consents", [True, False])
+def test_a_site_with_nearly_all_the_weight_skips_and_the_service_goes_on(consents, caplog):
+    skipped = []
+
+    class Flooded(Quiet):
+        async def round(self, group, round):
+            is_flooded = (group.index, round.number) == (0, 1) and len(skipped) < 2
+            if not is_flooded:
+                return await super().round(group, round)
+            round.state[1, 0] += 1
+            await self.pool(group, (1, "before"), 10**6)
+            await round.average(10**6)
+            skipped.append(round.skipped and not round.counted)
+            return await self.pool(group, (1, "after"), 10**6)
+
+    script = Flooded({}, consents=consents, nodes=3)
+    check(script, script.run(), 0, 1, 2)
+    assert skipped == [True, True]
+    assert sum("gets the weight 0" in line for line in warnings_in(caplog)) == 1
+
+
 @pytest.mark.parametrize("who", ["server", "0", "2"])
 def test_a_restart_within_a_quiet_spell_costs_nothing(who, tmp_path):
     script = Quiet({0: 100, 1: math.inf}, **outage(tmp_path, f"{who},20,0", f"{who},40,1"))

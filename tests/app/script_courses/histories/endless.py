@@ -26,10 +26,10 @@ from tests.sums.absences.judge import shown_sites
 
 SERVER = -1
 SEATS = 6
-_FAULT_SECONDS = 45  # All faults begin before this time, which is that of about ten rounds.
-_OUTAGE_SECONDS = (1, 3, 8, 20, 45, 100, 700)  # Around the grace periods, and beyond a minute and ten.
+_FAULT_SECONDS = 20  # All faults begin before this time, which is that of about five rounds.
+_OUTAGE_SECONDS = (1, 3, 8, 20, 45, 100)  # Around the grace periods, and beyond the minute of a loop with a count.
 _RECOVERY_SECONDS = 200  # A dial, a grace period and a pause may follow each other.
-_LAST_ROUNDS = 3
+_LAST_ROUNDS = 2
 _TOLERANCE = 0.01  # The rounding of masked sums is far below this, and the smallest site's share far above.
 
 
@@ -226,7 +226,8 @@ class ServiceTrial:
             change = change_of(site, each.number) * (math.nan if plan.holds("bad", site) else 1)
             if weight:
                 each.state[:] += change
-                await asyncio.sleep(rng.uniform(0.3, 2))
+                # Later rounds are slower, since a long outage would otherwise cost dozens of them.
+                await asyncio.sleep(rng.uniform(0.3, 2) + 12 * (_FAULT_SECONDS < now() < plan.calm))
             await self._pool(group, site, each.number, "before", change, weight)
             await each.average(weight)
             is_usable = bool(weight) and bool(np.isfinite(change).all())

@@ -6,7 +6,10 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from p2pfl.app.script_courses.vector import CourseVector
 from p2pfl.errors import ConfigError
+from p2pfl.group.calls.results import LoopTerms
+from p2pfl.sums.trees.flat import FlatTree
 from tests.app.script_courses.users_nodes import OnUsersNodes, host_index, new_group, run_sites
 from tests.app.simulation.test_scripts import outage
 
@@ -46,6 +49,7 @@ class Service:
         await round.average()
 
 
+@pytest.mark.costly(but=["served"])
 @pytest.mark.parametrize(("place", "starts"), [("star", 1), (STAR, 3)], ids=["simulated", "served"])
 def test_finish_ends_it_for_good(place, starts, tmp_path, caplog):
     for _ in range(starts):  # A finished run gives its model at each later start.
@@ -53,12 +57,14 @@ def test_finish_ends_it_for_good(place, starts, tmp_path, caplog):
     assert "WARNING" not in caplog.text
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("who", [["server"], ["1"], ["server", "0", "1", "2"]], ids=" ".join)
 def test_it_resumes_after_kills(who, tmp_path):
     changes = [f"{each},{time},{is_up}" for time, is_up in ((15, 0), (500, 1)) for each in who]
     assert np.allclose(Service(**outage(tmp_path, *changes)).run(), 1 / 3, atol=1e-5)
 
 
+@pytest.mark.costly(but=["all"])
 @pytest.mark.parametrize("leavers", [{1}, {0, 1, 2}], ids=["one", "all"])
 def test_it_waits_for_sites_that_have_left_by_break(leavers, caplog):
     starts = Counter()
@@ -83,6 +89,7 @@ def test_it_waits_for_sites_that_have_left_by_break(leavers, caplog):
     assert "has left the loop" not in caplog.text
 
 
+@pytest.mark.costly
 def test_a_run_with_a_count_says_how_to_go_on_without_one(tmp_path):
     counted = Service()
     counted.count = 10**9
@@ -94,3 +101,13 @@ def test_a_run_with_a_count_says_how_to_go_on_without_one(tmp_path):
 def test_a_course_that_needs_an_end_refuses_it():
     with pytest.raises(ConfigError, match="without a count"):
         Service(**{"course.name": "fedswa"}).run()
+
+
+def test_the_batch_counter_of_a_service_may_outgrow_float32():
+    def vector_of(count):
+        flat = FlatTree.of({"w": np.ones(1, np.float32), "norm.num_batches_tracked": np.array(count)})
+        return CourseVector(flat.layout, flat.content, LoopTerms(0.0, (), "", ())), flat.content
+
+    (young, _), (old, content) = vector_of(0), vector_of(2**25)
+    young.check_update(content)
+    assert old.layout.entries == young.layout.entries

@@ -8,9 +8,18 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from tests.app.script_courses.histories.endless import (
+    SEATS,
+    ServiceTrial,
+    Spell,
+    draw_service,
+    judge_service,
+    try_service,
+)
 from tests.app.script_courses.histories.plan import IDLE_SECONDS, ROUNDS, Fault, Plan
 from tests.app.script_courses.histories.record import AFTER, Note, Record, rounds_in
 from tests.app.script_courses.histories.trial import judge, try_seed
+from tests.sweeps import sweep
 
 TOPOLOGIES = ["peers", "star", "hierarchy", "ring", "torus", "sampled"]
 ALL = {0, 1, 2, 3}
@@ -69,6 +78,32 @@ def test_a_masked_site_is_told_what_its_model_lacks(seed):
 )
 def test_a_series_keeps_the_contract(column, seed):
     try_seed(column, seed)
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+@pytest.mark.parametrize("seed", sweep(range(1, 101), [1, 2, 3, 4]))
+def test_an_endless_star_goes_on_with_true_means(seed):
+    try_service(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+def test_a_falsified_service_is_noticed():
+    plan = replace(draw_service(1), founders=4, halves=("after",), is_masked=True, withholding={3})
+    trial = ServiceTrial(replace(plan, spells=[Spell("quiet", 0, 4, 6)])).run()
+    true_notes = trial.notes
+    for rule, kind, changes in [
+        ("wrong mean", "mean", {"contributors": {0, 1, 2, 3, 4}}),
+        ("wrong pooled result", "after", {"result": np.ones((1, SEATS))}),
+        ("the sums show a site without consent", "reveals", {"contributors": {0, 1, 2}}),
+        ("the run does not go on", "final", {"kind": "waiting"}),
+    ]:
+        trial.notes = true_notes
+        assert not judge_service(trial)
+        note = trial.of(kind)[0]
+        trial.notes = [replace(each, **changes) if each is note else each for each in true_notes]
+        assert rule in [breach.rule for breach in judge_service(trial)]
 
 
 def model_of(rounds, shares=(0.1, 0.2, 0.3, 0.4)):

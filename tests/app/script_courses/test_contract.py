@@ -230,13 +230,13 @@ def test_too_few_wait_in_a_call_for_a_site_that_restarts(topology, tmp_path):
 
 
 @only("peers", "star", "torus")
-def test_a_masked_call_with_two_weights_raises(topology):
+def test_a_masked_call_with_two_weights_has_no_contributors(topology):
     class Unweighted(Script):
         async def after(self, group, round):
-            await group.average(float(group.index), weight=group.index < 2 or round.number == 0)
+            mean = await group.average(float(group.index), weight=group.index < 2 or round.number == 0)
+            assert math.isnan(mean) == (not group.contributors) == (round.number > 0)
 
-    with pytest.raises(TooFewMembers):
-        Unweighted(topology, consents=True).run()
+    assert all(model is not None for model in Unweighted(topology, consents=True, rounds=2).run())
 
 
 @everywhere
@@ -444,8 +444,12 @@ def test_too_few_end_their_loops_with_an_error_and_the_run_is_unfinished(topolog
             return "break" if cause == "left" and group.index % 2 else None
 
     script = Dwindling(topology, consents=True, weight=lambda index, round: round == 0 or index % 2 == 0)
-    with pytest.raises(p2pfl.RoundsAbandoned, match=f"after 1 of 3 rounds.*{cause}.*to resume"):
+    with pytest.raises(TooFewMembers) as raised:
         script.run(folder=tmp_path)
+    if cause == "left" or raised.type is p2pfl.RoundsAbandoned:
+        raised.match(f"after 1 of 3 rounds.*{cause}.*to resume")
+    else:  # A quiet site has given up first.
+        raised.match("round 2 has had no mean.*the weight 0")
     caplog.clear()
     p2pfl.load_run(tmp_path / "site-0" / "state" if topology == "peers" else tmp_path)
     assert "unfinished" in caplog.text

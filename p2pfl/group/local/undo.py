@@ -7,7 +7,8 @@ batch again.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, MutableMapping
+import weakref
+from collections.abc import Callable, Hashable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from copy import copy
 from typing import Any, NamedTuple
@@ -27,21 +28,22 @@ _SCHEDULED = ("lr", "momentum", "betas")  # the settings that torch's schedulers
 
 
 class ScheduleMark:
-    """The present point of the schedulers among some objects, and the rates of the optimizers."""
+    """The present point of the schedulers among some objects, and the rates of the optimizers.
 
-    def __init__(self, objects: Iterable[Any]) -> None:
-        objects = list(objects)
-        groups = [group for each in objects for group in getattr(each, "param_groups", ())]
-        self._optimizers = [each for each in objects if hasattr(each, "param_groups")]
-        self._rates = [{key: copy(group[key]) for key in _SCHEDULED if key in group} for group in groups]
-        self.schedulers = [(each, each.state_dict()) for each in objects if _is_scheduler(each)]
+    It holds them weakly, since one that outlives its round would be saved; see `FoundOptimizers`.
+    """
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        self.schedulers = [(weakref.ref(each), each.state_dict()) for each in objects if _is_scheduler(each)]
+        self._optimizers = [(weakref.ref(each), _rates_of(each)) for each in objects if hasattr(each, "param_groups")]
 
     def rewind(self) -> None:
-        for scheduler, state in self.schedulers:
-            scheduler.load_state_dict(state)
-        groups = (group for each in self._optimizers for group in each.param_groups)
-        for group, rates in zip(groups, self._rates, strict=False):
-            group.update(rates)
+        for reference, state in self.schedulers:
+            if (scheduler := reference()) is not None:
+                scheduler.load_state_dict(state)
+        for reference, rates in self._optimizers:
+            for group, settings in zip(getattr(reference(), "param_groups", ()), rates, strict=False):
+                group.update(settings)
 
 
 class _Copy(Packer):
@@ -144,6 +146,10 @@ def _drop(part: _Part) -> None:
         del part.owner[next(iter(part.value))]
     elif hasattr(part.value, "clear_moments"):
         part.value.clear_moments()
+
+
+def _rates_of(optimizer: Any) -> list[dict[str, Any]]:
+    return [{key: copy(group[key]) for key in _SCHEDULED if key in group} for group in optimizer.param_groups]
 
 
 def _is_scheduler(value: Any) -> bool:

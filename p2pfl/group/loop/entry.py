@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl.bounds import ENDLESS
-from p2pfl.errors import InvalidTree, TooFewMembers, UserError
+from p2pfl.errors import InvalidTree, UserError
 from p2pfl.group.loop.loop_calls import LoopCalls
 from p2pfl.group.loop.program import Program
 from p2pfl.group.loop.settings import LoopSettings, checked_bits
@@ -116,9 +116,6 @@ class GroupEntry(ProcessEntry[Program]):
 
     async def _leave(self, program: Program, error: type[BaseException] | None) -> None:
         await program.await_background()  # the end of its loop has cancelled it
-        # A site that gives up a deferred round leaves in order. The others would wait for a dead one for ever.
-        if error is TooFewMembers and program.history.shortage == "weights":
-            error = None
         if error is None or issubclass(error, Exception):
             await program.member.finish_founding()
         if error is InvalidTree:

@@ -260,7 +260,6 @@ class GroupRounds(Generic[ModelT]):
     async def _open(self) -> None:
         """Read and check the model, offer it as the first weights, and get the global model."""
         backend = await self._begin(self, replace(self._settings, local=self._script.local.objects()))
-        is_endless = self._settings.is_endless
         self._model.share_followers(backend.begun_names())
         async with backend.opening(self._model):
             # From this phase on, `close` tells the back end. So it is entered only after the back end has begun.
@@ -277,9 +276,9 @@ class GroupRounds(Generic[ModelT]):
             self._unshared = await asyncio.to_thread(UnsharedWatch, self._model, copies, backend.gate)
             statistics = self._model.statistics(form.layout)
             terms = LoopTerms(self._settings.momentum, statistics, frozen, self._model.meanings())
-            self._checks = TrainingChecks(backend.node, backend.gate, form.layout, is_endless=is_endless)
+            self._checks = TrainingChecks(backend.node, backend.gate, form.layout, is_endless=self._settings.is_endless)
             await backend.open(form, addend, terms, self._checks)
-        self._skips = RoundSkips(backend, self._checks, is_endless=is_endless)
+        self._skips = RoundSkips(backend, self._checks, self._settings)
         self._taken = backend.common
         self._enter(LoopEntered())
 

@@ -12,9 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from p2pfl.errors import InvalidTree, PolicyError, TooFewMembers
+from p2pfl.errors import InvalidTree, PolicyError, RoundsAbandoned
 from p2pfl.group.calls.departures import GRACE_SECONDS
+from p2pfl.group.calls.history import abandoned
 from p2pfl.group.loop.backend import GlobalModel, LoopBackend, RoundMean
+from p2pfl.group.loop.settings import LoopSettings
 from p2pfl.group.loop.training_checks import TrainingChecks
 from p2pfl.host.status.health import HealthChanged
 from p2pfl.node.events import Note, Trouble
@@ -56,10 +58,11 @@ class RoundEnd(NamedTuple):
 class RoundSkips:
     """The skipped rounds of one loop, at the rank that has the node."""
 
-    def __init__(self, backend: LoopBackend, checks: TrainingChecks, *, is_endless: bool) -> None:
+    def __init__(self, backend: LoopBackend, checks: TrainingChecks, settings: LoopSettings) -> None:
         self._backend = backend
         self._checks = checks
-        self._is_endless = is_endless
+        self._is_endless = settings.is_endless
+        self._count = settings.count
         self._bad_updates = 0  # since the last good one
         self._withdrawals = 0  # since the last update that was counted
         self._is_failing = False
@@ -68,7 +71,7 @@ class RoundSkips:
         self._since = 0.0
         self._seconds = 0.0  # between its first and its latest deferral
         self._pause_seconds = _FIRST_PAUSE_SECONDS
-        if is_endless:  # an earlier loop of this group may have ended
+        if self._is_endless:  # an earlier loop of this group may have ended
             backend.node.emit(HealthChanged(""))
 
     # -- values that cannot be added ---------------------------------------------------------------------------------
@@ -135,25 +138,22 @@ class RoundSkips:
         self._seconds = now - self._since
 
     async def pause(self, round: int) -> None:
-        """Wait before a deferred round is given again. Raises TooFewMembers if a loop with a count has had enough."""
+        """Wait before a deferred round is given again. Raises RoundsAbandoned at the limit of a loop with a count."""
         limit = math.inf if self._is_endless else max(GRACE_SECONDS, self._backend.patience)
         if self._seconds >= limit:
-            raise TooFewMembers(f"round {round + 1} has had no mean for {self._seconds:.0f} s, {self._cause_and_cure}")
+            raise self._abandoned(round)
         seconds = min(self._pause_seconds, max(limit - self._seconds, _FIRST_PAUSE_SECONDS))
         self._pause_seconds = min(2 * self._pause_seconds, _LONGEST_PAUSE_SECONDS)
         await self._backend.pause(seconds)
 
-    @property
-    def _cause_and_cure(self) -> str:
+    def _abandoned(self, round: int) -> RoundsAbandoned:
         exchange = exchange_of(self._backend.node)
-        if exchange is not None and not exchange.rule.has_consented:
-            return (
-                "since this site has the weight 0, and a sum without it would show its data; give it data, or consent "
-                "with may_be_left_out, and start the sites again"
-            )
-        return (
-            "since this site has the weight 0, and the others cannot average without it; give it data, or wait longer "
-            "with patience=SECONDS, and start the sites again"
+        if exchange is None or exchange.rule.has_consented:
+            return abandoned(round, self._count, "weights")
+        return RoundsAbandoned(
+            f"training ends unfinished after {round} of {self._count} rounds, because this site keeps passing "
+            "weight=0, and a sum without it would show its data; to resume, give it data or may_be_left_out, and "
+            "start all again"
         )
 
 

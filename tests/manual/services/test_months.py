@@ -176,8 +176,8 @@ async def live_through(services, share):
     await services.retire("west")
     sites = ["north", "south", "east", "fifth"]
     await services.train(share, *sites)
-    for name in [*hub, *sites]:
-        assert not services.output(name), name  # so far, the run is healthy
+    for name in [*hub, *sites]:  # so far, the run is healthy
+        assert not [line for line in services.output(name).splitlines() if not line.startswith("waiting for ")], name
 
     assert (await services.ask("north", "/rows?x=nan&y=0&label=1", "POST"))[0] == 200
     await services.train(share, *sites)

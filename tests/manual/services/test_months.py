@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=
 
 ROOT = Path(__file__).parents[3]
 FOUNDERS = ["north", "south", "east", "west"]
+NO_ALLOW_LIST = "note: the server decides who else is in"
 HOSTS_LINE = next(line for line in FILES["main.py"].splitlines() if line.startswith("HOSTS ="))
 
 
@@ -161,6 +162,7 @@ async def live_through(services, share):
     assert await services.predict("north") == 503
     await services.start(*hub, *FOUNDERS[1:])
     await services.train(share, *FOUNDERS)
+    at_start = {name: services.output(name) for name in services.processes}  # the first have waited for the others
 
     services.set_quiet("south")
     await services.train(share, "north", "east", "west")
@@ -177,7 +179,8 @@ async def live_through(services, share):
     sites = ["north", "south", "east", "fifth"]
     await services.train(share, *sites)
     for name in [*hub, *sites]:  # so far, the run is healthy
-        assert not [line for line in services.output(name).splitlines() if not line.startswith("waiting for ")], name
+        lines = services.output(name).removeprefix(at_start.get(name, "")).splitlines()
+        assert not [line for line in lines if not line.startswith(NO_ALLOW_LIST)], name
 
     assert (await services.ask("north", "/rows?x=nan&y=0&label=1", "POST"))[0] == 200
     await services.train(share, *sites)

@@ -118,7 +118,7 @@ class Group:
 
         `topology`: "peers", or a family such as "star" or "ring". `course`: a course file, with a topology, an
         algorithm and their settings. A command that names a topology replaces both. With a server, `peers` has only its
-        address, and the server calls `serve`. `sites`: the number of sites that train, if `peers` does not list them.
+        address, and the server calls `serve`. `sites`: the number of sites that begin a run, unless `peers` has them.
 
         `roles`: objects whose handlers get the messages of other nodes. Their `run` starts once this node is a member,
         and is cancelled when the group is left. With roles, entering a new run also waits for the `neighbours`.

@@ -26,6 +26,7 @@ name = sys.argv[1]
 w = np.zeros(2)
 with p2pfl.Group(run="first") as group:
     for round in group.rounds(w, 6):
+        print("begins", round.number, flush=True)
         while name == "west" and os.path.exists(f"hold-{round.number}"):
             print("held", flush=True)
             time.sleep(0.2)
@@ -130,9 +131,9 @@ async def test_a_site_joins_a_star_and_another_retires(tmp_path, capsys):
     async with running(tmp_path, "star", held=(2, 4)) as sites:
         await sites.says("west", "held")
         await sites.start("centre", "--may-be-left-out", "--topology.n", "6")
-        await sites.says("centre", "round 3")
+        await sites.says("centre", "begins 2")
         (tmp_path / "hold-2").unlink()
-        await sites.says("west", "round 5")
+        await sites.says("west", "begins 4")
         assert await typed("leave-out", tmp_path / "west") == 0 and "can stop" in capsys.readouterr().out
         sites.processes["west"].send_signal(signal.SIGINT)
         await sites.assert_models(2 * 16 / 4 + 2 * 20 / 5 + 2 * 10 / 4)

@@ -47,14 +47,14 @@ class SiteRoll:
         self.adopt(size, outside)
 
     def note_link(self, seat: int, peer: Peer) -> None:
-        """Follow a site that is in this run. One that is back before any mean has lacked it has only restarted."""
+        """Follow a site that is in this run, so that its goodbye is noticed."""
         if peer.connected:
             self._linked[seat] = peer
-            self._leaving.discard(seat)
 
     def note_mean(self, seats: Collection[int]) -> None:
         """Let the sites of a mean count from now on, and store who has retired."""
         if seats:
+            # A site may retire after it has sent its update, so the mean does not undo that.
             self.adopt(0, self.outside.difference(seats) | self._leaving)
             self._leaving = set()
 

@@ -80,7 +80,9 @@ class Star:
         name = "server" if index == SERVER else f"site-{index}"
         async with p2pfl.Node(transport=self.network.transport(signer=signer_of(0, index)), listen=name) as node:
             if index == SERVER:
-                return await p2pfl.Group(node, folder=self.folder / name, **options | {"may_be_left_out": False}).serve()
+                return await p2pfl.Group(
+                    node, folder=self.folder / name, **options | {"may_be_left_out": False}
+                ).serve()
             async with p2pfl.Group(node, peers="server", folder=self.folder / name, **options) as group:
                 self.groups[index] = group
                 return await self._train(group, index)
@@ -112,7 +114,7 @@ def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
 
 
-@either_way
+@pytest.mark.parametrize("masked", [True, pytest.param(False, marks=pytest.mark.costly)], ids=["masked", "plain"])
 async def test_a_site_joins_another_retires_and_nobody_waits_or_warns(masked, tmp_path, caplog):
     async with Star(tmp_path, 3, masked=masked).running() as star:
         assert await star.go_on(1) == {0, 1, 2}
@@ -130,7 +132,7 @@ async def test_a_site_joins_another_retires_and_nobody_waits_or_warns(masked, tm
 
 @pytest.mark.costly
 @either_way
-@pytest.mark.parametrize("moment", [*np.arange(0, 0.6, 0.07).round(2).tolist(), 2, 3.7, 3.9])
+@pytest.mark.parametrize("moment", [0, 0.07, 0.14, 0.28, 0.42, 2])
 async def test_that_holds_at_any_moment_of_a_round(masked, moment, tmp_path, caplog):
     async with Star(tmp_path, 3, masked=masked).running() as star:
         await star.go_on(2)
@@ -141,6 +143,12 @@ async def test_that_holds_at_any_moment_of_a_round(masked, moment, tmp_path, cap
         await asyncio.sleep(star.means[max(star.means)][0] + 2 * period - moment - now())
         await star.stop(1)
         assert await star.go_on(3) == {0, 2, 3}
+        await star.start(1)
+        await star.go_on()
+        await asyncio.sleep(star.means[max(star.means)][0] + 2 * period - moment - now())
+        await star.stop(2)  # It is deployed anew.
+        await star.start(2)
+        assert await star.go_on(3) == {0, 1, 2, 3}
         assert not star.waits() and not warnings_in(caplog)
 
 

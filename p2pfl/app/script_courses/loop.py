@@ -214,7 +214,9 @@ class CourseLoop:
 
     def _note_lost(self, round: int) -> None:
         self._program.lost_round = round
-        self.node.emit(MeanLost(round))
+        # A node that is stopping has dropped its answer, so it takes any repeated request for that of a lost sum.
+        if self._report.told.exit is None:
+            self.node.emit(MeanLost(round))
 
     async def _note_mixed(self, mean: MadeMean) -> None:
         self._mixed = mean

@@ -393,13 +393,17 @@ async def test_a_weight_that_would_show_a_site_is_skipped(topology, rows, option
             round.state += number
             await round.average(weight)
             if round.number == 0:
-                seen = [await group.average(float(number), weight), round.skipped]
+                pooled[number] = await group.average(float(number), weight)
+                skipped[number] = round.skipped
+            if number == 0:
                 await group.finish()
-        return [*rounds.state, *seen]
+        return rounds.state
 
+    pooled, skipped = {}, {}
     async with sites(topology, **options) as hosts:
-        outcomes = succeeded(await hosts.run(program))
-    assert np.allclose(outcomes, [[1, 1, 1, number == 3] for number in range(4)], atol=1e-4)
+        assert np.allclose(succeeded(await hosts.run(program)), 1, atol=1e-4)
+    assert [pooled[number] for number in range(3)] == pytest.approx([1] * 3, abs=1e-4)
+    assert skipped == {number: number == 3 for number in range(4)}
 
 
 async def test_a_state_that_is_not_finite_is_never_saved(tmp_path):

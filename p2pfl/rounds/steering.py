@@ -96,7 +96,7 @@ class Steering:
         self.lacks_weights = False
         """At the server: whether no mean can be made until such a script has one. Its writer calls `notify_change`."""
         self.has_failed = False
-        """At the server: whether an attempt at the present round has failed. Its writer calls `notify_change` too."""
+        """At the server: whether the present round keeps failing. Its writer calls `notify_change` too."""
         self.seats: Callable[[], Collection[int]] | None = None
         """At the server of a star that can grow: gives the seats that train now. Whoever changes them notifies."""
         self.is_used = False

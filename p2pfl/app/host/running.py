@@ -107,6 +107,7 @@ async def run_roles(
             async with following(node, kept.mark.run, kept.journal, served, author), as_voter:
                 await (_run_until_left(node, all_roles) if hubless else node.run())
     except asyncio.CancelledError:
+        node.observers.discard(recording)  # a training may still end after the caller has closed the folder
         if stopped is not None and reports_each_stop(kept.folder.path):
             await stopped(recording.result(began))
         raise

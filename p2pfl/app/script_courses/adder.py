@@ -353,7 +353,7 @@ class ScriptAdder:
         if open_call.failures < _ATTEMPTS:
             return None
         if _held_sum(adding) is not None:
-            return replace(blank, failure=failure, cause="empty" if self._is_in_endless_loop(blank.place) else "lost")
+            return replace(blank, failure=failure, cause="lost")
         return replace(blank, failure=failure, cause="too few")
 
     async def _sum(self, attempt: CallSum, adding: Callers, needed: int) -> CallOutcome:

@@ -97,7 +97,7 @@ class RoundAttempts:
         kept, since a leader in a reference cycle would hold its models until a garbage collection.
         """
         sites = self._clients.sites
-        has_failed = not collected.count
+        has_failed = not collected.count and self._retries.count > 0  # one retry usually mends the loss of a site
         if sites is not None and sites.steering.has_failed != has_failed:
             sites.steering.has_failed = has_failed
             node.notify_change()

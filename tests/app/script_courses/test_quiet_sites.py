@@ -94,6 +94,17 @@ def test_a_quiet_night_costs_no_warning_and_no_attempts(unmasked, sites, caplog,
     assert not warnings_in(caplog)
 
 
+@pytest.mark.costly
+def test_finish_ends_a_run_whose_first_round_waits():
+    class Finishing(Quiet):
+        async def round(self, group, round):
+            await round.average(group.index > 1)
+            assert math.isnan(await group.average(1.0, group.index > 1))
+            await group.finish()
+
+    assert not np.any(Finishing({}).run())
+
+
 def test_a_site_without_consent_is_awaited_and_told_so_once(caplog):
     script = Quiet({0: 100}, consents=False)
     check(script, script.run(), 0, 1, 2, 3)

@@ -29,6 +29,7 @@ SEATS = 6
 _FAULT_SECONDS = 20  # All faults begin before this time, which is that of about five rounds.
 _OUTAGE_SECONDS = (1, 3, 8, 20, 45, 100)  # Around the grace periods, and beyond the minute of a loop with a count.
 _RECOVERY_SECONDS = 200  # A dial, a grace period and a pause may follow each other.
+_CALL_SECONDS = 0.65  # A masked call has six round trips.
 _LAST_ROUNDS = 2
 _TOLERANCE = 0.01  # The rounding of masked sums is far below this, and the smallest site's share far above.
 
@@ -42,6 +43,14 @@ class Spell(NamedTuple):
     end: float
 
 
+class Ambush(NamedTuple):
+    """Kills nodes so long after the pooled call that follows the mean of a round has begun."""
+
+    round: int
+    delay: float
+    outages: dict[int, float]
+
+
 @dataclass
 class ServicePlan:
     seed: int
@@ -52,6 +61,7 @@ class ServicePlan:
     has_local: bool
     withholding: set[int] = field(default_factory=set)
     spells: list[Spell] = field(default_factory=list)
+    ambush: Ambush | None = None
 
     @property
     def sites(self):
@@ -83,6 +93,10 @@ def draw_service(seed):
         plan.spells.append(Spell("stop", rng.randrange(plan.founders), _draw_time(rng), math.inf))
     for _ in range(rng.randint(1, 4)):
         _draw_spells(plan, rng)
+    if "after" in halves and rng.random() < 0.8:
+        victims = rng.sample([SERVER, SERVER, *range(plan.founders)], rng.choice([1, 2, 3]))
+        outages = {node: rng.choice(_OUTAGE_SECONDS) for node in victims}
+        plan.ambush = Ambush(rng.randrange(2), round(rng.uniform(0, _CALL_SECONDS), 2), outages)
     return plan
 
 
@@ -125,6 +139,8 @@ class ServiceTrial:
         self._sites = {signer_of(plan.seed, site).peer_id: site for site in plan.sites}
         self._full_rounds = set()  # Those whose means have all sites that stay, since the faults have ended.
         self._nodes = {}
+        self._processes = {}
+        self._ambush = plan.ambush  # It is None once it has been laid.
 
     def run(self):
         lines = logging.Handler()
@@ -164,12 +180,35 @@ class ServiceTrial:
     async def _run(self, folder):
         network = p2pfl.MemoryNetwork(seed=self.plan.seed, latency_ms=50)
         lives = {node: asyncio.create_task(self._live(network, folder, node)) for node in (SERVER, *self.plan.sites)}
-        await asyncio.wait([lives[site] for site in self.plan.staying], timeout=self.plan.calm + _RECOVERY_SECONDS)
+        for spell in self.plan.spells:
+            if spell.kind == "kill":
+                asyncio.get_running_loop().call_at(spell.begin, self._kill, spell.node)
+        staying = {lives[site] for site in self.plan.staying}
+        while staying and (seconds := self.plan.calm + _RECOVERY_SECONDS - now()) > 0:  # An ambush moves that time.
+            _, staying = await asyncio.wait(staying, timeout=max(seconds, 1))
         for node, life in lives.items():
             if node in self.plan.staying | {SERVER} and not life.done():
                 self._note(node, "waiting", text="; ".join(what for what, _ in self._nodes[node].waits()))
             life.cancel()
-        await asyncio.wait(lives.values())
+            self._kill(node)
+        await asyncio.wait([*lives.values(), *self._processes.values()])
+
+    def _kill(self, index):
+        process = self._processes.get(index)
+        if process is not None and process.cancel():
+            self._note(index, "killed")
+            node = self._nodes[index]
+            node.transport.network.kill(node.id)
+
+    def _lay_ambush(self, round):
+        ambush = self._ambush
+        if ambush is None or ambush.round != round or self._full_rounds:
+            return
+        self._ambush = None
+        begin = now() + ambush.delay
+        for node, seconds in ambush.outages.items():
+            self.plan.spells.append(Spell("kill", node, begin, begin + seconds))
+            asyncio.get_running_loop().call_at(begin, self._kill, node)
 
     async def _live(self, network, folder, index):
         """Keep a node up between its outages, as a service manager does."""
@@ -181,15 +220,8 @@ class ServiceTrial:
                 await asyncio.sleep(0.25)
             name = "server" if index == SERVER else f"site-{index}"
             node = self._nodes[index] = p2pfl.Node(transport=network.transport(signer=signer), listen=name, name=name)
-            process = asyncio.create_task(self._process(node, folder / name, index))
-            kills = [each.begin - now() for each in plan.spells if (each.kind, each.node) == ("kill", index)]
-            try:
-                await asyncio.wait([process], timeout=min((each for each in kills if each > 0), default=None))
-            finally:
-                if process.cancel():
-                    self._note(index, "killed")
-                    network.kill(signer.peer_id)
-                    await asyncio.wait([process])
+            process = self._processes[index] = asyncio.create_task(self._process(node, folder / name, index))
+            await asyncio.wait([process])
             if not process.cancelled() and not process.result():
                 return
             await asyncio.sleep(0.01)
@@ -233,6 +265,8 @@ class ServiceTrial:
             is_usable = bool(weight) and bool(np.isfinite(change).all())
             assert each.skipped != is_usable
             sites = self._note_result(group, site, "mean", each.number, each.state, counted=each.counted)
+            if sites:
+                self._lay_ambush(each.number)
             await self._pool(group, site, each.number, "after", change, weight)
             if now() > plan.calm and sites == plan.staying:
                 self._full_rounds.add(each.number)

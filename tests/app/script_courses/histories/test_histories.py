@@ -90,7 +90,7 @@ def test_an_endless_star_goes_on_with_true_means(seed):
 @pytest.mark.slow
 @pytest.mark.costly
 def test_a_falsified_service_is_noticed():
-    plan = replace(draw_service(1), founders=4, halves=("after",), is_masked=True, withholding={3})
+    plan = replace(draw_service(1), founders=4, halves=("after",), is_masked=True, withholding={3}, ambush=None)
     trial = ServiceTrial(replace(plan, spells=[Spell("quiet", 0, 4, 6)])).run()
     true_notes = trial.notes
     for rule, kind, changes in [

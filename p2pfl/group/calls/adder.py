@@ -64,7 +64,6 @@ __all__ = ["CallAdder", "SumNotRepeated"]
 
 _MEETING_SECONDS = 5.0  # to learn the round that has admitted a member of a list
 _MAX_SESSIONS = 16  # that a call remembers
-_WITHDRAWAL = Masked(Tensors((), ()), "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,14 +412,14 @@ class CallAdder(HoldingMember):
             if (excess := vector.excess(request.ranges[-EXACT_BYTES:])) is not None:
                 self._leave()
                 self.sit_out(call, excess)
-                return _WITHDRAWAL
+                return _withdrawal()
             request = replace(request, ranges=request.ranges[:-EXACT_BYTES])
         # The others of an endless loop may have few rows for once. That costs this value, and not the run.
         if call.may_skip and (refusal := vector.share_refusal(request.ranges, request.cover)):
             self._leave()
             call.unequal_share = refusal
             self._withdraw(call)
-            return _WITHDRAWAL
+            return _withdrawal()
         return await super().mask(request, peer)
 
     def _withdraw(self, call: GroupCall) -> None:
@@ -479,6 +478,11 @@ class CallAdder(HoldingMember):
                 call.outcome = error.__cause__
             node.notify_change()
             raise
+
+
+def _withdrawal() -> Masked:
+    """The answer to Mask of a member that has taken its value back."""
+    return Masked(Tensors((), ()), "")
 
 
 def _call_of(pledge: SessionPledge[Client]) -> GroupCall:

@@ -200,6 +200,18 @@ async def test_sites_that_all_stop_wait_for_each_other_when_they_return(tmp_path
         assert all(sites == {0, 1, 2} for _, sites in star.means.values())
 
 
+@pytest.mark.costly
+async def test_a_newcomer_that_enters_a_round_does_not_outrun_a_slow_site(tmp_path):
+    class Uneven(Star):
+        async def _pool(self, group, index):
+            await asyncio.sleep(10 * (index == 0))
+
+    async with Uneven(tmp_path, 2, masked=False).running() as star:
+        await star.go_on(1)
+        await star.start(2)
+        assert await star.go_on(1) == {0, 1, 2}
+
+
 @pytest.mark.parametrize("seconds", [2, 4.2], ids=["training", "call"])
 @pytest.mark.costly
 async def test_a_newcomer_ends_the_wait_of_too_few_sites(seconds, tmp_path):

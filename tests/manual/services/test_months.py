@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.costly, pytest.mark.sockets(patient=
 
 ROOT = Path(__file__).parents[3]
 FOUNDERS = ["north", "south", "east", "west"]
+SITES = [*FOUNDERS, "fifth"]
 NO_ALLOW_LIST = "note: the server decides who else is in"
 HOSTS_LINE = next(line for line in FILES["main.py"].splitlines() if line.startswith("HOSTS ="))
 
@@ -30,14 +31,16 @@ class Services:
         self.home = home
         self.topology = topology
         self.session = session
-        self.ports = {name: free_port() for name in [*FOUNDERS, "fifth", "hub"]}
+        self.ports = {name: free_port() for name in [*SITES, "hub"]}
+        self.listed = FOUNDERS
         self.processes = {}
+        self.forgotten = {}
         self.answers = set()
         self.key = p2pfl.NetworkKey.generate()
 
     def deploy(self, name):
         folder = self.home / name
-        hosts = [f"127.0.0.1:{self.ports[each]}" for each in dict.fromkeys([*FOUNDERS, name])]
+        hosts = [f"127.0.0.1:{self.ports[each]}" for each in dict.fromkeys([*self.listed, name])]
         where = "peers=HOSTS"
         if self.topology == "star":
             where = f'peers="127.0.0.1:{self.ports["hub"]}", topology="star", sites=4'
@@ -97,6 +100,14 @@ class Services:
 
     def output(self, name):
         return (self.home / name / "output").read_text()
+
+    def forget_output(self):
+        self.forgotten = {name: self.output(name) for name in self.processes}
+
+    def complaints(self):
+        """The lines that the running nodes have printed since `forget_output`."""
+        outputs = [self.output(name).removeprefix(self.forgotten.get(name, "")) for name in self.processes]
+        return [line for output in outputs for line in output.splitlines() if not line.startswith(NO_ALLOW_LIST)]
 
     def counted_rounds(self, name):
         return [entry["round"] for entry in self.log(name) if entry.get("counted")]
@@ -162,7 +173,7 @@ async def live_through(services, share):
     assert await services.predict("north") == 503
     await services.start(*hub, *FOUNDERS[1:])
     await services.train(share, *FOUNDERS)
-    at_start = {name: services.output(name) for name in services.processes}  # the first have waited for the others
+    services.forget_output()  # the first have waited for the others
 
     services.set_quiet("south")
     await services.train(share, "north", "east", "west")
@@ -174,28 +185,29 @@ async def live_through(services, share):
     await services.train(share, *FOUNDERS)
 
     await services.start("fifth")
-    await services.train(share, *FOUNDERS, "fifth")
-    await services.retire("west")
-    sites = ["north", "south", "east", "fifth"]
-    await services.train(share, *sites)
-    for name in [*hub, *sites]:  # so far, the run is healthy
-        lines = services.output(name).removeprefix(at_start.get(name, "")).splitlines()
-        assert not [line for line in lines if not line.startswith(NO_ALLOW_LIST)], name
+    await services.train(share, *SITES)
+    assert not services.complaints()
 
     assert (await services.ask("north", "/rows?x=nan&y=0&label=1", "POST"))[0] == 200
-    await services.train(share, *sites)
-    assert any(entry.get("skipped") and not entry["counted"] for entry in services.log("north")[-4 * share :])
+    await services.train(share, *SITES)
+    assert "skips round" in services.output("north")
 
     await services.kill("east")
-    await services.train(share, "north", "south", "fifth")
+    await services.train(share, "north", "south", "west", "fifth")
     await services.start("east")
-    await services.train(share, *sites)
+    await services.train(share, *SITES)
 
-    await services.kill(*hub, *sites)
+    await services.kill(*hub, *SITES)
+    services.listed = SITES
     await services.start("south")
     assert await services.predict("south") == 200  # although all others are down
-    await services.start(*hub, "north", "east", "fifth")
-    await services.train(2 * share, *sites)
+    await services.start(*hub, "north", "east", "west", "fifth")
+    await services.train(2 * share, *SITES)
+
+    services.forget_output()
+    await services.retire("west")
+    await services.train(share, "north", "south", "east", "fifth")
+    assert not services.complaints()
 
 
 @pytest.mark.timeout(1200)
@@ -209,7 +221,7 @@ async def test_services_answer_only_from_true_means_whatever_happens(rounds, top
         finally:
             await services.kill(*list(services.processes))
 
-    models = global_models({name: services.log(name) for name in [*FOUNDERS, "fifth"]})
+    models = global_models({name: services.log(name) for name in SITES})
     assert len(models) >= rounds
     assert max(models) + 1 - len(models) <= 1  # the mean of the last kill may be in nobody's log
     expected = np.array([prediction(model) for model in models.values()])

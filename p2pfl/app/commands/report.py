@@ -255,11 +255,12 @@ def _of_seeds(metric: str, of: SeedMean | None) -> dict[str, Any]:
 
 
 def _print_pooled(results: Sequence[Result]) -> None:
-    """Print all numbers of a group's run, if it is alone."""
-    if len(results) == 1 and results[0].group is not None:
-        from p2pfl.app.status.text import pooled_blocks  # noqa: PLC0415 - see `_read`
+    """Print all numbers of a script's run, if it is alone."""
+    if len(results) == 1 and (results[0].group or results[0].loops):
+        from p2pfl.app.status.stored import status_of  # noqa: PLC0415 - see `_read`
+        from p2pfl.app.status.text import pooled_blocks  # noqa: PLC0415
 
-        sys.stdout.writelines("\n".join(["", *block, ""]) for block in pooled_blocks(results[0].group))
+        sys.stdout.writelines("\n".join(["", *block, ""]) for block in pooled_blocks(status_of(results[0])))
 
 
 def _document(result: Result) -> str:

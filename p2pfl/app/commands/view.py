@@ -11,7 +11,6 @@ import webbrowser
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -31,7 +30,7 @@ from p2pfl.host.status.status_file import is_in_group
 from p2pfl.host.token_file import new_token
 from p2pfl.link.address import Address, is_loopback, parse_address
 from p2pfl.link.tcp.local_users import tells_users
-from p2pfl.link.web.pages import PagePort, Pages
+from p2pfl.link.web.pages import PagePort, PageRoute, Pages
 from p2pfl.rounds.stopping import Goal
 
 __all__ = ["view_command"]
@@ -65,16 +64,21 @@ def view_command(arguments: list[str]) -> int:
         folders, chosen = _folders(options.runs)
         if chosen:
             answer_about(folders, chosen, goal)  # as above
-        routes = live_routes(
-            None,
-            partial(answer_about, folders, goal=goal),
-            lambda run, skip: read_sent(_followed(folder_named(folders, run)), skip),
-            token,
-        )
+        routes = _stored_routes(options.runs, goal, token)
         fragment = urlencode({"run": chosen}, doseq=True) or "runs"
     query = f"?token={token}" if token else ""
     asyncio.run(_serve(address, Pages(routes=routes), f"/live{query}#{fragment}", browser=options.browser))
     return 0
+
+
+def _stored_routes(paths: Sequence[Path], goal: Goal, token: str) -> dict[str, PageRoute]:
+    """Each request looks for the runs anew, so that a reload lists those that were added."""
+    return live_routes(
+        None,
+        lambda names: answer_about(_folders(paths)[0], names, goal),
+        lambda run, skip: read_sent(_followed(folder_named(_folders(paths)[0], run)), skip),
+        token,
+    )
 
 
 def _followed(path: Path) -> Path:

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl.app.course.model_inputs import read_inputs
 from p2pfl.app.course.shape import OWN_MODEL, CourseShape
+from p2pfl.app.report.group_document import POOLED_STYLE, pooled_sections
 from p2pfl.app.report.markup import STYLE, bullets, facts, figure, paragraph, section
 from p2pfl.app.report.results import curves, headline, measurements, method_parts, quality_in
 from p2pfl.app.runs.method_results import reading_result, result_of, shown_importance, shown_result
@@ -44,7 +45,7 @@ _HASHES = {
 def report_document(result: Result) -> str:
     """The whole HTML file. Raises ConfigError if the folder is damaged."""
     report = _Report(result, status_of(result))
-    training = {"The training by round": [curves(result)]}
+    training = {} if result.loops else {"The training by round": [curves(result)]}
     first: Mapping[str, Iterable[str]]
     if is_course_run(result.path):  # p2pfl has not seen a script's rows, and the pooled numbers are its result
         first, last = {**training, "The run": report.study()}, {}
@@ -58,8 +59,14 @@ def report_document(result: Result) -> str:
         "Versions and hashes": report.versions(),
         **last,
     }
-    main = "".join(section(title, blocks) for title, blocks in parts.items())
-    return document(result.name, (report.status.about, report.title, report.summary), main, "", STYLE)
+    main = pooled_sections(result.loops) + "".join(section(title, blocks) for title, blocks in parts.items())
+    return document(
+        result.name,
+        (report.status.about, report.title, report.summary),
+        main,
+        "",
+        POOLED_STYLE if result.loops else STYLE,
+    )
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, counted_rows, loop_titl
 from p2pfl.app.status.svg_charts import ChartLine, chart
 from p2pfl.host.status.status import NodeStatus, PooledLoop
 
-__all__ = ["group_document", "job_document"]
+__all__ = ["POOLED_STYLE", "group_document", "job_document", "pooled_sections"]
 
 _OF_ONE_MEMBER = "These are the results that this site has got. Rounds that it has missed have no point."
 _LIMITS = (
@@ -18,35 +18,38 @@ _LIMITS = (
     _OF_ONE_MEMBER,
     "Rounds count from 1. A number belongs to the round in which it was pooled, before or after that round's mean.",
 )
-_STYLE = STYLE + "tbody th { overflow-wrap: anywhere; } th { min-width: 9em; }"  # a name may be long
+POOLED_STYLE = STYLE + "tbody th { overflow-wrap: anywhere; } th { min-width: 9em; }"  # a name may be long
 _MOST_DOTS = 60  # more would hide the line
 
 
 def group_document(name: str, status: NodeStatus) -> str:
     """The whole HTML file."""
-    loops = [] if status.group is None else status.group.pooled
     answers = {"What has left this host": status.privacy.left, "Who could read it": status.privacy.readers}
     parts = [
         bullets(f"{row.title}: {row.meaning}" for row in status.troubles),
-        *(section(loop_title(loop, loops).capitalize(), _loop(loop)) for loop in loops),
+        pooled_sections(status.pooled),
         simulation_section("Summary", status.verdict),
         section("What was sent", [facts({title: f"{each.answer}. {each.detail}" for title, each in answers.items()})]),
         section("Limits", [bullets(line for line in _LIMITS if line != _OF_ONE_MEMBER or not status.verdict)]),
     ]
     sentence = "".join(phrase.text for phrase in status.sentence)
-    return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)
+    return document(status.run or name, (status.about, sentence, status.detail), "".join(parts), "", POOLED_STYLE)
 
 
 def job_document(status: NodeStatus) -> str:
     """The whole HTML file about a run that the submitter of its job has fetched."""
-    loops = [] if status.group is None else status.group.pooled
     parts = [
         verdict_section("What made this run", status.verdict),
-        *(section("Pooled numbers", _loop(loop)) for loop in loops),
+        pooled_sections(status.pooled),
         section("Limits", [bullets(_LIMITS)]),
     ]
     sentence = "".join(phrase.text for phrase in status.sentence)
-    return document(status.run, (status.about, sentence, status.detail), "".join(parts), "", _STYLE)
+    return document(status.run, (status.about, sentence, status.detail), "".join(parts), "", POOLED_STYLE)
+
+
+def pooled_sections(loops: list[PooledLoop]) -> str:
+    """The numbers, curves and counted sites of a script's run, in any topology."""
+    return "".join(section(loop_title(loop, loops).capitalize(), _loop(loop)) for loop in loops)
 
 
 def _loop(loop: PooledLoop) -> Iterator[str]:
@@ -59,7 +62,7 @@ def _loop(loop: PooledLoop) -> Iterator[str]:
     for curve in loop.curves:
         points = [(point.round, point.value) for point in curve.points]
         if len(points) > 1:
-            line = ChartLine(curve.name, points, 0, dots=len(points) <= _MOST_DOTS)
+            line = ChartLine(curve.name, points, 0, dots=len(points) <= _MOST_DOTS, gaps=loop.gaps)
             charts.append(figure(curve.name, "", chart(curve.name, unit, [line])))
     yield f'<div class="figures">{"".join(charts)}</div>'
     if loop.members:

@@ -25,7 +25,7 @@ from p2pfl.rounds.stopping import USUAL, Goal
 
 if TYPE_CHECKING:
     from p2pfl.app.runs.rehearsals import Rehearsal
-    from p2pfl.host.status.status import NodeStatus
+    from p2pfl.host.status.status import NodeStatus, PooledLoop
 
 __all__ = [
     "Result", "Summary", "check_metric", "common_metric", "goal_for", "labelled", "read_all", "run_names",
@@ -59,6 +59,7 @@ class Result:
     is_baseline: bool = False
     pooled: frozenset[str] = frozenset()  # for the course of a script: the metrics that the script has named
     of_own_models: frozenset[str] = frozenset()  # those that it has pooled within rounds of gossip; see OWN_MODELS
+    loops: list[PooledLoop] = field(default_factory=list)  # for the course of a script: see `NodeStatus.pooled`
     job: FetchedScript | None = None  # only for the run of a script that its submitter has fetched
     folder: str = ""  # the name of its folder, if `name` is a label in place of it
 

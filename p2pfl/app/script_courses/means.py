@@ -117,7 +117,8 @@ class StoredMeans:
         """See MeanRecord."""
         self._course = course
         self._home = home
-        self._tree = build_topology(course.config()).union
+        self._topology = build_topology(course.config())
+        self._tree = self._topology.union
         self._edge_rounds = course.shape.settings.edge_rounds or 1
         self._entries: dict[tuple[int, int], _Entry] = {}  # by maker and round
         self._counts: dict[int, _Count] = {}  # by maker; with these, no request has to go through all rounds
@@ -245,7 +246,18 @@ class MeanBook(StoredMeans):
             await self._write(entry)
         self._meeting.roll.note_mean(seats)
         if seats and entry.maker not in self._course.sites and set(seats) <= set(self._course.sites):
-            self._results.note_mean(mean.round, seats)
+            self._results.note_mean(mean.round, seats, self.absent_from(mean.round, seats))
+
+    def absent_from(self, round: int, seats: tuple[int, ...]) -> set[int]:
+        """The sites that belong in a mean with these seats, and are not in it. A retired one belongs in none."""
+        if not self._course.has_tally:
+            return set()
+        if self._course.has_server:
+            maker = self.server_of(seats[0])
+            return {seat for seat in self._meeting.roll.expected if self.server_of(seat) == maker}.difference(seats)
+        own = self._meeting.seat
+        neighbours = self._topology.at(round).senders(own) if self._course.is_in_step else ()
+        return {own, *neighbours}.difference(seats)
 
     async def fetch(self, round: int) -> MeanRecord:
         """The record for this site's script. Call it with a later model in hand, so that the round is committed."""

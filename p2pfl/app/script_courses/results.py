@@ -12,8 +12,9 @@ from p2pfl.app.script_courses.record import RunHome, digest_of
 from p2pfl.bounds import ENDLESS
 from p2pfl.errors import RemoteProtocolError
 from p2pfl.group.loop.recorder import numbers_in
+from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
-from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
+from p2pfl.group.status.pooled import MEAN, MissedMeans, PooledHistory, PooledResult
 from p2pfl.host.launched import site_name
 from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.wire.tensor import Tensors
@@ -30,6 +31,8 @@ class ScriptResults:
         reader = HistoryReader(home.path)
         reader.update()
         self.history = PooledHistory(reader.history.results)
+        self.curves = PooledCurves()
+        self.history.follow(self.curves.add)
         self.step = max((each.step for each in self.history.results), default=0)
         self._home = home
         self._sites = sites
@@ -65,12 +68,14 @@ class ScriptResults:
             return
         content = np.frombuffer(outcome.content, np.uint8)
         numbers = numbers_in(call.layout, content, dict(call.curves))
-        self._add(place, numbers, outcome.seats, is_of_changed_model=outcome.is_of_changed_model)
+        self._add(place, numbers, outcome.seats, outcome.absent, is_of_changed_model=outcome.is_of_changed_model)
 
-    def note_mean(self, round: int, seats: Collection[int]) -> None:
+    def note_mean(self, round: int, seats: Collection[int], absent: Collection[int], misses: int = 0) -> None:
+        """`misses`: the number of means up to this one that lack this node's own site."""
         # The loop has gone on, so a call after it will describe another model.
         self._recent = {place: each for place, each in self._recent.items() if not each.is_provisional}
-        self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats)
+        missed = MissedMeans(self._names([self._home.facts.seat])[0], misses) if misses else None
+        self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats, absent, missed=missed)
 
     def seats_in_mean(self, round: int) -> tuple[int, ...]:
         """The seats that `note_mean` was given for this round before a restart; empty if it was given none."""
@@ -87,18 +92,23 @@ class ScriptResults:
         place: ScriptPlace,
         numbers: dict[str, int | float],
         seats: Collection[int],
+        absent: Collection[int],
         *,
         is_of_changed_model: bool = False,
+        missed: MissedMeans | None = None,
     ) -> None:
         self.step += 1
         if numbers:
-            counted = tuple(site_name(index) for index, seat in enumerate(self._sites) if seat in seats)
+            sites = self._names(seats), self._names(absent)
             round = place.round + 1 if place.is_in_round else None
             is_endless = place.is_in_round and self._home.facts.rounds == ENDLESS
-            marks = is_of_changed_model, is_endless
-            result = PooledResult(self.step, int(place.stage), round, numbers, counted, (), None, *marks)
+            marks = is_of_changed_model, is_endless, missed
+            result = PooledResult(self.step, int(place.stage), round, numbers, *sites, None, *marks)
             self.history.add(result)
             self._file.add(result)
+
+    def _names(self, seats: Collection[int]) -> tuple[str, ...]:
+        return tuple(site_name(index) for index, seat in enumerate(self._sites) if seat in seats)
 
     def close(self) -> None:
         self._file.close()

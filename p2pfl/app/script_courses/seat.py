@@ -45,7 +45,6 @@ from p2pfl.app.script_courses.results import ScriptResults
 from p2pfl.app.script_courses.whereabouts import Whereabouts
 from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, RunReplaced
 from p2pfl.group.loop.first_comparison import FirstComparison
-from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.known_addresses import dial_remembered
 from p2pfl.host.own_port import listen_as_listed
@@ -166,6 +165,7 @@ class ScriptSeat:
         async with AsyncExitStack() as held:
             held.callback(self.results.close)
             self._check_course(trains=trains)  # A course that the policy forbids is refused before there is any link.
+            self.process.board.curves = self.results.curves
             self.process.board.sent.recall(self.home.path)
             held.enter_context(self._own_records)
             self._keep_own_records()
@@ -405,7 +405,6 @@ class ScriptSeat:
         config = self.course.config(await self.planned())
         options = self._course_options()
         self.policy.options = options
-        self.results.history.follow(self._show)
         self._own_records.close()  # The course records what is sent in its own folder.
         # A stored run is looked up without the hub's address, since that may change, as with each `p2pfl launch`.
         anywhere = replace(options, peers=())
@@ -498,11 +497,6 @@ class ScriptSeat:
         yield
         if not self.node.is_running:
             raise LinkClosed("this node has stopped")
-
-    def _show(self, result: PooledResult) -> None:
-        """Add the pooled numbers of a round to the curves of the status."""
-        if result.round is not None and MEAN not in result.numbers:
-            self.process.board.tracker.curve.add_any(result.round, result.numbers)
 
     async def coordinate(self) -> None:
         """Do all the work of a seat without a script."""

@@ -154,7 +154,8 @@ class UpdateSender:
         if not record.seats:
             return record
         if not seat.results.seats_in_mean(round):  # A round that a restart repeats may be in the history already.
-            seat.results.note_mean(round, record.seats)
+            misses = dict(record.tally.misses).get(seat.meeting.seat, 0) if record.tally else 0
+            seat.results.note_mean(round, record.seats, seat.means.absent_from(round, record.seats), misses)
         return record
 
     def _with_pooled_weights(self, record: MeanRecord, sent: SentUpdate) -> MeanRecord:

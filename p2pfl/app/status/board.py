@@ -14,8 +14,9 @@ import msgspec
 from p2pfl.app.policy.readers import who_can_read
 from p2pfl.app.runs.run_folder import RunFolder
 from p2pfl.app.runs.script_folders import is_course_run, run_title
+from p2pfl.app.runs.verdict_lines import OWN_MODELS
 from p2pfl.app.status.budget import budget_answer, budget_status, spent_epsilon
-from p2pfl.app.status.curve import MetricCurve, expected_metric
+from p2pfl.app.status.curve import MetricCurve, add_pooled, expected_metric
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.app.status.peers import MemberTable
 from p2pfl.app.status.rounds import RoundTracker
@@ -25,6 +26,7 @@ from p2pfl.app.status.slow_peers import SlowPeers
 from p2pfl.app.status.stored import saved_status
 from p2pfl.app.status.troubles import TroubleList
 from p2pfl.errors import JournalError
+from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.site_wait import add_absences
 from p2pfl.host.status.machine import machine_status
 from p2pfl.host.status.saving import keep_saving
@@ -33,6 +35,7 @@ from p2pfl.host.status.status import (
     BudgetStatus,
     MemberStatus,
     NodeStatus,
+    PooledLoop,
     PrivacyAnswer,
     PrivacyStatus,
     RunState,
@@ -59,6 +62,8 @@ class StatusBoard:
         """What others type to join."""
         self.record_budget: RecordBudget | None = None
         """That of a script with RecordNoise."""
+        self.curves = PooledCurves()
+        """Those of a script's run."""
         self._simulated = simulated
         self._slow: SlowPeers | None = None
         self._table = MemberTable(self.tracker)
@@ -169,11 +174,16 @@ class StatusBoard:
         """The status now."""
         status = self._last or self._status("finished" if self.tracker.reason else None, self.tracker.reason)
         status = copy.copy(status)  # the last one stays as it is
+        if self._last is not None:  # a script may pool numbers after the course's end
+            status.pooled = self._pooled()
         if waits := self._long_waits():
             status.detail = f"{status.detail} {waits_sentence(waits)}".lstrip()
         if self.tracker.node.is_running:  # a script's call may wait after the course's end
             add_absences(status, self.tracker.node)
         return status
+
+    def _pooled(self) -> list[PooledLoop]:
+        return self.curves.shown(OWN_MODELS if self.tracker.facts.view == "gossip" else "")
 
     def _long_waits(self) -> list[str]:
         """The rounds do not show whom a script's call waits for, and that call may come after the course's end."""
@@ -185,6 +195,7 @@ class StatusBoard:
 
     def _status(self, ended: RunState | None, reason: str) -> NodeStatus:
         tracker, facts, status = self.tracker, self.tracker.facts, self._values()
+        add_pooled(status, self._pooled())
         done = ended == "finished" or (0 < tracker.round == facts.rounds and not tracker.open and facts.above is None)
         absent = set() if done else set(tracker.absent())
         if not ended:

@@ -310,7 +310,7 @@ def _detail(runs: Sequence[ComparedRun], clients: Sequence[ComparedClient], metr
     if not clients:
         last = sorted((-sign * run.points[-1].value, short(run.name)) for run in runs if run.points)
         return f"The last {metric} is {', '.join(f'{number(-sign * loss, 3)} with {name}' for loss, name in last[:3])}."
-    ours, theirs = (f"{sign * min(sign * client.values[n] for client in clients):.2f}" for n in (0, 1))
+    ours, theirs = (number(sign * min(sign * client.values[n] for client in clients), 2) for n in (0, 1))
     served = f"{sum(client.gains for client in clients):,} of {counted(len(clients), 'client')}"
     weakest = f"{ours}, {'as' if ours == theirs else f'and {theirs}'} with {short(runs[1].name)}"
     return f"{short(runs[0].name)} serves {served} {'best' if len(runs) > 2 else 'better'}. Its weakest has {weakest}."

@@ -6,10 +6,11 @@ import math
 from collections.abc import Mapping
 
 from p2pfl.app.course.shape import CourseShape
-from p2pfl.host.status.status import CurvePoint
+from p2pfl.group.status.pooled import MEAN
+from p2pfl.host.status.status import CurvePoint, NodeStatus, PooledLoop
 from p2pfl.rounds.stopping import Goal
 
-__all__ = ["MetricCurve", "expected_metric", "metric_title"]
+__all__ = ["MetricCurve", "add_pooled", "expected_metric", "metric_title"]
 
 _PREFERRED = ("accuracy", "client_accuracy", "rmse", "client_rmse", "loss", "client_loss", "train_loss")
 _OF_CLIENTS = ("client_accuracy", "client_rmse", "client_loss")
@@ -31,6 +32,14 @@ def metric_title(metric: str) -> str:
     return metric.replace("_", " ").capitalize().replace("Rmse", "RMSE").replace("rmse", "RMSE")
 
 
+def add_pooled(status: NodeStatus, loops: list[PooledLoop]) -> None:
+    """Give the status of a course the curves of its script. The first one within rounds becomes the run's metric."""
+    status.pooled = loops
+    if loops and loops[0].loop is not None and (first := loops[0].curves[0]).name != MEAN:
+        status.metric = first.name
+        status.curve = [CurvePoint(point.round, point.value) for point in first.points]
+
+
 class MetricCurve:
     """Collects the metrics of rounds. A long run keeps evenly spaced points, and the latest."""
 
@@ -44,11 +53,6 @@ class MetricCurve:
         self.metric = ""
         self.points: list[CurvePoint] = []
         self._gap = 1  # the fewest rounds between two points
-
-    def add_any(self, round: int, metrics: Mapping[str, object]) -> None:
-        """`add`, for numbers that a script has named."""
-        self._preferred = tuple(dict.fromkeys((*self._preferred, *metrics)))[:_MAX_POINTS]
-        self.add(round, metrics)
 
     def add(self, round: int, metrics: Mapping[str, object]) -> None:
         """Add a round. The curve begins anew if it has a more telling metric than the rounds before."""

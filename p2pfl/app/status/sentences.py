@@ -10,7 +10,7 @@ from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.group.status.census import PeerCensus
 from p2pfl.host.status.status import MemberStatus, NodeStatus, Phrase
-from p2pfl.host.status.words import as_sentence, clock, counted, listed, round_of, short
+from p2pfl.host.status.words import as_sentence, clock, counted, listed, number, round_of, short
 
 __all__ = ["add_sentences", "waits_sentence"]
 
@@ -55,7 +55,7 @@ def add_sentences(
         case "finished":
             is_implied = status.metric.endswith("accuracy") and not _is_pooled(facts)
             name = "" if is_implied else f"{_metric_name(status.metric)} "
-            result = f": {name}{status.curve[-1].value:.3f}" if status.curve else ""
+            result = f": {name}{number(status.curve[-1].value, 3)}" if status.curve else ""
             status.sentence = [
                 Phrase(f"Finished at {clock(status.time)}{result} after {counted(status.round, 'round')}")
             ]

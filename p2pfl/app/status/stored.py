@@ -17,7 +17,7 @@ from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.script_folders import is_of_script, run_title
 from p2pfl.app.runs.summaries import Result, labelled
 from p2pfl.app.runs.verdict_lines import OWN_MODELS, common_hash, verdict_value
-from p2pfl.app.status.curve import MetricCurve, expected_metric, metric_title
+from p2pfl.app.status.curve import MetricCurve, add_pooled, expected_metric, metric_title
 from p2pfl.app.status.stored_job import job_status
 from p2pfl.errors import ConfigError
 from p2pfl.host.status.answers import NO_NOISE
@@ -31,7 +31,7 @@ from p2pfl.host.status.status import (
     Viewpoint,
 )
 from p2pfl.host.status.status_file import is_in_group, read_status
-from p2pfl.host.status.words import clock, counted, size, span
+from p2pfl.host.status.words import clock, counted, number, size, span
 from p2pfl.journal.json_lines import object_of
 from p2pfl.rounds.endless import planned_rounds
 from p2pfl.tables.results.drawings import drawn
@@ -71,7 +71,7 @@ def to_compare(results: Sequence[Result]) -> list[Result]:
 
 def stored_status(folder: Path) -> NodeStatus:
     """The status of the run in a folder. Raises ConfigError if it is no run folder."""
-    return status_of(Result.read(folder, run_title(folder.resolve()), may_be_empty=True))
+    return status_of(read_result(folder, run_title(folder.resolve()), may_be_empty=True))
 
 
 def status_of(result: Result) -> NodeStatus:
@@ -183,6 +183,7 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
         if curve.metric != status.metric or not status.curve_title or status.simulated:
             status.curve_title = metric_title(curve.metric)
         status.metric, status.curve = curve.metric, curve.points
+    add_pooled(status, result.loops)
     if status.metric in result.of_own_models:
         status.curve_title = f"{metric_title(status.metric)} of {OWN_MODELS}"
     status.curve_note = "" if status.curve else "This folder has no measured value"
@@ -207,7 +208,7 @@ def _sentence(status: NodeStatus, result: Result) -> str:
         return f"{start} after {rounds}"
     is_implied = status.metric.endswith("accuracy") and not result.pooled
     name = "" if is_implied else f"{status.metric.replace('_', ' ')} "
-    return f"{start}: {name}{status.curve[-1].value:.3f} after {rounds}"
+    return f"{start}: {name}{number(status.curve[-1].value, 3)} after {rounds}"
 
 
 def _cost(status: NodeStatus, report: Mapping[str, Any]) -> str:

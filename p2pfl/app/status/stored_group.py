@@ -90,7 +90,7 @@ def _with_curves(status: NodeStatus, reader: HistoryReader) -> NodeStatus:
     fault = reader.lack(None, status.round) if is_whole else reader.fault
     if fault and group.step:
         troubles.append(TroubleRow(key="history", kind="warning", title="Curves are missing", meaning=fault))
-    return replace(status, troubles=troubles, group=replace(group, pooled=reader.curves.shown()))
+    return replace(status, troubles=troubles, group=group, pooled=reader.curves.shown())
 
 
 def _unjoined() -> NodeStatus:

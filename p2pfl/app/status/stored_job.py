@@ -42,7 +42,8 @@ def job_status(result: Result) -> NodeStatus:
         verdict=result.job_lines,
         round=rounds,
         ends=job.origin.ended if job.origin else None,
-        group=GroupSummary(unit="round", pooled=loops),
+        group=GroupSummary(unit="round"),
+        pooled=loops,
         curve_note="" if loops else "No round has ended",
         privacy=PrivacyStatus(left=at_sites, readers=at_sites, spent=at_sites),
     )

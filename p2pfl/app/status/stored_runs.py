@@ -75,9 +75,8 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
     results = to_compare(results)
     if len(results) > 1:
         comparison = comparison_of(results, goal or Goal())
-        pooled = {name for result in results if result.group or result.job for name in result.metrics} - {
-            comparison.metric
-        }
+        pooled = {name for result in results for name in (result.metrics if result.group else result.pooled)}
+        pooled.discard(comparison.metric)
         others = [comparison_of(results, Goal(name)) for name in sorted(pooled)[:_MAX_OTHERS]]
         return RunsAnswer(comparison=comparison, others=others)
     return RunsAnswer(status=status_of(results[0])) if results else RunsAnswer(_listing(folders))
@@ -85,7 +84,7 @@ def answer_about(folders: Mapping[str, Path], names: Sequence[str], goal: Goal |
 
 def _last_value(result: Result, status: NodeStatus) -> str:
     if result.group is None and result.job is None:
-        return f"{status.metric} {status.curve[-1].value:.3f}" if status.curve else "not known"
+        return f"{status.metric} {number(status.curve[-1].value, 3)}" if status.curve else "not known"
     metric = common_metric([result])
     points = result.points(metric, lambda row: row["round"])
     return f"{short(metric)} {number(points[-1][1], 3)}" if points else "not known"

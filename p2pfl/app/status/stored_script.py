@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import group_runs, names_in_rounds, rows_of_history
 from p2pfl.app.runs.rehearsal_text import summary_lines
@@ -37,8 +35,9 @@ def script_result(folder: Path, name: str) -> Result:
     if rehearsal is None:
         return _of_furthest_member(folder, name)
     saved = next(filter(None, (read_status(member / GROUP_STATUS) for member in members_in(folder))), None)
-    group = _summary(rehearsal)
-    status = _simulated(name, group, PrivacyStatus() if saved is None else saved.privacy)
+    loops = _loops(rehearsal)
+    group = _summary(rehearsal, loops)
+    status = _simulated(name, group, loops, PrivacyStatus() if saved is None else saved.privacy)
     status.about = f"A simulation of {rehearsal.script} with {counted(len(rehearsal.sites), 'site')}."
     status.state = "finished" if rehearsal.has_ended else "stopped"
     status.sentence = [Phrase(f"{status.state.capitalize()} after {counted(status.round, group.unit)}")]
@@ -97,7 +96,7 @@ def _of_furthest_member(folder: Path, name: str) -> Result:
         return dataclasses.replace(result, course=_LAUNCHED)
     own = result.group
     assert own is not None and own.group is not None, "it is the run of a group"
-    status = _simulated(name, own.group, own.privacy)
+    status = _simulated(name, own.group, own.pooled, own.privacy)
     status.about = f"A simulation of a script. Seen from {member.parent.name}, which is furthest."
     status.sentence = [Phrase(f"Not finished, after {counted(status.round, own.group.unit)}")]
     status.detail = f"The simulation is still running or was killed, so it has no {REHEARSAL} with its summary."
@@ -120,10 +119,12 @@ def _of_course(folder: Path, name: str) -> Result:
         report["verdict"] = {}
     if CourseShape(result.config).flow == "peers":
         result = dataclasses.replace(result, of_own_models=names_in_rounds(reader.history.numbers()))
-    return dataclasses.replace(result, report=report, rows=[rows[round] for round in sorted(rows)], pooled=pooled)
+    loops = reader.curves.shown(OWN_MODELS if result.of_own_models else "")
+    ordered = [rows[round] for round in sorted(rows)]
+    return dataclasses.replace(result, report=report, rows=ordered, pooled=pooled, loops=loops)
 
 
-def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeStatus:
+def _simulated(name: str, group: GroupSummary, loops: list[PooledLoop], privacy: PrivacyStatus) -> NodeStatus:
     """Takes no times from a member's status, since they are those of the simulating host, and not the run's."""
     left = PrivacyAnswer("Nothing: this is a simulation")
     return NodeStatus(
@@ -131,32 +132,30 @@ def _simulated(name: str, group: GroupSummary, privacy: PrivacyStatus) -> NodeSt
         run=name,
         simulated=True,
         state="stopped",
-        round=group.pooled[0].last if group.pooled else 0,
+        round=loops[0].last if loops else 0,
         group=group,
+        pooled=loops,
         curve_note="The script has pooled no number",
         privacy=PrivacyStatus(left=left, readers=privacy.readers, spent=privacy.spent),
     )
 
 
-def _summary(rehearsal: Rehearsal) -> GroupSummary:
-    loops = _loops(rehearsal.history, [site.name for site in rehearsal.sites])
-    if rehearsal.of_own_models:
-        loops = [replace(loop, models=OWN_MODELS) if loop.loop else loop for loop in loops]
+def _summary(rehearsal: Rehearsal, loops: list[PooledLoop]) -> GroupSummary:
     return GroupSummary(
         unit="step" if loops and loops[0].loop is None else "round",
         step=max((each["step"] for each in rehearsal.history), default=0),
         means=rehearsal.means,
         counted={site.name: site.counted for site in rehearsal.sites},
-        pooled=loops,
     )
 
 
-def _loops(history: Sequence[PooledNumber], names: Sequence[str]) -> list[PooledLoop]:
+def _loops(rehearsal: Rehearsal) -> list[PooledLoop]:
+    names = [site.name for site in rehearsal.sites]
     curves = PooledCurves()
-    for step, found in groupby(history, lambda each: each["step"]):
+    for step, found in groupby(rehearsal.history, lambda each: each["step"]):
         first, *_ = numbers = [*found]
         values = {shown_name(each): int(each["value"]) if each["name"] == MEAN else each["value"] for each in numbers}
         stage = 2 * first["loop"] - 1 if first["loop"] else 0
         absent = tuple(name for name in names if name not in first["counted"])
         curves.add(PooledResult(step, stage, first["round"], values, tuple(first["counted"]), absent))
-    return curves.shown()
+    return curves.shown(OWN_MODELS if rehearsal.of_own_models else "")

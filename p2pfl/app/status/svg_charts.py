@@ -36,6 +36,8 @@ class ChartLine:
     points: Sequence[tuple[float, float]]
     place: int
     dots: bool = False
+    gaps: Sequence[tuple[int, int]] = ()
+    """The ranges of whole x, as (first, last), across which no line is drawn."""
 
 
 def chart(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
@@ -58,7 +60,7 @@ def chart(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
         f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{escape(_described(title, x_label, lines))}">',
         *(_row(label, *place(across[0], tick)) for label, tick in zip(labels, up, strict=True)),
         *(_column(tick, place(tick, up[0])[0]) for tick in across),
-        *(_path(line, [place(x, y) for x, y in _visible(line.points)]) for line in lines if line.points),
+        *(_path(line, place) for line in lines if line.points),
         f'<text x="{(left + _WIDTH - _RIGHT) / 2:g}" y="{_HEIGHT - 6}" class="middle">{escape(x_label)}</text>',
         "</svg>",
     ]
@@ -78,7 +80,7 @@ def dash_pattern(place: int) -> str:
 
 def _described(title: str, x_label: str, lines: Sequence[ChartLine]) -> str:
     """The text alternative of a chart, for screen readers."""
-    ends = [f"{line.name} ends at {line.points[-1][1]:.4g}" for line in lines if line.points]
+    ends = [f"{line.name} ends at {line.points[-1][1]:.7g}" for line in lines if line.points]
     return f"Line chart of {title} by {x_label}: {'; '.join(ends)}."
 
 
@@ -98,9 +100,16 @@ def _visible(points: Sequence[tuple[float, float]]) -> list[tuple[float, float]]
     return thinned([point for point in points if all(map(math.isfinite, point))], lambda point: point[1])
 
 
-def _path(line: ChartLine, points: Sequence[tuple[float, float]]) -> str:
-    shape = "M" + " L".join(f"{x:.1f} {y:.1f}" for x, y in points)
-    marked = points if line.dots or len(points) == 1 else ()
+def _path(line: ChartLine, place: Callable[[float, float], tuple[float, float]]) -> str:
+    pieces: list[list[tuple[float, float]]] = []
+    before = -math.inf
+    for x, y in _visible(line.points):
+        if not pieces or any(max(first, before + 1) <= min(last, x - 1) for first, last in line.gaps):
+            pieces.append([])
+        pieces[-1].append(place(x, y))
+        before = x
+    shape = " ".join("M" + " L".join(f"{x:.1f} {y:.1f}" for x, y in piece) for piece in pieces)
+    marked = [point for piece in pieces if line.dots or len(piece) == 1 for point in piece]
     dot = "".join(f'<circle class="point" cx="{x:.1f}" cy="{y:.1f}" r="3"/>' for x, y in marked)
     return f'<g class="s{line.place % COLOURS}"><path class="curve" d="{shape}"{_dashes(line.place)}/>{dot}</g>'
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from p2pfl.app.status.pooled_text import NUMBER_COLUMNS, bars, counted_rows, loop_title, number_cells, unit_of
 from p2pfl.host.status.status import MemberStatus, NodeStatus
-from p2pfl.host.status.words import clock, round_of, short, size, span
+from p2pfl.host.status.words import clock, number, round_of, short, size, span
 from p2pfl.text import aligned, one_line
 
 __all__ = ["pooled_blocks", "status_text"]
@@ -31,8 +31,8 @@ def status_text(status: NodeStatus) -> str:
 
 
 def pooled_blocks(status: NodeStatus, most: int | None = None) -> Iterator[list[str]]:
-    """The lines about each loop of a group: so many of its numbers, and the members that have missed a mean."""
-    loops = [] if status.group is None else status.group.pooled
+    """The lines about each loop of a script: so many of its numbers, and the members that have missed a mean."""
+    loops = status.pooled
     for loop in loops:
         unit, curves = unit_of(loop), loop.curves[:most]
         rows = [(one_line(each.name)[:_NAME_CHARACTERS], *number_cells(each, unit), bars(each)) for each in curves]
@@ -64,11 +64,11 @@ def _numbers(status: NodeStatus) -> Iterator[tuple[str, ...]]:
     if ended is not None:
         ago = "" if status.state in ("finished", "stopped") else f", {span(status.time - ended)} ago"
         yield f"last {unit} ended", f"{clock(ended, status.utc_offset_seconds)}{ago}"
-    values = (f"{point.value:.4f} after round {point.round}" for point in reversed(status.curve))
+    values = (f"{number(point.value)} after round {point.round}" for point in reversed(status.curve))
     if group is not None:
         if status.curve:
             yield f"last {unit} took", f"{status.curve[-1].value:.2f} s"
-    elif status.result is None:
+    elif status.result is None and not status.pooled:
         yield status.metric.replace("_", " "), next(values, status.curve_note or _UNKNOWN)
     if status.turnover is not None:
         yield status.turnover.title, f"{status.turnover.present:,} ({status.turnover.totals})"

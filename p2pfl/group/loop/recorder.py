@@ -17,7 +17,7 @@ from p2pfl.group.member.member import GroupMember
 from p2pfl.group.status.counts import member_names
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
-from p2pfl.group.status.pooled import MEAN, PooledHistory, PooledResult
+from p2pfl.group.status.pooled import MEAN, MissedMeans, PooledHistory, PooledResult
 from p2pfl.node.events import Trouble
 from p2pfl.node.node import Node
 from p2pfl.sums.trees.layout import TreeLayout, values_of
@@ -174,12 +174,19 @@ class HistoryRecorder:
         round = position.round + 1 if result.call.is_in_round else None
         stamp = stamp_of(self._member.state.lineage, result.version)
         is_endless = position.stage == self._member.script.stage and self._member.script.count == ENDLESS
+        missed = self._missed_means(position.stage, names) if MEAN in numbers else None
         pooled = PooledResult(
-            result.step, position.stage, round, numbers, counted, absent, stamp, is_of_changed_model, is_endless
+            result.step, position.stage, round, numbers, counted, absent, stamp, is_of_changed_model, is_endless, missed
         )
         self.history.add(pooled)
         if self._file is not None:
             self._file.add(pooled)
+
+    def _missed_means(self, stage: int, names: Mapping[str, str]) -> MissedMeans | None:
+        tally = self._member.state.tally
+        own = self._member.node.id
+        count = tally.total - tally.count_of(own)
+        return MissedMeans(names[own], count) if count and tally.stage == stage and own in names else None
 
     def close(self) -> None:
         if self._file is not None:

@@ -133,7 +133,6 @@ class GroupBoard(Bystander, Observer):
             leader=next((member.name for member in members if member.leads), ""),
             waits_for=[member.name for member in members if member.awaited],
             left_out=absent,
-            pooled=self.script.curves.shown(),
         )
         if self._held_for:
             group.waits_for = [self._held_for]
@@ -158,6 +157,7 @@ class GroupBoard(Bystander, Observer):
             seat=self.node.seat,
             members=members,
             group=group,
+            pooled=self.script.curves.shown(),
             metric="seconds",
             curve_title=f"Seconds per {group.unit}",
             curve=[*record.curve],

@@ -36,10 +36,10 @@ class PooledCurves:
         if len(self._loops) > _MOST_LOOPS:
             del self._loops[min(self._loops)]
 
-    def shown(self) -> list[PooledLoop]:
-        """The latest loop first, and the calls outside of rounds last."""
-        shown = [curves.shown(loop) for loop, curves in sorted(self._loops.items(), reverse=True)]
-        return [*shown, self._outside.shown(None)] if self._outside.last else shown
+    def shown(self, models: str = "") -> list[PooledLoop]:
+        """The latest loop first, and the calls outside of rounds last. `models`: see `PooledLoop`."""
+        shown = [curves.shown(loop, models) for loop, curves in sorted(self._loops.items(), reverse=True)]
+        return [*shown, self._outside.shown(None, "")] if self._outside.last else shown
 
 
 class _LoopCurves:
@@ -47,11 +47,17 @@ class _LoopCurves:
         self.last = 0
         self._curves: dict[str, _Curve] = {}  # the one that was changed last comes last
         self._members: defaultdict[str, SeatHistory] = defaultdict(SeatHistory)
+        self._last_mean = 0
+        self._own = ""  # the name of the site that keeps the history, once it has missed a mean
+        self._own_misses = 0  # those that are noted
 
     def add(self, result: PooledResult, round: int, *, is_mean: bool) -> None:
         self.last = max(self.last, round)
-        for name in (*result.counted, *result.absent) if is_mean else ():
-            self._members[name].note(round, came=name not in result.absent)
+        if is_mean:
+            self._note_unseen(result, round)
+            for name in (*result.counted, *result.absent):
+                self._members[name].note(round, came=name not in result.absent)
+            self._last_mean = max(self._last_mean, round)
         without = listed(result.absent, _NAMED)
         for name, value in result.shown.items():
             self._curves[name] = self._curves.pop(name, _Curve())
@@ -59,11 +65,30 @@ class _LoopCurves:
             if len(self._curves) > _MOST_CURVES:
                 del self._curves[next(iter(self._curves))]
 
-    def shown(self, loop: int | None) -> PooledLoop:
+    def _note_unseen(self, result: PooledResult, round: int) -> None:
+        """Note the means before this one that the site has missed without getting their results.
+
+        A hole in the history proves nothing: it may be thinned, or the site was killed after it had sent its update.
+        """
+        if result.missed is None:
+            return
+        self._own = result.missed.site
+        if result.is_endless and not self._last_mean:  # older rounds are forgotten, or were before the site came
+            self._own_misses = result.missed.count
+            return
+        is_absent = self._own in result.absent
+        unseen = result.missed.count - self._own_misses - is_absent
+        first = max(round - unseen, self._last_mean + 1)
+        if first < round:
+            self._members[self._own].note_range(first, round - 1, came=False)
+        self._own_misses += max(0, round - first) + is_absent
+
+    def shown(self, loop: int | None, models: str) -> PooledLoop:
         names = sorted(self._curves, key=lambda name: (name == MEAN, "loss" not in name.lower(), name))
         curves = [PooledCurve(name, self._curves[name].points) for name in names]
         members = [CountedMember(name, [*each.took_part], [*each.missed]) for name, each in self._members.items()]
-        return PooledLoop(loop, self.last, curves, sorted(members, key=attrgetter("name")))
+        gaps = next((member.missed for member in members if member.name == self._own), [])
+        return PooledLoop(loop, self.last, curves, sorted(members, key=attrgetter("name")), models, gaps)
 
 
 class _Curve:

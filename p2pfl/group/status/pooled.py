@@ -10,7 +10,7 @@ import msgspec
 
 from p2pfl.group.calls.lineage import Stamp
 
-__all__ = ["MEAN", "MOST_BYTES", "PooledHistory", "PooledNumber", "PooledResult", "shown_name"]
+__all__ = ["MEAN", "MOST_BYTES", "MissedMeans", "PooledHistory", "PooledNumber", "PooledResult", "shown_name"]
 
 MEAN = "round.average"
 """The name of a round's mean in the history. Its value is the number of members in it."""
@@ -39,6 +39,13 @@ def shown_name(number: PooledNumber) -> str:
     return number["name"] + _OF_CHANGED_MODEL if number.get("changed_model") else number["name"]
 
 
+class MissedMeans(msgspec.Struct, frozen=True):
+    """Counts the means of a loop that lack the site which keeps the history. It has no result of most of them."""
+
+    site: str
+    count: int
+
+
 class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """The single numbers in one committed sum."""
 
@@ -57,6 +64,8 @@ class PooledResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether one of its sites had changed the shared weights since the end of the last loop."""
     is_endless: bool = False
     """Whether it is from a round of a loop without a count. Such results have a bound of their own."""
+    missed: MissedMeans | None = None
+    """With a round's mean: the count up to that round, unless it is 0."""
 
     @property
     def shown(self) -> dict[str, int | float]:

@@ -67,8 +67,6 @@ def _save(board: GroupBoard) -> None:
     """A few kilobytes without a sync need no thread. On a full disk the older file stays, and readers see its age."""
     if board.folder is None:
         return
-    status = board.status()
-    assert status.group is not None, "it is the status of a group"
-    status = replace(status, group=replace(status.group, pooled=[]))  # readers make the curves from the history
+    status = replace(board.status(), pooled=[])  # readers make the curves from the history
     with suppress(JournalError):
         Folder(board.folder).store(GROUP_STATUS, msgspec.json.encode(status), durable=False)

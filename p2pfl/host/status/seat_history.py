@@ -19,9 +19,12 @@ class SeatHistory:
 
     def note(self, round: int, *, came: bool) -> None:
         """Add a finished round."""
+        self.note_range(round, round, came=came)
+
+    def note_range(self, first: int, last: int, *, came: bool) -> None:
         ranges = self.took_part if came else self.missed
-        if not ranges or ranges[-1][1] < round - 1:
-            ranges.append((round, round))
+        if not ranges or ranges[-1][1] < first - 1:
+            ranges.append((first, last))
             del ranges[:-_MAX_RANGES]
-        elif ranges[-1][1] < round:
-            ranges[-1] = (ranges[-1][0], round)
+        elif ranges[-1][1] < last:
+            ranges[-1] = (ranges[-1][0], last)

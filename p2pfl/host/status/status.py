@@ -169,6 +169,8 @@ class PooledLoop(Struct, frozen=True):
     members: list[CountedMember]
     models: str = ""
     """The models that its numbers describe, if the sites have no global one."""
+    gaps: list[tuple[int, int]] = []
+    """The ranges of rounds that the reporting site has missed. No line is drawn across them."""
 
 
 class GroupSummary(Struct, kw_only=True):
@@ -189,8 +191,6 @@ class GroupSummary(Struct, kw_only=True):
     """The means of the latest loop, or else the group's sums, that `counted` covers."""
     counted: dict[str, int] = {}
     """The number of those that have each member's value, by name."""
-    pooled: list[PooledLoop] = []
-    """The curves of the latest 16 loops, newest first, and then those of the calls outside of rounds."""
 
 
 ChangeKind = Literal["joined", "left", "lost", "parted"]
@@ -328,6 +328,8 @@ class NodeStatus(Struct, kw_only=True):
     """Only in a course among peers, and in a group."""
     group: GroupSummary | None = None
     """Only in a group."""
+    pooled: list[PooledLoop] = []
+    """A script's curves, in any topology: its latest 16 loops, newest first, and then its calls outside of rounds."""
     turnover: Turnover | None = None
     """Only in an open course, and not at a client."""
     spectral_gap: float | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 
@@ -50,6 +51,8 @@ def number(value: float, digits: int = 4) -> str:
     """
     if abs(value) >= 1e12 or 0 < abs(value) < 10.0**-digits:
         return f"{value:.3e}"
+    if 0 < abs(value) < 0.01:  # so that 0.0014 and 0.0012 differ
+        digits = max(digits, 1 - math.floor(math.log10(abs(value))))
     return str(value) if isinstance(value, int) else f"{value:.{digits}f}"
 
 

@@ -99,7 +99,7 @@ def test_only_the_curves_of_rounds_in_gossip_are_said_to_describe_own_models(wat
         texts[f"table of a {name}"] = capsys.readouterr().out
         texts[f"charts of a {name}"] = unescape(page.read_text()).partition("<svg")[0]
     simulation, site = (read_result(folder, name) for name, folder in folders.items())
-    within, after = status_of(simulation).group.pooled
+    within, after = status_of(simulation).pooled
     texts["view of a simulation"] = within.models
     texts["view of a site"] = status_of(site).curve_title
     texts["summary"] = " ".join(simulation.simulation_summary)

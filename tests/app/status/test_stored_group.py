@@ -47,7 +47,7 @@ def command(written, tmp_path, monkeypatch, capsys):
 def test_the_status_of_each_run_has_its_curves_and_who_was_counted(command):
     assert json.loads(command("status", "state", "--json").out)["run"] == "good"
     status = json.loads(command("status", "state/runs/_b_spoilt", "--json").out)
-    rounds, outside = status["group"]["pooled"]
+    rounds, outside = status["pooled"]
     assert [curve["name"] for curve in rounds["curves"]] == ["loss", "..", HOSTILE, "round.average"]
     assert [point["value"] for point in rounds["curves"][0]["points"]] == pytest.approx(SPOILT)
     assert rounds["members"][3] == {"name": "host3", "took_part": [[1, 2], [4, 6]], "missed": [[3, 3]]}
@@ -125,9 +125,9 @@ def test_a_watched_folder_shows_new_rounds_also_without_a_loop_or_a_name(tmp_pat
 
     run_virtual(Hosts(3, tmp_path).run(program(2)))
     status = FolderStatus(tmp_path / "0")
-    assert status().group.pooled[0].last == 2
+    assert status().pooled[0].last == 2
     run_virtual(Hosts(3, tmp_path).run(program(4)))
-    assert [point.round for point in status().group.pooled[0].curves[0].points] == [1, 2, 3, 4]
+    assert [point.round for point in status().pooled[0].curves[0].points] == [1, 2, 3, 4]
     assert main(["report", str(tmp_path / "0"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["rounds"] == 4
     assert _folders([tmp_path / "0", tmp_path / "1"])[1] == ["0", "1"]

@@ -77,7 +77,7 @@ function absentRows(members) {
 function historyNote(status, name, members, curve) {
   const spread = curve.some((point) => point.low !== null) && !name.includes("tenth");
   const ofView = { client: "when it took part", gossip: "which neighbours took part" }[status.view];
-  const who = (!status.peers && ofView) || (status.isPooled ? "who was counted" : "who took part");
+  const who = status.isPooled ? "who was counted" : (!status.peers && ofView) || "who took part";
   return [
     name,
     spread && "from the worst to the best served tenth",
@@ -98,7 +98,7 @@ function roundStops(status, members, curve, plot) {
     const absent = members.filter((member) => covers(member.missed, round)).map(memberName);
     const facts = [
       points.has(round) && `${status.metric} ${pointText(points.get(round))}`,
-      present > 0 && (status.view === "client" && !status.peers ? "this node took part" : `${grouped(present)} took part`),
+      present > 0 && (status.view === "client" && !status.peers && !status.isPooled ? "this node took part" : `${grouped(present)} took part`),
       absent.length > 0 && `without ${absent.length > 3 ? `${grouped(absent.length)} nodes` : absent.join(", ")}`,
       points.get(round)?.without && `this number lacks ${points.get(round).without}`,
     ].filter(Boolean).join(", ");
@@ -120,10 +120,22 @@ function metricCurve(status, curve, plot) {
     el("svg", { y: 14, width, height: bottom - 13, viewBox: `0 14 ${width} ${bottom - 13}` }, // clips its content
       line("range", ...along(spread, "high"), ...along(spread, "low").reverse()),
       line("lowest", ...along(spread, "low"))),
-    line("curve.s0", ...along(curve, "value")),
+    curvePieces(curve, status.gaps ?? []).map((piece) => along(piece, "value"))
+      .map((piece) => line("curve.s0", ...piece) || (curve.length > 1 && circle("point.s0", piece[0], 2))),
     status.isPooled && extremeLabels(curve, up, plot, roundWord(status)),
     curve.length > 0 && latestValues(curve.at(-1), up, plot),
   ];
+}
+
+/** Cuts a curve where it would cross a round within one of these ranges. */
+function curvePieces(curve, gaps) {
+  const crosses = (from, to) => gaps.some(([first, last]) => Math.max(first, from + 1) <= Math.min(last, to - 1));
+  const pieces = [];
+  curve.forEach((point, n) => {
+    if (!n || crosses(curve[n - 1].round, point.round)) pieces.push([]);
+    pieces.at(-1).push(point);
+  });
+  return pieces;
 }
 
 /** The latest values stand beside the end of the curve, or above and below it where there is no room. */

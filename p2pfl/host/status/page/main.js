@@ -72,6 +72,7 @@ function showNews() {
 
 async function navigate() {
   const asked = (stored = {});
+  history.replaceState(chosenNumber, ""); // each view begins without a state
   Object.assign(sentList, { items: new Map(), error: "" });
   render();
   if (!showsRuns()) return;

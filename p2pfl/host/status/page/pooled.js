@@ -1,9 +1,10 @@
-// The pooled numbers of a group in the picture "The run so far", and the list from which the reader chooses one.
+// The pooled numbers of a script in the picture "The run so far", and the list from which the reader chooses one.
 
 const MEAN = "round.average";
 const LONGEST_CHOICE = 60; // characters
-let chosenNumber = null; // the key of a choice
+let chosenNumber = history.state; // the key of a choice; the browser keeps that state over a reload
 
+const unitOf = ({ loop }) => (loop === null ? "step" : "round");
 const cutChoice = (name) => [...name].slice(0, LONGEST_CHOICE).join("");
 
 /** The one of `choices` that the reader has chosen, and the list in which to do that. Each has a key and a label. */
@@ -11,6 +12,7 @@ function chosenOf(choices) {
   const chosen = choices.find(({ key }) => key === chosenNumber) ?? choices[0];
   const onchange = (event) => {
     chosenNumber = event.target.value;
+    history.replaceState(chosenNumber, "");
     render();
   };
   const option = ({ key, label }) => el("option", { key, value: key, selected: key === chosen.key ? "" : null }, label);
@@ -18,32 +20,32 @@ function chosenOf(choices) {
   return [chosen, choices.length > 1 && list];
 }
 
-/** The curves of a group: {key, label, loop, curve}. The one of the seconds has no `loop`. */
-function curveChoices({ group, curve, curve_title }) {
-  const loops = group?.pooled ?? [];
+/** The curves of a script: {key, label, loop, curve}. The one of the seconds has no `loop`. */
+function curveChoices({ group, pooled: loops, curve, curve_title }) {
   const where = ({ loop }) => (loop === null ? ", outside of rounds" : `, loop ${loop}`);
   const named = (name) => (name === MEAN ? "Members in the mean" : cutChoice(name));
   const pooled = loops.flatMap((loop, n) => loop.curves.map((each) =>
     ({ key: `${loop.loop} ${each.name}`, label: named(each.name) + (n ? where(loop) : ""), loop, curve: each })));
-  const seconds = curve.length > 0 ? [{ key: "seconds", label: curve_title }] : [];
+  const seconds = group && curve.length > 0 ? [{ key: "seconds", label: curve_title }] : [];
   return pooled[0]?.curve.name === MEAN ? [...seconds, ...pooled] : [...pooled, ...seconds];
 }
 
 /** The status with the chosen curve in place of its own, and the list to choose from. */
 function withChosenCurve(status) {
   const [chosen, chooser] = chosenOf(curveChoices(status));
-  if (!chosen?.loop) return [status, chooser];
+  const current = status.pooled.slice(0, 1).find((loop) => unitOf(loop) === roundWord(status));
+  const stateOf = (name) => status.members.find((each) => each.name === name)?.state ?? "unknown";
+  const counted = current?.members.map((member) => ({ ...member, state: stateOf(member.name) }));
+  if (!chosen?.loop) return [current?.loop ? { ...status, members: counted } : status, chooser];
   const { loop, curve, label: title } = chosen;
-  const unit = loop.loop === null ? "step" : "round";
-  const isCurrent = loop === status.group.pooled[0] && unit === status.group.unit;
-  const stateOf = (name) => (isCurrent && status.members.find((each) => each.name === name)?.state) || "unknown";
+  const isCurrent = loop === current;
   return [{
     ...status,
     ...(isCurrent ? { round: Math.max(status.round, loop.last) } : { state: "finished", round: loop.last, rounds: null }),
-    isPooled: true, group: { unit }, metric: title,
+    isPooled: true, group: { unit: unitOf(loop) }, gaps: loop.gaps, metric: title,
     curve_title: loop.models && curve.name !== MEAN ? `${title} of ${loop.models}` : title,
     curve: curve.points.map((point) => ({ ...point, low: null, high: null })),
-    members: loop.members.map((member) => ({ ...member, state: stateOf(member.name) })),
+    members: isCurrent ? counted : loop.members.map((member) => ({ ...member, state: "unknown" })),
   }, chooser];
 }
 

@@ -9,9 +9,11 @@ function capitalised(text) {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
+/** Rounds as `number` in words.py does, so that close values differ at any size. */
 function metricValue(value) {
-  if (Math.abs(value) >= 1e6 || (value && Math.abs(value) < 0.001)) return value.toExponential(2);
-  return value.toFixed(Math.abs(value) < 100 ? 3 : 0);
+  const size = Math.abs(value);
+  if (size >= 1e12 || (value && size < 0.001)) return value.toExponential(2);
+  return value && size < 0.01 ? value.toPrecision(2) : value.toFixed(size < 1e6 ? 3 : 1);
 }
 
 function percent(share) {

@@ -202,15 +202,15 @@ class _CallReplies(Replies[ReplyT]):
 
 
 class _End:
-    """The base of both receivers. Links in memory neither announce nor refuse packets."""
+    """The base of both receivers. They stand for nodes that have agreed on their model."""
 
     __slots__ = ()
 
     def admit(self, head: bytes, sizes: tuple[int, ...]) -> bool | None:
-        raise AssertionError("a link in memory passes buffers by reference")
+        return True
 
     def packet_refused(self, packet: Packet, error: MessageError) -> None:
-        raise AssertionError("a link in memory checks a packet when it is sent")
+        raise error
 
 
 class _CallerEnd(_End):

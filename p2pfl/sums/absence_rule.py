@@ -42,7 +42,11 @@ def stored_consents(journal: Journal) -> StoredConsents:
 
 def stored_stance(journal: Journal) -> SiteStance:
     """The stance in the folder of a run. Raises JournalError if it is damaged, since it is a promise to the others."""
-    kept = journal.intact(JournalEntry.FOUNDERS)
+    try:
+        kept = journal.intact(JournalEntry.FOUNDERS)
+    except JournalError as error:
+        problem = f"{journal.place}/kept-{JournalEntry.FOUNDERS}.safetensors cannot be used, since {error}"
+        raise JournalError(problem, remedy="restore it from a backup, or begin a new run at all sites") from error
     if kept is None:
         return SiteStance()
     founders, steady, left_out = (frozenset(str(kept[name]).split()) for name in ("founders", "steady", "left_out"))

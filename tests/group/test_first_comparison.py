@@ -1,5 +1,6 @@
 """A comparison of first weights answers only members, and only a few guesses."""
 
+import json
 from types import SimpleNamespace
 
 import numpy as np
@@ -18,5 +19,5 @@ async def test_a_member_gets_sixteen_guesses_and_a_stranger_none(monkeypatch):
     comparison = FirstComparison(None, lambda: [member])
     comparison.own = FirstTensors(flat.layout, flat.content, (), None)
     guess = CompareFirst(flat.layout.digest, [(0, EqualityTest(b"guess", b"g" * 32).point)])
-    assert not (await comparison.answer(guess, stranger)).sites
-    assert [len((await comparison.answer(guess, member)).sites) for _ in range(18)] == [1] * 16 + [0] * 2
+    assert (await comparison.answer(guess, stranger)).sites == b"[]"
+    assert [len(json.loads((await comparison.answer(guess, member)).sites)) for _ in range(18)] == [1] * 16 + [0] * 2

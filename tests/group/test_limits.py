@@ -1,14 +1,15 @@
-"""Numbers at the ends of their types, in a group."""
+"""Numbers at the ends of their types, and other limits of a group."""
 
 from __future__ import annotations
 
+import asyncio
 import math
 
 import numpy as np
 import pytest
 import torch
 
-from p2pfl import InvalidTree
+from p2pfl import ConfigError, InvalidTree
 from tests.group.members import Hosts, consenting
 
 pytestmark = pytest.mark.slow
@@ -75,3 +76,25 @@ async def test_a_member_with_minus_infinity_of_its_own_is_left_out(masked, shape
     refused = outcomes.pop(diverged)
     assert isinstance(refused, InvalidTree) and str(refused).startswith("w has infinite")
     assert outcomes == [(6 - diverged) / 3] * 3
+
+
+async def test_more_listed_peers_than_a_sum_can_have_are_refused():
+    with pytest.raises(ConfigError, match=r"peers is 129.*128"):
+        async with asyncio.timeout(10):
+            await Hosts(129).start(0, None)
+
+
+@pytest.mark.parametrize("is_cyclic", [True, False])
+async def test_a_local_object_that_is_nested_without_end_is_refused_before_the_training(is_cyclic):
+    local = inner = {}
+    for _ in range(1 if is_cyclic else 5000):
+        inner["next"] = inner = {}
+    if is_cyclic:
+        inner["next"] = local
+
+    async def program(group, number):
+        async for _ in group.rounds({"w": np.zeros(2)}, 1, local=[local]):
+            pytest.fail("it trains")
+
+    for outcome in await Hosts(3).run(program):
+        assert isinstance(outcome, ConfigError) and "local[0] contains itself" in str(outcome)

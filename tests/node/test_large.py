@@ -10,6 +10,7 @@ import pytest
 from p2pfl.crypto.identity import Identity
 from p2pfl.errors import ConfigError, MessageError, RemoteError
 from p2pfl.link.base import LinkLimits
+from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.link.trust import Open
 from p2pfl.link.web.websocket import WebSocketTransport
 from p2pfl.node.node import Node
@@ -79,6 +80,26 @@ def model(size: int) -> Tensors:
 def node(*roles: object, **options: str | tuple[str, ...]) -> Node:
     transport = WebSocketTransport(Identity.generate(), trust=Open(), limits=LIMITS)
     return Node(*roles, transport=transport, **options)  # type: ignore[arg-type]  # all are str or tuples of them
+
+
+@pytest.mark.parametrize("has_agreed", [False, True])
+async def test_a_network_in_memory_refuses_the_same_sizes(has_agreed: bool) -> None:
+    network = MemoryNetwork(limits=LIMITS)
+    trainer = Node(role := Trainer(), transport=network.transport(), listen="trainer")
+    async with trainer, Node(transport=network.transport(), peers="trainer") as server:
+        [peer] = await server.linked()
+        if has_agreed:
+            trainer.agree(model(IN_ALL).schema)
+        most = AT_ONCE if has_agreed else FITS
+        refusal = f"at most {most} bytes of tensors in such a message, not {most + 1}; {FIX}"
+        with pytest.raises(MessageError, match=refusal):
+            await peer.ask(Train(model(most + 1)))
+        with pytest.raises(MessageError, match=refusal):
+            await peer.tell(News(model(most + 1)))
+        with pytest.raises(RemoteError, match=f"not {NEVER_FITS}"):
+            await peer.ask(Train(model(1), NEVER_FITS))
+        await peer.ask(Train(model(IN_ALL if has_agreed else most)))
+        assert role.heard == 0
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Collection
 from typing import Any
 
+import orjson
+
 from p2pfl.app.course.building.default_masks import with_privacy
 from p2pfl.app.course.config import (
     Config,
@@ -23,8 +25,10 @@ from p2pfl.app.course.run_files import given_settings, stored_tables
 from p2pfl.app.host.options import LocalData
 from p2pfl.app.host.service.process_options import ProcessOptions
 from p2pfl.app.runs.run_folder import all_unfinished
+from p2pfl.app.runs.script_folders import is_course_run
 from p2pfl.app.terminal.console import Display
 from p2pfl.errors import ConfigError
+from p2pfl.journal.disk import Folder
 
 __all__ = ["hash_in_run", "with_stored_defaults"]
 
@@ -39,7 +43,10 @@ def with_stored_defaults(
     That is the newest run that differs from `config` only in settings which both have left at their defaults.
     `code`: the names given with --code; `data`: see `LocalData.as_in_run`.
     """
-    for path, _ in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
+    for path, mark in () if options.fresh else list(all_unfinished(options.runs, peer, options.run)):
+        if is_course_run(path) and not stored_tables(path) and mark.course == course_hash(config):
+            log.warning("%s is missing or damaged, so it is written again", path / "course.json")
+            Folder(path).store("course.json", orjson.dumps(to_mapping(config), option=orjson.OPT_INDENT_2))
         try:
             stored = stored_course(path, (*code, config.course.name))
         except NeedsPermission:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from functools import lru_cache
 from typing import Literal
 
 import numpy as np
@@ -22,7 +23,6 @@ from p2pfl.wire.reveals import Reveals
 from p2pfl.wire.tensor import Tensors
 
 __all__ = [
-    "MOST_LEAVES",
     "MOST_NUMBERS",
     "AnswerCall",
     "AskOutcome",
@@ -43,10 +43,8 @@ __all__ = [
     "Verdict",
 ]  # fmt: skip
 
-MOST_NUMBERS = 16_384
-"""Of a pooled pytree. That holds a confusion matrix of 128 classes, and the adder stores it as JSON."""
-MOST_LEAVES = 256
-"""Their names must fit into the head of a message."""
+MOST_NUMBERS = 262_144
+"""Of a pooled pytree, and so many leaves. The adder stores a result as JSON, and keeps dozens in memory."""
 _BEYOND_CALLS = 1 << 32  # more than any script makes in a round
 
 
@@ -87,6 +85,11 @@ class ScriptPlace:
         return replace(self, calls=(passes + 1) * _BEYOND_CALLS)
 
 
+@lru_cache(maxsize=8)  # Each report repeats its call, which may have thousands of leaves.
+def _parsed(leaves: str) -> TreeLayout:
+    return TreeLayout.parse(np.frombuffer(leaves.encode(), np.uint8))
+
+
 @dataclass(frozen=True, slots=True)
 class PooledCall:
     """A call of `group.average` or `group.sum`, without its values."""
@@ -101,12 +104,12 @@ class PooledCall:
     def __post_init__(self) -> None:
         layout = self.layout
         is_sound = all(min(leaf.shape, default=0) >= 0 for leaf in layout.leaves)
-        if len(layout.leaves) > MOST_LEAVES or layout.numel > MOST_NUMBERS or not is_sound:
-            raise ImpossibleValue(f"a pooled pytree has at most {MOST_NUMBERS:,} numbers in {MOST_LEAVES} leaves")
+        if max(len(layout.leaves), layout.numel) > MOST_NUMBERS or not is_sound:
+            raise ImpossibleValue(f"a pooled pytree has at most {MOST_NUMBERS:,} numbers")
 
     @property
     def layout(self) -> TreeLayout:
-        return TreeLayout.parse(np.frombuffer(self.leaves.encode(), np.uint8))
+        return _parsed(self.leaves)
 
     @property
     def widened(self) -> PooledCall:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -23,7 +24,10 @@ from p2pfl.journal.journal import Journal
 __all__ = ["RunHome", "ScriptFacts", "digest_of", "homes_in", "upgrade_runs"]
 
 KeptT = TypeVar("KeptT")
+log = logging.getLogger("p2pfl.events")
 _FACTS = "script.json"
+_FACTS_COPY = "script-copy.json"
+_RESULT = "result-"  # The names of the files with the results of pooled calls begin so.
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +92,24 @@ class RunHome:
         self.on_unsaved: Callable[[JournalError], None] | None = None
         """Gets the first of several failures to save. Without it, they are raised."""
         self._unsaved: dict[str, bytes] = {}
-        self.facts = self.read(_FACTS, ScriptFacts) or ScriptFacts()
+        self.facts = self._stored_facts() or ScriptFacts()
+
+    def _stored_facts(self) -> ScriptFacts | None:
+        """The facts, which are restored from their copy if their file is missing or damaged."""
+        with suppress(JournalError):
+            if (facts := self.read(_FACTS, ScriptFacts)) is not None:
+                return facts
+        copy = self.read(_FACTS_COPY, ScriptFacts)
+        if copy is None:
+            return self.read(_FACTS, ScriptFacts)  # This raises for damage, which must not pass for a new run.
+        log.warning("%s is missing or damaged, so its copy replaces it", self.path / _FACTS)
+        self.disk.store(_FACTS, msgspec.json.encode(copy))
+        return copy
+
+    def _store(self, name: str, content: bytes) -> None:
+        self.disk.store(name, content)
+        if name == _FACTS:
+            self.disk.store(_FACTS_COPY, content)
 
     def update(self, **changes: Any) -> None:
         facts = replace(self.facts, **changes)
@@ -97,7 +118,7 @@ class RunHome:
         content = msgspec.json.encode(facts)
         # A node that forgot its seat would lock itself out of the run, and a hub all others.
         with self._kept_if_unsaved(_FACTS, content) if self.facts.run else nullcontext():
-            self.disk.store(_FACTS, content)
+            self._store(_FACTS, content)
         self.facts = facts
 
     @contextmanager
@@ -123,7 +144,7 @@ class RunHome:
         # The facts come last, since they may say that the run has finished, and so that all its results are there.
         for name in sorted(self._unsaved, key=_FACTS.__eq__):
             try:
-                self.disk.store(name, self._unsaved[name])
+                self._store(name, self._unsaved[name])
             except JournalError as error:
                 if not error.disk:
                     raise
@@ -149,10 +170,15 @@ class RunHome:
         os.utime(self.path / _FACTS)
 
     def read(self, name: str, kind: type[KeptT]) -> KeptT | None:
+        """A stored value; None if there is none. A damaged result is deleted, since the adder can give it again."""
         content = self._unsaved.get(name) or self.disk.read(name)
         try:
             return None if content is None else msgspec.json.decode(content, type=kind)
         except ValueError as error:
+            if name.startswith(_RESULT):
+                log.warning("%s is damaged, so the run goes on without it", self.path / name)
+                (self.path / name).unlink(missing_ok=True)
+                return None
             cure = "restore it from a backup, or give all sites another --run"
             raise JournalError(f"{self.path / name} is damaged ({error}); {cure}") from error
 

@@ -15,6 +15,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.group.local.packing import Packer, Unpacker
 from p2pfl.journal.state import Pieces, dump
 from p2pfl.modules.stateful import access_to, default_generators
+from p2pfl.sums.trees.walk import check_depth
 from p2pfl.text import joined
 from p2pfl.wire.arrays import is_array, is_torch
 
@@ -35,6 +36,7 @@ class LocalObjects:
                 f"local[{number}] is a {type(each).__name__}, which cannot be restored in place; pass an object with "
                 "state_dict and load_state_dict, or keep the value in a dict",
             )
+            check_depth(each, f"local[{number}]", ConfigError)
         self.found: FoundOptimizers | None = None
         self.named = objects
         self._objects = objects  # without those that are found

@@ -8,6 +8,8 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import NamedTuple
 
+import msgspec
+
 from p2pfl.crypto.equality import EqualityTest
 from p2pfl.group.loop.first_weights import FirstTensors
 from p2pfl.node.node import Node
@@ -29,8 +31,8 @@ SiteAnswer = tuple[list[tuple[int, bytes]], list[tuple[int, bytes, bytes]]]
 class FirstCompared(Message, reveals=Reveals.CALL):
     """The answer to CompareFirst, from each site that has such a model."""
 
-    sites: tuple[SiteAnswer | None, ...]
-    """None for a site that has got the run's model already."""
+    sites: bytes
+    """A list of SiteAnswer as JSON, which may outgrow a head. None for a site that has got the run's model already."""
 
 
 class CompareFirst(Request[FirstCompared], reveals=Reveals.CALL, task="compare the first weights"):
@@ -90,14 +92,14 @@ class FirstComparison:
     async def answer(self, request: CompareFirst, peer: Peer) -> FirstCompared:
         self._guesses[peer.id] += bool(request.points)
         if self._guesses[peer.id] > _MOST_GUESSES or peer not in self._members():
-            return FirstCompared(())
+            return FirstCompared(b"[]")
         sites: list[SiteAnswer | None] = [None] if self.has_begun else []
         if self.own is not None and request.layout in ("", self.own.layout.digest):
             sites.append(([*self.own.marks.items()], self._proofs(self.own, dict(request.points))))
         if request.is_for_all:
             others = [each for each in self._members() if each is not peer]
             sites += await self._ask(others, CompareFirst(request.layout, request.points), _ANSWER_SECONDS)
-        return FirstCompared(tuple(sites))
+        return FirstCompared(msgspec.json.encode(sites))
 
     def _proofs(self, own: FirstTensors, points: dict[int, bytes]) -> list[tuple[int, bytes, bytes]]:
         tests = {number: self._test(own, number) for number in own.buffers if number in points}
@@ -111,5 +113,6 @@ class FirstComparison:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds), self._node.ask_all(peers, request) as replies:
                 async for _, reply in replies:
-                    sites += reply.sites
+                    with suppress(msgspec.DecodeError):  # A wrong answer counts as none.
+                        sites += msgspec.json.decode(reply.sites, type=list[SiteAnswer | None])
         return sites

@@ -136,7 +136,7 @@ def _on_host(options: GroupOptions, settings: HostSettings) -> GroupOptions:
     options = chosen(options, settings)
     is_placed = options.has_course or settings.seat is None
     require(is_placed, "--seat is for a course; among peers, a host's index is its place in --peers, so leave it out")
-    check_size("the number of peers", len(settings.peers))
+    check_size("the number of peers", len(options.peers))
     checked_name("run", options.run)
     if options.folder is None and (settings.peers or settings.track or settings.course or settings.course_settings):
         return replace(options, folder=USUAL_FOLDER)

@@ -18,7 +18,7 @@ from p2pfl.link.base import LinkLimits, LinkStatistics, Receiver
 from p2pfl.link.memory.agenda import Agenda
 from p2pfl.link.memory.blocks import BlockedPaths
 from p2pfl.link.memory.delays import RECORD_OVERHEAD, Line
-from p2pfl.wire.frame import check_packet, framed_size
+from p2pfl.wire.frame import check_packet, framed_size, refusal_of, share_of
 from p2pfl.wire.packet import Packet
 
 __all__ = ["GOODBYE_SECONDS", "MemoryLink", "Watch", "is_keepalive", "shown_id"]
@@ -316,9 +316,24 @@ class MemoryLink:
             self.peer.abort(LinkTruncated(f"decryption failed: bytes were {self.harm} on the way"))
             return
         other = self.peer
+        if size > network.limits.max_under_way and isinstance(item, Packet) and self._is_refused(item):
+            return
         other._context.run(other._take, item, size)
         if self._error is not None and other._error is not None and not (self._wire or other._wire):
             del self.peer, other.peer  # a simulation rarely collects garbage, and each round may leave a million links
+
+    def _is_refused(self, packet: Packet) -> bool:
+        """Refuse tensors that were not agreed, as over a socket. Agreed ones pass: they need no memory here."""
+        receiver = self.peer._receiver
+        if receiver is None or self._receiver is None:
+            return False
+        sizes = tuple(buffer.nbytes for buffer in packet.buffers)
+        agreed = receiver.admit(packet.head, sizes)
+        most, _ = share_of(self._network.limits, sum(sizes), agreed)
+        if agreed or sum(sizes) <= most:
+            return False
+        self._receiver.packet_refused(packet, refusal_of(packet, self.remote, most, agreeable=True))
+        return True
 
     def _begin(self, receiver: Receiver) -> None:
         if self._dead:

@@ -7,9 +7,12 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
-__all__ = ["Rebuild", "is_jax_key", "jax_node", "walk"]
+from p2pfl.errors import InvalidTree, UserError
+
+__all__ = ["Rebuild", "check_depth", "is_jax_key", "jax_node", "walk"]
 
 _ROOT = "the value"  # the name of a tree that is a single leaf
+_DEEPEST = 100  # levels; a walk takes three frames for each, and Python's stack has 1,000
 
 Rebuild = Callable[[Sequence[Any]], Any]
 """Makes a tree, or a part of it, from all leaves. It holds no reference to the first ones."""
@@ -17,8 +20,18 @@ Rebuild = Callable[[Sequence[Any]], Any]
 
 def walk(tree: Any) -> tuple[list[tuple[str, Any]], Rebuild]:
     """The leaves with their names, in an order that does not depend on the order of the dicts."""
+    check_depth(tree, "the pytree")
     leaves: list[tuple[str, Any]] = []
     return leaves, _walk(tree, "", leaves, in_node=False)
+
+
+def check_depth(tree: Any, name: str, error: type[UserError] = InvalidTree, depth: int = 0) -> None:
+    """Raise `error` for containers that no walk would get through. `depth`: the levels above this tree."""
+    if depth > _DEEPEST:
+        raise error(f"{name} contains itself, or has over {_DEEPEST} levels; take that reference out, or flatten it")
+    if isinstance(tree, Mapping | list | tuple):
+        for child in tree.values() if isinstance(tree, Mapping) else tree:
+            check_depth(child, name, error, depth + 1)
 
 
 def _walk(part: Any, path: str, leaves: list[tuple[str, Any]], *, in_node: bool) -> Rebuild:

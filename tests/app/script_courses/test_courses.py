@@ -312,7 +312,7 @@ REFUSALS = [
     (within(lambda group: group.sum(1)), STAR, "no effect"),
     (within(lambda group: group.sum(1)), STAR | NOISE, "noise"),
     (within(lambda group: group.start_from(1)), STAR, "start_from"),
-    (within(lambda group: group.sum(np.zeros(20_000))), STAR, "16,384"),
+    (within(lambda group: group.sum(np.zeros(300_000))), STAR, "262,144"),
     (within(lambda group: [group.sum(np.zeros(1 + (group.index == 2))), loop(group)]), STAR, "differs"),
     (within(lambda group: loop(group, 1 + (group.index == 0))), STAR, "loop has 2 rounds"),
     (within(lambda group: [loop(group), loop(group)]), RING, "one loop"),

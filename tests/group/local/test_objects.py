@@ -167,7 +167,6 @@ def test_what_cannot_be_saved_or_restored_is_named():
         saved({"log": [object()]})
     endless = {}
     endless["self"] = endless
-    assert LocalObjects([endless]).personal() == []
     with pytest.raises(ConfigError, match="contains itself"):
         saved(endless)
     content = saved(nn.Linear(2, 2), np.zeros(2))

@@ -18,7 +18,16 @@ from p2pfl.app.host.joining.offers import CourseText, ask_hub, ask_member
 from p2pfl.app.host.joining.policy_check import PolicyCheck
 from p2pfl.app.host.joining.pooled_statistics import DataOffers, offer_data
 from p2pfl.app.host.joining.resume import OpenRun, StoredRun
-from p2pfl.errors import ConfigError, CourseError, LinkClosed, LinkError, RemoteError, RunReplaced, UserError
+from p2pfl.errors import (
+    ConfigError,
+    CourseError,
+    JournalError,
+    LinkClosed,
+    LinkError,
+    RemoteError,
+    RunReplaced,
+    UserError,
+)
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal
 from p2pfl.learn.arrays import ArrayLayout, Floats, Laid
@@ -35,8 +44,8 @@ from p2pfl.wire.tensor import Schema, Tensors, TensorSpec
 
 __all__ = [
     "FetchLayout", "FetchWeights", "FirstModelServer", "FirstWeights", "ModelLayout", "fetch_layout", "fetch_weights",
-    "first_of_client", "first_of_contact", "has_first", "offer_model", "store_first", "stored_first",
-    "stored_layout", "with_own_weights",
+    "first_from_last_round", "first_of_client", "first_of_contact", "has_first", "offer_model", "store_first",
+    "stored_first", "stored_layout", "with_own_weights",
 ]  # fmt: skip
 
 AnswerT = TypeVar("AnswerT", bound=Message)
@@ -44,8 +53,9 @@ AnswerT = TypeVar("AnswerT", bound=Message)
 _ANSWER_SECONDS = 1.0  # for a refusal to reach the hub, before this node ends
 
 
-class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
-    """The answer to FetchLayout; see FirstModel. `layout` is empty if the sender has no model to give."""
+@dataclass(frozen=True, slots=True)
+class ModelLayout:
+    """A FirstModel without its weights. `layout` is empty if the sender has no model to give."""
 
     layout: Laid = ()
     trainable: int = 0
@@ -68,7 +78,13 @@ class ModelLayout(Message, reveals=Reveals.FIRST_MODEL):
         return FirstModel(self.layout, self.trainable, self.frozen, params, self.state, self.meanings, self.normalising)
 
 
-class FetchLayout(Request[ModelLayout], reveals=Reveals.NOTHING):
+class LayoutText(Message, reveals=Reveals.FIRST_MODEL):
+    """The answer to FetchLayout: a ModelLayout as JSON, since the head of a message has no room for a long one."""
+
+    json: bytes
+
+
+class FetchLayout(Request[LayoutText], reveals=Reveals.NOTHING):
     """Send me the names and shapes of the model."""
 
 
@@ -100,7 +116,7 @@ class FirstModelServer:
     """Called after the first such refusal."""
 
     @FetchLayout.handler
-    async def layout(self, request: FetchLayout, peer: Peer) -> ModelLayout:
+    async def layout(self, request: FetchLayout, peer: Peer) -> LayoutText:
         if not (self.is_hub or self.may_have(peer.id)):
             raise CourseError("this node does not send its model to you")
         try:
@@ -109,8 +125,8 @@ class FirstModelServer:
             self.refusal, is_first = error, self.refusal is None
             if is_first:
                 self.refused()
-            return ModelLayout()
-        return ModelLayout.of(first, self.withheld)
+            return LayoutText(msgspec.json.encode(ModelLayout()))
+        return LayoutText(msgspec.json.encode(ModelLayout.of(first, self.withheld)))
 
     @FetchWeights.handler
     async def weights(self, request: FetchWeights, peer: Peer) -> FirstWeights:
@@ -212,9 +228,10 @@ async def fetch_layout(peer: Peer, *, is_hub: bool) -> ModelLayout:
     """
     node, who = peer.node, peer.label
     try:
-        told = await _ask(peer, FetchLayout(), is_hub=is_hub)
-    except RemoteError as error:
-        raise CourseError(f"{who} does not send its model, which own code needs here; upgrade its p2pfl") from error
+        answer = await _ask(peer, FetchLayout(), is_hub=is_hub)
+        told = msgspec.json.decode(answer.json, type=ModelLayout)
+    except (RemoteError, msgspec.DecodeError) as error:
+        raise CourseError(f"{who} does not send its model, which own code needs here: {error}") from error
     if not told.layout:
         raise CourseError(
             f"{who} has given no model, and its output says why; for p2pfl client, name one in the course file, as "
@@ -253,9 +270,10 @@ async def with_own_weights(told: ModelLayout, own: Callable[[], FirstModel] | No
 
 
 async def store_first(journal: Journal, first: FirstModel) -> None:
-    """Store the first model of a run. Raises JournalError."""
-    await journal.keep(JournalEntry.FIRST_WEIGHTS, {"params": first.params})
-    await journal.keep(FIRST_LAYOUT, {"layout": msgspec.json.encode(ModelLayout.of(first)).decode()})
+    """Store the first model of a run. Both files have its layout, in case one is damaged. Raises JournalError."""
+    layout = msgspec.json.encode(ModelLayout.of(first)).decode()
+    await journal.keep(JournalEntry.FIRST_WEIGHTS, {"params": first.params, "layout": layout})
+    await journal.keep(FIRST_LAYOUT, {"layout": layout})
 
 
 def has_first(before: StoredRun | OpenRun | None) -> bool:
@@ -265,8 +283,8 @@ def has_first(before: StoredRun | OpenRun | None) -> bool:
 
 def stored_layout(journal: Journal) -> ModelLayout | None:
     """The layout of the first model that a run has stored, if any."""
-    told = journal.kept(FIRST_LAYOUT)
-    return None if told is None else msgspec.json.decode(str(told["layout"]), type=ModelLayout)
+    told = journal.kept(FIRST_LAYOUT) or journal.kept(JournalEntry.FIRST_WEIGHTS) or {}
+    return None if "layout" not in told else msgspec.json.decode(str(told["layout"]), type=ModelLayout)
 
 
 def stored_first(before: StoredRun | None) -> FirstModel | None:
@@ -275,6 +293,21 @@ def stored_first(before: StoredRun | None) -> FirstModel | None:
     if before is None or told is None or (weights := before.journal.kept(JournalEntry.FIRST_WEIGHTS)) is None:
         return None
     return told.with_weights(np.asarray(weights["params"]))
+
+
+def first_from_last_round(before: StoredRun) -> FirstModel | None:
+    """A server's stand-in for lost first weights; None if its run has got no model yet. Raises JournalError."""
+    told = stored_layout(before.journal)
+    last = before.journal.last()
+    if told is None and last is None:
+        return None
+    params = np.asarray(() if last is None else last.state.get("params", ()), np.float32)
+    if told is None or params.size != ArrayLayout(told.layout).numel:
+        raise JournalError(
+            f"{before.path}/kept-{JournalEntry.FIRST_WEIGHTS}.safetensors is missing or damaged, and no site can give "
+            "the first model again; restore the file from a backup, or begin a new run"
+        )
+    return told.with_weights(params)
 
 
 async def _ask(peer: Peer, request: Request[AnswerT], *, is_hub: bool) -> AnswerT:

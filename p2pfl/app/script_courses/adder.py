@@ -189,6 +189,8 @@ class ScriptAdder:
         if odd := _odd_callers(plan, self._others(plan)):
             await self._answer(blank.place, replace(blank, cause="calls differ"), odd)
             return True
+        if self._is_passed_by_all(plan):  # Without masks, the caller would get its own value as the pooled one.
+            plan = plan._replace(needed=max(plan.needed, 2))
         accepted = self._attendance.plan(plan.adding)
         adding = {seat: each for seat, each in plan.adding.items() if each.peer.id in accepted.members}
         # A sum whose masks have begun to come off had enough sites, so fewer may finish it.
@@ -298,6 +300,13 @@ class ScriptAdder:
 
     def _others(self, plan: _PlannedCall) -> list[PlaceTold]:
         return [each.told for seat, each in self._places.present.items() if seat not in plan.callers]
+
+    def _is_passed_by_all(self, plan: _PlannedCall) -> bool:
+        """Whether a call has only one caller, since the other scripts have cancelled it and gone on."""
+        place = plan.blank.place
+        company = self._places.company(place)
+        others = (each.told for seat, each in self._places.present.items() if seat in company and not each.has_left)
+        return len(plan.callers) == 1 and any(told.place > place and told.exit is None for told in others)
 
     def _shortage(self, plan: _PlannedCall) -> CallOutcome | None:
         """The failure of a call that too few sites can make, or None while that may still change."""

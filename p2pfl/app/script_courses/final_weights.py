@@ -8,6 +8,7 @@ from p2pfl.app.inference.group_model import agreed_members
 from p2pfl.app.runs.script_folders import COURSE_RUN
 from p2pfl.app.script_courses.program import CourseProgram
 from p2pfl.app.script_courses.trainings import SiteModel, Trainings
+from p2pfl.bounds import ENDLESS
 from p2pfl.errors import RoundsAbandoned
 from p2pfl.learn.arrays import ArrayLayout, Floats
 from p2pfl.rounds.finish.events import is_final
@@ -84,6 +85,13 @@ class FinalWeights:
             self.model = model._replace(rounds=made_rounds)
             return self.model
         return model
+
+    def tell_if_cut_short(self) -> None:
+        """Tell of a final model with fewer rounds than the loop has."""
+        if self.model is not None and self.model.rounds < self._count:
+            cause = "the course has ended" if self._seat.home.facts.end is None else "other sites have ended the run"
+            of_count = "" if self._count == ENDLESS else f" of {self._count}"
+            self._program.note(f"this site stops after {self.model.rounds}{of_count} rounds, as {cause}")
 
     def _tell_of_own_model(self) -> None:
         made_rounds = self._seat.means.rounds  # It is 0 if the algorithm keeps no record.

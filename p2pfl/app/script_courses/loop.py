@@ -15,7 +15,7 @@ If a mean has to wait for this site's weight, `round_mean` returns without it; s
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,7 +33,7 @@ from p2pfl.app.script_courses.own_misses import OwnMisses
 from p2pfl.app.script_courses.program import CourseProgram
 from p2pfl.app.script_courses.received import GivenModel
 from p2pfl.app.script_courses.repeats import UnendedRound, ask_if_needed
-from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, SiteModel, Trainings
+from p2pfl.app.script_courses.trainings import AskedTraining, OptimizerAsks, SiteModel, SiteUpdate, Trainings
 from p2pfl.app.script_courses.updates import SentUpdate, TrainedRound, UpdateSender
 from p2pfl.app.script_courses.vector import CourseVector
 from p2pfl.bounds import ENDLESS
@@ -229,6 +229,7 @@ class CourseLoop:
         await self._seat.until(self._look_for_news, seconds)
 
     async def round_after(self, last: int | None) -> int | None:
+        await self._program.cancelled_mean.resume()
         repeated = self._deferral.repeat()
         if repeated is not None:
             self._program.names.begin_round()
@@ -390,20 +391,43 @@ class CourseLoop:
 
     # -- the mean ----------------------------------------------------------------------------------------------------
 
-    def averaging(self) -> AbstractContextManager[None]:
-        return self._program.turn()
+    @contextmanager
+    def averaging(self) -> Iterator[None]:
+        with self._program.turn(), self._program.cancelled_mean.resumed_by(self._add_nothing):
+            yield
 
     async def round_mean(self, read: Callable[[], FlatTree[Any]], weight: float) -> RoundMean:
         before = self._start
         with self._misses.averaging(self._round + 1, weight):
             sent = await self._send_update(before, read, weight)
-            with self._deferral.awaiting_mean(sent, weight), self._awaiting_model():
-                outcome = await self._await_outcome(sent)
+        with self._program.cancelled_mean.resumed_by(partial(self._resume_mean, before, sent, weight)):
+            return await self._mean_after(before, sent, weight)
+
+    async def _add_nothing(self) -> None:
+        """Give the weight 0 for an update that was cancelled before it left. The script may have changed it since."""
+        if self._deferral.round is None:  # `_resume_training` may have asked for a training that has yet to come.
+            await self._await_news()
+        self._training = self._deferral.training(self._round) or self._training
+        sent = SentUpdate(0, set())
+        self._updates.hand_over(self._training, SiteUpdate(None), sent)
+        with self._program.cancelled_mean.resumed_by(partial(self._resume_mean, self._start, sent, 0)):
+            await self._resume_mean(self._start, sent, 0)
+
+    async def _resume_mean(self, before: SiteModel, sent: SentUpdate, weight: float) -> None:
+        await self._mean_after(before, sent, weight)
+        # The script's values stem from the model before. A server could use that to read them beside known ones.
+        if not self._seat.floors.needs_all_sites:
+            self.note_loaded(self.common)
+
+    async def _mean_after(self, before: SiteModel, sent: SentUpdate, weight: float) -> RoundMean:
+        awaiting = self._deferral.awaiting_mean(sent, weight)
+        with self._misses.averaging(self._round + 1, weight), awaiting, self._awaiting_model():
+            outcome = await self._await_outcome(sent)
         if outcome is None:
             return self._defer(before, sent)
         self._take_model(before, outcome)
         if outcome.is_lost and sent.weight > 0 and self._trains_further:
-            self._keep_trained(read)
+            self._trained = SiteModel(sent.copy_trained(), self._round)  # `GroupRounds` is about to overwrite it.
         self._move_past_mean(outcome)
         # The course may take an update and still make the mean without it, so only the record can tell.
         record = outcome.record
@@ -497,11 +521,6 @@ class CourseLoop:
         # An algorithm that measures the steps of a training needs them to begin at the server's model.
         return self._training is None or self._training.asks.correction is None
 
-    def _keep_trained(self, read: Callable[[], FlatTree[Any]]) -> None:
-        """Copy the script's weights, which `GroupRounds` is about to overwrite. Only a lost round pays for a copy."""
-        own = read()
-        self._trained = SiteModel(own.layout.joined(own.lent or own.content), self._round)
-
     def _move_past_mean(self, outcome: _RoundOutcome) -> None:
         """Go to the half after the mean. Its calls describe the loaded model, so that model decides the round."""
         self._seats_in_mean = outcome.record.seats
@@ -537,28 +556,20 @@ class CourseLoop:
 
     def close(self, *, was_entered: bool) -> None:
         self._hooks.remove()
+        self._program.cancelled_mean.rest = None
         if not was_entered:  # The loop has failed to open, so there is no round to end and no exit to report.
             return
         self._forget_unended()
         self.common = self._start  # `GroupRounds` loads it next, and it must be a global model.
         leaving = None
-        if self.common is self._final.model:
-            self._tell_if_cut_short()
-        else:
+        if self.common is not self._final.model:
             leaving = self._leave_early()
+        elif not self._has_finished:
+            self._final.tell_if_cut_short()
         self._report.tell(place=ScriptPlace(ScriptStage.AFTER), exit=leaving, joins=False)
 
     def counts(self) -> MeansCounted | None:
         return self._misses.counts()
-
-    def _tell_if_cut_short(self) -> None:
-        """Tell of a final model with fewer rounds than the loop has, unless this script has asked for that."""
-        rounds = self.common.rounds
-        count = self._settings.count
-        if rounds < count and not self._has_finished:
-            cause = "the course has ended" if self._home.facts.end is None else "other sites have ended the run"
-            of_count = "" if self._settings.is_endless else f" of {count}"
-            self._program.note(f"this site stops after {rounds}{of_count} rounds, as {cause}")
 
     def _leave_early(self) -> LoopExit:
         """Make the report of an exit without the final model."""

@@ -54,6 +54,14 @@ class SentUpdate:
     """Whether the course has still waited for the update."""
     is_withdrawn: bool = False
     """Whether it has left its sum again; see `OwnDeferral.withdraw`."""
+    read: Callable[[], FlatTree[Any]] | None = None
+    """Reads the script's model, if the update has a weight."""
+
+    def copy_trained(self) -> TreeBytes:
+        """Copy the script's weights. Only a lost round pays for that."""
+        assert self.read is not None, "the update has a weight"
+        own = self.read()
+        return own.layout.joined(own.lent or own.content)
 
 
 class UpdateSender:
@@ -99,12 +107,17 @@ class UpdateSender:
         if weight and sent.mean_weight:
             update = await self._make_update(asked, trained, weight / sent.mean_weight, steps)
             sent.weight = weight
-        # This is checked last, since the course may give the training up during any of the waits above.
-        if asked.is_open:
+            sent.read = read
+        # This comes last, since the course may give the training up during any of the waits above.
+        self.hand_over(asked, update, sent)
+        return sent
+
+    def hand_over(self, asked: AskedTraining | None, update: SiteUpdate, sent: SentUpdate) -> None:
+        """Answer a training, if the course still waits for it."""
+        if asked is not None and asked.is_open:
             asked.answer(update)
             self._seat.node.notify_change()
             sent.is_taken = True
-        return sent
 
     async def _keep_unended(self, round: TrainedRound, asked: AskedTraining) -> None:
         if self._unended is None:

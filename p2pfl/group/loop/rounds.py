@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
@@ -361,12 +362,17 @@ class GroupRounds(Generic[ModelT]):
         assert self._skips is not None, "the loop is open"
         self._checks.note_training(self._model.watch.end_training())
         self._script.check_saved(self._backend.gate)
-        if weight and self._unshared is not None:
-            await self._unshared.check()
-        # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
-        weight = await self._backend.noise.before_mean(self._skips.allowed_weight(weight))
         number = training.number
         travelling = training.travelling
+        try:
+            if weight and self._unshared is not None:
+                await self._unshared.check()
+            # The guard charges DP-SGD before anything leaves. With a budget that is spent, it makes the weight 0.
+            weight = await self._backend.noise.before_mean(self._skips.allowed_weight(weight))
+        except asyncio.CancelledError:
+            self._enter(RoundAveraging(number, travelling))
+            with self._backend.averaging() if travelling is None else nullcontext():  # The mean takes its place.
+                raise
 
         # With overlap, the script trains on while its value is added, so the call needs a copy.
         read = self._flat if self._settings.overlap else self._borrowed

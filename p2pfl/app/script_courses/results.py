@@ -99,11 +99,18 @@ class ScriptResults:
     ) -> None:
         self.step += 1
         if numbers:
-            sites = self._names(seats), self._names(absent)
             round = place.round + 1 if place.is_in_round else None
-            is_endless = place.is_in_round and self._home.facts.rounds == ENDLESS
-            marks = is_of_changed_model, is_endless, missed
-            result = PooledResult(self.step, int(place.stage), round, numbers, *sites, None, *marks)
+            result = PooledResult(
+                self.step,
+                int(place.stage),
+                round,
+                numbers,
+                counted=self._names(seats),
+                absent=self._names(absent),
+                is_of_changed_model=is_of_changed_model,
+                is_endless=place.is_in_round and self._home.facts.rounds == ENDLESS,
+                missed=missed,
+            )
             self.history.add(result)
             self._file.add(result)
 

@@ -55,7 +55,12 @@ async def test_only_allowed_nodes_link(has_key, tmp_path):
         assert not await is_admitted(host, **options)
 
 
-@pytest.mark.parametrize("argument", ["network_key", "folder", "allow", "tls_ca"])
+@pytest.mark.parametrize("argument", ["network_key", "allow", "tls_ca"])
 def test_a_given_transport_is_not_set_up_again(argument):
     with pytest.raises(ConfigError, match=argument):
         Node(transport=MemoryNetwork().transport(), **{argument: "file"})
+
+
+def test_a_given_transport_over_sockets_has_its_identity_already(tmp_path):
+    with pytest.raises(ConfigError, match="folder"):
+        Node(transport=Node().transport, folder=tmp_path)

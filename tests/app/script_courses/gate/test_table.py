@@ -25,10 +25,15 @@ ROWS = [
 
 
 def cells(is_wanted):
-    rows = filter(is_wanted, ROWS)
-    found = [(row, topology) for row in rows for topology in TOPOLOGIES if topology not in row.exempt]
-    ids = [f"{row.__module__.rpartition('rows_')[2]}-{row.__name__}-{topology}" for row, topology in found]
-    return pytest.mark.parametrize(("row", "topology"), found, ids=ids)
+    """CI runs each row in one topology, and takes those in turn. The other cells are costly."""
+    found = []
+    for number, row in enumerate(filter(is_wanted, ROWS)):
+        topologies = [topology for topology in TOPOLOGIES if topology not in row.exempt]
+        for topology in topologies:
+            marks = () if topology == topologies[number % len(topologies)] else pytest.mark.costly
+            name = f"{row.__module__.rpartition('rows_')[2]}-{row.__name__}-{topology}"
+            found.append(pytest.param(row, topology, id=name, marks=marks))
+    return pytest.mark.parametrize(("row", "topology"), found)
 
 
 @pytest.fixture(autouse=True)

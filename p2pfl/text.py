@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import logging
 import re
+import shlex
 import unicodedata
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 __all__ = [
     "aligned", "cell", "decode_text", "joined", "json_line", "log_line", "log_note", "name_cell", "name_key",
-    "one_line", "plain", "printable", "some", "toml_value", "visible", "with_pronoun",
+    "one_line", "plain", "printable", "shell_word", "some", "toml_value", "visible", "with_pronoun",
 ]  # fmt: skip
 
 _ANSI = re.compile(
@@ -94,6 +95,15 @@ def log_note(log: logging.Logger, sentence: object) -> None:
 def with_pronoun(name: str, reason: str) -> str:
     """A reason for a sentence that has named its peer already: "bob (0123456789) is late" becomes "it is late"."""
     return re.sub(rf"^{re.escape(name)}(?: \(\w{{1,10}}\))? (?=(?:is|has|was|failed|broke) )", "it ", reason)
+
+
+def shell_word(value: object) -> str:
+    """A path or a name as one argument of a command that the user may copy.
+
+    >>> shell_word("runs/a"), shell_word("my runs/$a")
+    ('runs/a', "'my runs/$a'")
+    """
+    return shlex.quote(str(value))
 
 
 def some(names: Sequence[str], most: int = 5) -> str:

@@ -12,6 +12,7 @@ from typing import BinaryIO
 from p2pfl.atomic import locked, whole_file
 from p2pfl.errors import IdentityError
 from p2pfl.forks import forks_delayed, keep_from_children
+from p2pfl.text import shell_word
 
 __all__ = ["open_to_lock", "read_secret", "try_to_lock", "write_secret"]
 
@@ -52,7 +53,7 @@ def _way_to_protect(path: Path) -> str:
                 "its file system has no private files, so work in another folder, "
                 "such as one in your home folder (in WSL, not below /mnt)"
             )
-    return f"run chmod 600 {path}"
+    return f"run chmod 600 {shell_word(path)}"
 
 
 def open_to_lock(path: Path) -> BinaryIO:

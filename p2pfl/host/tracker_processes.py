@@ -18,12 +18,12 @@ from typing import Literal
 
 from p2pfl.errors import MissingPackage, pip_install
 
-__all__ = ["ENDED", "TrackerName", "check_trackers", "tracked"]
+__all__ = ["RunOutcome", "TrackerName", "check_trackers", "tracked"]
 
 log = logging.getLogger("p2pfl.app")
 TrackerName = Literal["tensorboard", "mlflow", "wandb"]
-ENDED = "ended"
-"""Tells a tracker's program that its run cannot be resumed."""
+RunOutcome = Literal["finished", "failed", "killed"]
+"""`killed`: by Ctrl-C or a signal. Such a run can be resumed, like one that has failed."""
 _REPORT = "report.json"  # a course writes it at its end
 _PACKAGES = {"tensorboard": "tensorboard>=2.18", "mlflow": "mlflow>=3", "wandb": "wandb>=0.32"}
 _SILENT_SECONDS, _LINGER_SECONDS = 2.0, 30.0  # at the end of a run, until trackers have taken the last rounds
@@ -39,12 +39,12 @@ def check_trackers(names: Sequence[str]) -> None:
 
 @contextmanager
 def tracked(
-    folder: Path, names: Sequence[str], say: Callable[[str], None], has_ended: Callable[[], bool] = bool
+    folder: Path, names: Sequence[str], say: Callable[[str], None], outcome: Callable[[], RunOutcome] = lambda: "killed"
 ) -> Iterator[Sequence[threading.Thread]]:
     """Send the run in `folder` to these trackers during the block, and to those that had it before a restart.
 
     `say` prints a line for the user. It is called on other threads, one for each tracker, which the block gets. They
-    end when the trackers have everything. `has_ended`: tells the end of a run that writes no report.
+    end when the trackers have everything. `outcome`: that of a block without an error, if it writes no report.
     """
     known = (name for name in _PACKAGES if (folder / f"tracker-{name}.json").exists())
     before, started = _report_of(folder), {}
@@ -53,13 +53,19 @@ def tracked(
             started[name] = _Program(name, folder, say)
         except OSError as error:
             log.warning("%s gets no metrics, because its program cannot be started: %s", name, error)
+    has_failed = False
     try:
         yield [program.listening for program in started.values()]
+    except Exception:
+        has_failed = True
+        raise
     finally:
-        ended = has_ended() or _report_of(folder) != before
+        told: RunOutcome = "failed" if has_failed else outcome()
+        if _report_of(folder) != before:
+            told = "finished"
         for program in started.values():
-            program.conclude(ended)
-        if ended:
+            program.conclude(told)
+        if told != "killed":  # a container ends with this process, and would take the trackers' programs with it
             _linger({name: program.listening for name, program in started.items()}, say)
 
 
@@ -104,11 +110,11 @@ class _Program:
         self.listening = threading.Thread(target=self._listen, daemon=True)
         self.listening.start()
 
-    def conclude(self, ended: bool) -> None:
-        """Tell the process that no more rounds come. `ended`: the run cannot be resumed."""
+    def conclude(self, outcome: RunOutcome) -> None:
+        """Tell the process that no more rounds come."""
         assert self._process.stdin is not None, "it is a pipe"
         with suppress(OSError):  # the process is gone
-            self._process.stdin.write(ENDED if ended else "")
+            self._process.stdin.write(outcome)
             self._process.stdin.close()
 
     def _listen(self) -> None:

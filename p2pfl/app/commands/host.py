@@ -12,6 +12,7 @@ from p2pfl.app.terminal.parser import last_value, parse, wants_help
 from p2pfl.errors import require
 from p2pfl.node.credentials.invitation import is_invitation
 from p2pfl.rounds.server.settings import FedAvgSettings
+from p2pfl.text import shell_word
 
 __all__ = ["hub_command", "hub_preset", "join_command", "join_preset"]
 
@@ -41,7 +42,7 @@ def hub_preset(arguments: list[str]) -> tuple[list[str], Preset]:
     """Separate the options from the course file, and make the network key if there is none. Raises UserError."""
     named = bool(arguments) and not arguments[0].startswith("-")
     course, rest = (arguments[0], arguments[1:]) if named else (_COURSE, arguments)
-    program = f"p2pfl host {course}" if named else "p2pfl host"
+    program = f"p2pfl host {shell_word(course)}" if named else "p2pfl host"
     values = {**hub_options(), "invite": True}
     if "--dial-only" in rest:
         del values["listen"]

@@ -18,7 +18,7 @@ from p2pfl.app.policy.rules import SiteFacts, breaches, drowning
 from p2pfl.app.policy.terms import Terms
 from p2pfl.data.specs import names_function
 from p2pfl.privacy.policy import Policy
-from p2pfl.text import aligned, one_line, toml_value
+from p2pfl.text import aligned, one_line, shell_word, toml_value
 
 __all__ = ["advice", "own_code"]
 
@@ -86,7 +86,7 @@ def _commands(options: InitOptions, config: Config[Any], words: str) -> str:
     """The next commands, with what each of them does. `words`: the options by which a site accepts the course."""
     lines = []
     if options.folder != Path():
-        lines.append((f"cd {shlex.quote(str(options.folder))}", ""))
+        lines.append((f"cd {shell_word(options.folder)}", ""))
     simulate = "p2pfl simulate course.toml"
     if options.endless:
         simulate += " --course.no-endless --course.rounds 100"
@@ -111,7 +111,7 @@ def _options_of_a_host(options: InitOptions, config: Config[Any]) -> str:
     """The options that name a host's own data, and the code that it must allow."""
     text = ""
     if options.data:
-        text += f" --data {shlex.quote(Path(options.data[0]).name)}"
+        text += f" --data {shell_word(Path(options.data[0]).name)}"
     code = list(own_code(options).values())
     if config.data.tokenizer:
         code.append(config.data.tokenizer)

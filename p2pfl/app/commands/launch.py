@@ -78,6 +78,7 @@ def launch_command(arguments: list[str]) -> int:
         first = replace(first, settings=settings, unmasked=options.unmasked, may_be_left_out=options.may_be_left_out)
         first = replace(first, accept=checked_words(options.accept))
         places = [replace(first, rank=rank) for rank in range(options.nodes)]
+        sys.stderr.write(f"to follow this run: {command_line('status', folder, '--watch')}\n")
         try:
             asyncio.run(_launch(places, [*script, *own_arguments], loop))
         except asyncio.CancelledError:

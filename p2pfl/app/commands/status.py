@@ -36,17 +36,18 @@ from p2pfl.app.terminal.options import Positional
 from p2pfl.app.terminal.parser import parse
 from p2pfl.errors import ConfigError, PeerUnreachable, require
 from p2pfl.host.status.status import NodeStatus
-from p2pfl.host.status.status_file import SILENT_SECONDS, aged, is_in_group, silent
+from p2pfl.host.status.status_file import GROUP_STATUS, SILENT_SECONDS, aged, is_in_group, silent
 from p2pfl.host.token_file import read_token
 from p2pfl.link.address import PATH, parse_address
 from p2pfl.link.web.pages import system_words
 from p2pfl.link.web.tls import TlsSettings
-from p2pfl.text import json_line
+from p2pfl.text import json_line, shell_word
 
 __all__ = ["status_command"]
 
 Statuses = AsyncGenerator[NodeStatus, None]
 
+_RUNS = Path("runs")
 _EVERY_SECONDS = 1.0
 _MAX_BYTES = 16 << 20  # of one status
 _REFUSALS: dict[int, str] = {
@@ -64,13 +65,13 @@ class StatusOptions:
     """Show how a run stands: its round, members and their links, accuracy, traffic, privacy, disk and memory."""
 
     target: Positional[str] = ""
-    """The address of a node, such as :7700, a run folder, or the folder of a group's member; by default the run in
-    --runs that was written last."""
+    """The address of a node, such as :7700, a run folder, or the folder of a group's member; by default the run that
+    was written last, in --runs or in a site's folder here."""
     watch: bool = False
     """Update every second, until the run has finished."""
     json: bool = False
     """One JSON object per status instead of text."""
-    runs: Path = Path("runs")
+    runs: Path = _RUNS
     """The folder with the runs."""
     live_token: Path | None = None
     """A copy of the node's token file."""
@@ -97,6 +98,8 @@ def _statuses(options: StatusOptions) -> Statuses:
     folder = _folder(options.target, options.runs)
     if folder is None:
         return _of_node(options)
+    if is_in_group(folder):
+        return _of_group(folder)
     if is_launched(folder):
         member = member_folder(folder)
         return _of_group(member) if is_in_group(member) else _of_folder(member)
@@ -127,6 +130,9 @@ def _folder(target: str, runs: Path) -> Path | None:
         written = {file: file.parent for file in files}
         for folder in scripts_in(runs):
             written |= dict.fromkeys((*folder.glob(REHEARSAL), *members_in(folder), *course_runs(folder)), folder)
+        if runs == _RUNS:  # The others suggest the bare command for a lost site, since they do not know its folder.
+            for folder in (Path(), *Path().glob("*/")):
+                written |= dict.fromkeys((*folder.glob(GROUP_STATUS), *course_runs(folder)), folder)
         require(bool(written), f"there is no run in {runs}; give a run folder, or an address such as :7700")
         return written[max(written, key=lambda path: path.stat().st_mtime)]
     places = (Path(target), runs / target)
@@ -135,7 +141,7 @@ def _folder(target: str, runs: Path) -> Path | None:
     if course_home(Path(target), "").parent.is_dir():
         neither = f"{target} has no round yet, since not all sites have come; for their number, see the server's output"
     if fetched_runs(Path(target)):
-        neither = f"{target} is the result of a job, and has no status; see `p2pfl report {target}`"
+        neither = f"{target} is the result of a job, and has no status; see `p2pfl report {shell_word(target)}`"
     require(found is not None or ":" in target or target.isdecimal(), neither)
     return found
 

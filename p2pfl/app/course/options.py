@@ -18,6 +18,7 @@ from p2pfl.app.terminal.parser import last_value, parse, values_of, wants_help
 from p2pfl.app.terminal.shared_options import CodeOptions
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.arithmetic import make_reproducible
+from p2pfl.text import shell_word
 
 __all__ = ["CourseOptions", "names_course", "parse_course", "parse_options", "unnamed_data_notes"]
 
@@ -46,7 +47,7 @@ def parse_options(options: Any, arguments: list[str], program: str, page: HelpPa
         all(len(files) < 2 for files in values_of("--data", rest)),
         "--data takes one file; for one at each site, write --data.files A B C --partition.scheme own",
     )
-    parsed = parse_course(options, Path(arguments[at]), rest, f"{program} {arguments[at]}", page)
+    parsed = parse_course(options, Path(arguments[at]), rest, f"{program} {shell_word(arguments[at])}", page)
     if parsed.config.partition.scheme != "natural" or last_value("--topology.n", rest):
         return parsed
     from p2pfl.app.course.build import with_natural_clients  # noqa: PLC0415 - loads numpy

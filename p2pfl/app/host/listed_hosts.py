@@ -6,7 +6,6 @@ If the peers include the host itself, all hosts may have the same command. They 
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -26,6 +25,7 @@ from p2pfl.errors import ConfigError, RunReplaced, UserError, require
 from p2pfl.host.own_port import listen_as_listed
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.owned import make_owned_folder
+from p2pfl.text import shell_word
 
 __all__ = ["STILL_RUNNING", "ListedHosts"]
 
@@ -77,7 +77,7 @@ class ListedHosts:
 
     def _id_command(self) -> str:
         identity = self._options.identity
-        return f"run `p2pfl id {shlex.quote(str(identity))}`" if identity else "run `p2pfl id`"
+        return f"run `p2pfl id {shell_word(identity)}`" if identity else "run `p2pfl id`"
 
     async def _offer(self, left: StoredRun | None) -> Offered | None:
         hosts = self._hosts

@@ -25,6 +25,7 @@ from p2pfl.data.specs import DataSpec, OwnExport, SiteSpec, is_common
 from p2pfl.errors import ConfigError, require
 from p2pfl.learn.training.per_seat import OF_HOSTS, check_host_train
 from p2pfl.privacy.policy_reader import read_policy
+from p2pfl.text import shell_word
 
 __all__ = ["NODE", "Hosting", "HubTuning", "Joining", "LocalData", "NodeOptions", "Preset", "host_command"]
 
@@ -251,7 +252,7 @@ def host_command(arguments: list[str], preset: Preset = NODE) -> tuple[NodeOptio
         if not (joining.node.peers or joining.node.finds_peers):
             raise ConfigError("give --course FILE to start a course, or --peers ADDRESS to join one")
         return joining.node, None, replace(joining.data, start=joining.model.start, train=joining.train.given())
-    program = f"{preset.program} --course {named}" if named else preset.program
+    program = f"{preset.program} --course {shell_word(named)}" if named else preset.program
     hosting = parse_course(Hosting, Path(course), arguments, program, preset.page, node=node)
     finds_port = hosting.config.shape.is_hubless and not hosting.node.dial_only
     if not (hosting.node.listen or hosting.node.peers or hosting.node.relay or finds_port):

@@ -6,7 +6,6 @@ they are. Peers also know each other by their list of addresses; see sums/known_
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from p2pfl.app.policy.rules import SiteFacts
 from p2pfl.app.policy.terms import Terms
 from p2pfl.node.events import Note, Trouble
 from p2pfl.privacy.policy import Policy
+from p2pfl.text import shell_word
 
 __all__ = ["SitesUnlisted", "strangers"]
 
@@ -43,7 +43,7 @@ def strangers(policy: Policy, terms: Terms, site: SiteFacts, identity: Path | No
             f"{chooser} decides who else is in this site's masked sums; to accept only sites that you know, list the "
             "ids of all nodes in --allow-file"
         )
-    command = "p2pfl id" if identity is None else f"p2pfl id {shlex.quote(str(identity))}"
+    command = "p2pfl id" if identity is None else f"p2pfl id {shell_word(identity)}"
     way = "" if in_gossip else ", never through the server"
     listed = "their ids" if in_gossip else "their ids and the server's"
     return SitesUnlisted(

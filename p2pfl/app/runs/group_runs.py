@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, require
 from p2pfl.host.status.status_file import is_in_group, is_of_group
+from p2pfl.text import shell_word
 
 if TYPE_CHECKING:
     from p2pfl.group.member.stored_runs import StoredGroupRun
@@ -30,7 +31,8 @@ def group_runs(path: Path) -> dict[Path, StoredGroupRun]:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read ({error.strerror}); ask as the user who runs it") from error
     if not is_of_group(path):
-        require(bool(runs), f"{path} is no run; p2pfl runs --runs {path.parent.parent} lists those of that folder")
+        listing = f"p2pfl runs --runs {shell_word(path.parent.parent)}"
+        require(bool(runs), f"{path} is no run; {listing} lists those of that folder")
         return {path if len(runs) == 1 else run.path: run for run in runs}
     names = Counter(run.name for run in runs)
     return {run.home.with_name(run.name) if run.name and names[run.name] == 1 else run.path: run for run in runs}

@@ -22,6 +22,7 @@ from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
+from p2pfl.text import shell_word
 
 if TYPE_CHECKING:
     from p2pfl.app.runs.rehearsals import Rehearsal
@@ -342,5 +343,5 @@ def _why(path: Path, error: OSError) -> str:
     if not path.exists():
         return "it does not exist; give a folder made by p2pfl simulate or a node, such as runs/NAME"
     if any(path.glob("*/metrics.jsonl")) or any(path.glob("*/site-0")):
-        return f"it contains run folders; name these, as in p2pfl report {path}/*"
+        return f"it contains run folders; name these, as in p2pfl report {shell_word(path)}/*"
     return f"metrics.jsonl cannot be read ({error.strerror}); give a folder made by p2pfl simulate or a node"

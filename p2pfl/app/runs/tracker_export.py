@@ -1,8 +1,8 @@
 """Sends the rounds of a run to an experiment tracker: `python -m p2pfl.app.runs.tracker_export TRACKER FOLDER`.
 
 host/tracker_processes.py starts this program beside a run. It reads the files of the run folder as they grow, so a
-slow or broken tracker never disturbs the run. It ends when its standard input does, which has ENDED if the run has
-ended, and nothing if it can be resumed. What it prints is for the user.
+slow or broken tracker never disturbs the run. It ends when its standard input does, which has the
+run's outcome, or nothing after a kill. What it prints is for the user.
 
 All trackers get the same names: `train/loss`, `eval/accuracy`, `client/accuracy` for what clients have measured, and
 `round/bytes` for measurements of a round. The step is the round. The numbers of a group are `pooled/NAME`.
@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import orjson
 
@@ -29,18 +29,19 @@ from p2pfl.app.course.shape import CourseShape
 from p2pfl.app.runs.group_runs import rows_of_history, the_group_run
 from p2pfl.errors import UserError
 from p2pfl.host.status.status_file import is_in_group
-from p2pfl.host.tracker_processes import ENDED
+from p2pfl.host.tracker_processes import RunOutcome
 from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.journal.owned import close_to_others, write_owned
 from p2pfl.learn.specs import metric_name
-from p2pfl.text import one_line
+from p2pfl.text import one_line, shell_word
 
-__all__ = ["ENDED", "follow", "params_of", "points_of"]
+__all__ = ["follow", "params_of", "points_of"]
 
 
 _LOOK_SECONDS, _RETRY_SECONDS = 1.0, 30.0
 _MAX_SECONDS = 600.0  # after the end of the run; what a tracker has not taken by then is lost
 _MAX_METRICS, _MAX_PARAMS = 1000, 100  # in a request to MLflow
+_EXIT_CODES = {"finished": 0, "failed": 1, "killed": 255}  # wandb itself gives 255 to Ctrl-C
 _QUIET = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "MLFLOW_EXPERIMENT_NAME": "p2pfl",
@@ -67,8 +68,8 @@ class Tracker(Protocol):
     def log(self, points: Sequence[Point]) -> None:
         """Add rounds."""
 
-    def end(self, report: Mapping[str, Any]) -> None:
-        """Close the run. `report`: the contents of report.json; empty if the run can be resumed."""
+    def end(self, report: Mapping[str, Any], outcome: RunOutcome) -> None:
+        """Close the run. `report`: the contents of report.json; empty if the run has not finished."""
 
 
 class _TensorBoard:
@@ -76,7 +77,7 @@ class _TensorBoard:
 
     def __init__(self, folder: Path, course: Mapping[str, Any], known: str) -> None:
         self.id = folder.name
-        self.where = f"tensorboard --logdir {folder.parent}"
+        self.where = f"tensorboard --logdir {shell_word(folder.parent)}"
         self._proto = import_module("tensorboard.compat.proto.summary_pb2")
         self._event = import_module("tensorboard.compat.proto.event_pb2").Event
         writer = import_module("tensorboard.summary.writer.event_file_writer")
@@ -95,7 +96,7 @@ class _TensorBoard:
             self._add(self._proto.Summary(value=values), round)
         self._writer.flush()
 
-    def end(self, report: Mapping[str, Any]) -> None:
+    def end(self, report: Mapping[str, Any], outcome: RunOutcome) -> None:
         if "model_hash" in report:
             text = import_module("tensorboard.plugins.text.summary_v2")
             self._add(text.text_pb("model_hash", str(report["model_hash"])), 0)
@@ -122,10 +123,10 @@ class _MLflow:
         while some := list(islice(every, _MAX_METRICS)):
             client.log_batch(self.id, metrics=some)
 
-    def end(self, report: Mapping[str, Any]) -> None:
+    def end(self, report: Mapping[str, Any], outcome: RunOutcome) -> None:
         if "model_hash" in report:
             self._mlflow.set_tag("model_hash", report["model_hash"])
-        self._mlflow.end_run("FINISHED" if report else "KILLED")
+        self._mlflow.end_run(outcome.upper())
 
 
 def _for_mlflow(name: str) -> str:
@@ -145,7 +146,7 @@ class _WandB:
             resume="allow" if known else None,
         )
         self.id = self._run.id
-        offline = f"wandb sync {Path(self._run.dir).parent} uploads the run"
+        offline = f"wandb sync {shell_word(Path(self._run.dir).parent)} uploads the run"
         self.where = offline if self._run.offline else self._run.url
 
     def log(self, points: Sequence[Point]) -> None:
@@ -155,11 +156,11 @@ class _WandB:
         for round, metrics in rows.items():
             self._run.log(metrics, step=round, commit=True)  # by default, the row would wait for the next step
 
-    def end(self, report: Mapping[str, Any]) -> None:
+    def end(self, report: Mapping[str, Any], outcome: RunOutcome) -> None:
         if "model_hash" in report:
             self._run.summary["model_hash"] = report["model_hash"]
             self._run.tags = (*(self._run.tags or ()), report["model_hash"])
-        self._run.finish(exit_code=0 if report else 1)
+        self._run.finish(exit_code=_EXIT_CODES[outcome])
 
 
 _KINDS: Mapping[str, Callable[[Path, Mapping[str, Any], str], Tracker]] = {
@@ -231,10 +232,6 @@ class _Following(ABC):
     def _take_news(self, *, is_last: bool) -> None:
         """Add the rounds after `_last_round` to those that wait."""
 
-    @abstractmethod
-    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
-        """See `Tracker.end`. `has_ended`: what the process that has started this one says."""
-
     @property
     def _last_round(self) -> int:
         return self._waiting[-1][0] if self._waiting else int(self._known["round"])
@@ -277,9 +274,6 @@ class _FollowingCourse(_Following):
         new = (row for row in rows_of(content[: len(content) - torn]) if row["round"] > self._last_round)
         return points_of(new, CourseShape(self._course).own_metrics)
 
-    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
-        return object_of(self._folder / "report.json") if has_ended else {}
-
 
 class _FollowingGroup(_Following):
     def __init__(self, name: str, path: Path) -> None:
@@ -297,9 +291,6 @@ class _FollowingGroup(_Following):
             if row["round"] > self._last_round:
                 numbers = {f"pooled/{one_line(name)}": float(value) for name, value in row["metrics"].items()}
                 self._waiting.append((row["round"], numbers))
-
-    def report(self, *, has_ended: bool) -> Mapping[str, Any]:
-        return {"ended": "all its rounds were sent"}
 
 
 def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
@@ -322,8 +313,9 @@ def follow(name: str, folder: Path) -> Iterator[tuple[str, str]]:
     overdue.daemon = True
     overdue.start()
     try:
-        is_final = sys.stdin.read() == ENDED  # otherwise the run can be resumed
-        following.send(is_last=True).end(following.report(has_ended=is_final))
+        outcome = cast("RunOutcome", sys.stdin.read() or "killed")
+        report = object_of(folder / "report.json") if outcome == "finished" else {}
+        following.send(is_last=True).end(report, outcome)
     except Exception as error:  # noqa: BLE001 - see above
         yield "warning", f"{name} lacks the last rounds of {folder}: {error}"
 

@@ -34,7 +34,7 @@ from p2pfl.group.places.variables import COURSE_TABLES
 from p2pfl.group.status.notices import ScriptWarning
 from p2pfl.group.status.pooled import MEAN, PooledResult
 from p2pfl.host.status.words import number
-from p2pfl.host.tracker_processes import tracked
+from p2pfl.host.tracker_processes import RunOutcome, tracked
 from p2pfl.link.address import parse_address
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
@@ -151,7 +151,11 @@ class _Coordinator:
         if self._runs.is_fresh:  # The name of a finished run may be meant for a new one.
             seat.meeting.seat_in_finished = lambda request, peer: None
         seat.results.history.follow(partial(self._show, seat.results.step))
-        with tracked(options.runs, options.track, display.line, lambda: seat.home.facts.has_left):
+
+        def outcome() -> RunOutcome:
+            return "finished" if seat.home.facts.has_left else "killed"
+
+        with tracked(options.runs, options.track, display.line, outcome):
             async with seat.running(trains=False):
                 self._introduce()
                 display.line(plain(f"run {home.facts.name or ''!r}, in {home.path}"))

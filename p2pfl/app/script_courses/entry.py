@@ -209,7 +209,7 @@ class CourseEntry(ProcessEntry[CourseProgram]):
         self.program = CourseProgram(seat, GroupNoise(self._noise_site()))
         await self._compare_start(seat.home.facts.run, seat.home.path, self.program.noise.gate, can_grow=False)
         await self.program.noise.adopt(self._options.noise)
-        self._track(seat.home.path, lambda: seat.home.facts.has_left)
+        self._track(seat.home.path)
         return self.program
 
     async def _find_own_address(self) -> None:

@@ -17,9 +17,9 @@ from p2pfl.group.member.stored_runs import StoredGroupRun
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.round_record import latest_sum
 from p2pfl.group.status.sentences import add_ending, group_about, group_privacy
-from p2pfl.group.status.watching import GROUP_EPSILON, GROUP_STATUS
+from p2pfl.group.status.watching import GROUP_EPSILON
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PrivacyAnswer, PrivacyStatus, TroubleRow
-from p2pfl.host.status.status_file import aged, is_of_group, read_status
+from p2pfl.host.status.status_file import GROUP_STATUS, aged, is_of_group, read_status
 from p2pfl.journal.disk import Folder
 from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Journal

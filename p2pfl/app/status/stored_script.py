@@ -19,9 +19,8 @@ from p2pfl.app.status.stored_group import group_result, group_status
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult, shown_name
-from p2pfl.group.status.watching import GROUP_STATUS
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
-from p2pfl.host.status.status_file import read_status
+from p2pfl.host.status.status_file import GROUP_STATUS, read_status
 from p2pfl.host.status.words import counted
 
 __all__ = ["script_result", "with_baselines"]

@@ -95,7 +95,7 @@ class GroupEntry(ProcessEntry[Program]):
         self._stack.callback(self.program.recorder.close)
         await self._compare_start(member.node.members.own.run, site.run.home, site.gate, can_grow=True)
         await self.program.noise.adopt(self._options.noise)
-        self._track(site.run.home, lambda: member.script.has_left)
+        self._track(site.run.home)
         return self.program
 
     async def _meet_neighbours(self, member: GroupMember) -> None:

@@ -10,8 +10,18 @@ import msgspec
 from p2pfl.host.status.status import NodeStatus, Phrase
 from p2pfl.host.status.words import clock
 
-__all__ = ["SAVE_SECONDS", "SILENT_SECONDS", "aged", "is_in_group", "is_of_group", "read_status", "silent"]
+__all__ = [
+    "GROUP_STATUS",
+    "SAVE_SECONDS",
+    "SILENT_SECONDS",
+    "aged",
+    "is_in_group",
+    "is_of_group",
+    "read_status",
+    "silent",
+]
 
+GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
 SAVE_SECONDS = 2.0
 """The time between two writes of a running node's status."""
 SILENT_SECONDS = 15.0
@@ -20,7 +30,7 @@ SILENT_SECONDS = 15.0
 
 def is_of_group(folder: Path) -> bool:
     """Whether a member of a group has used this folder."""
-    return (folder / "group.lock").is_file() or (folder / "group.status").is_file()  # people delete lock files
+    return (folder / "group.lock").is_file() or (folder / GROUP_STATUS).is_file()  # people delete lock files
 
 
 def is_in_group(path: Path) -> bool:

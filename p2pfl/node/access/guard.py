@@ -24,6 +24,7 @@ from p2pfl.node.credentials.invitation import SHOWN
 from p2pfl.node.credentials.statements import Admission, Removal
 from p2pfl.node.events import PeerRefused, Trouble
 from p2pfl.node.peer import Peer
+from p2pfl.text import shell_word
 from p2pfl.wire.codec import Body, encode
 from p2pfl.wire.message import Message
 from p2pfl.wire.reveals import Reveals
@@ -85,7 +86,8 @@ class RemovalUnconfirmed(Trouble):
 
     def __str__(self) -> str:
         report = f"{self.peer[:10]} reports a removal by {self.remover[:10]}, which is not a manager of this course"
-        return f"WARNING: {report}; confirm it for all nodes with `p2pfl remove {self.site}`, or end it with --undo"
+        command = f"p2pfl remove {shell_word(self.site)}"
+        return f"WARNING: {report}; confirm it for all nodes with `{command}`, or end it with --undo"
 
 
 class AccessGuard:

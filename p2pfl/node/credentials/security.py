@@ -17,6 +17,7 @@ from p2pfl.link.base import LinkLimits
 from p2pfl.link.trust import AllowList, HubTrust, NetworkKeyTrust, Open, TrustPolicy
 from p2pfl.link.web.tls import TlsSettings
 from p2pfl.node.credentials.invitation import SHOWN, Invitation, admission_of, is_invitation, network_secret
+from p2pfl.text import shell_word
 
 if TYPE_CHECKING:
     from p2pfl.link.web.websocket import WebSocketTransport
@@ -137,7 +138,8 @@ def _secret(given: str | Path | None) -> tuple[NetworkKey | None, Invitation | N
         if not isinstance(error.__cause__, FileNotFoundError):
             raise
         raise IdentityError(
-            f"network_key: {path} does not exist; make it once with `p2pfl key {path}`, and copy it to each host"
+            f"network_key: {path} does not exist; make it once with `p2pfl key {shell_word(path)}`, and copy it to "
+            "each host"
         ) from None
 
 

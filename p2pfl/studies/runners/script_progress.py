@@ -9,8 +9,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from p2pfl.errors import ConfigError, CourseError, LinkError, RemoteError
-from p2pfl.group.status.watching import GROUP_STATUS
-from p2pfl.host.status.status_file import read_status
+from p2pfl.host.status.status_file import GROUP_STATUS, read_status
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
 from p2pfl.studies.jobs.script_request import ScriptRequest, is_script

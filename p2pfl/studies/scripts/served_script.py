@@ -26,6 +26,7 @@ from p2pfl.studies.sites.site_file import ScriptRules
 from p2pfl.studies.training.script_project import JOB_MARK, ProjectReader, ScriptProject, digest_of_file, locate_module
 from p2pfl.sums.minimums import ALL_SITES
 from p2pfl.sums.thresholds import plan
+from p2pfl.text import shell_word
 
 __all__ = ["EDITED", "ScriptReview", "ServedScript", "project_of"]
 
@@ -196,7 +197,7 @@ class ServedScript:
                 raise OpenRefusal(f"its policy has {ALL_SITES}, and the job lacks its partner {name}; add that site")
 
     def _term_of_digest(self, digest: str) -> str:
-        listing = f"p2pfl sites --files {self.name.removesuffix('.py')}"
+        listing = f"p2pfl sites --files {shell_word(self.name.removesuffix('.py'))}"
         return f"Its digest is {digest}. That covers the files that `{listing}` lists, and no library or data."
 
     def _terms(

@@ -134,7 +134,7 @@ tracker.log([(1, {{"eval/loss": 1.0}})])
 tracker.log([(2, {{"eval/loss": 0.5}}), (2, {{"eval/f1": 0.25}})])
 latest = {latest}
 print("has", latest.get("eval/loss"), latest.get("eval/f1"))
-tracker.end({{}})
+tracker.end({{}}, "killed")
 """
 
 

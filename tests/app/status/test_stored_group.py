@@ -18,7 +18,7 @@ from p2pfl.app.commands.view import _folders
 from p2pfl.app.status.stored_group import FolderStatus
 from p2pfl.app.status.stored_runs import answer_about
 from p2pfl.group.status.history_file import HISTORY
-from p2pfl.group.status.watching import GROUP_STATUS
+from p2pfl.host.status.status_file import GROUP_STATUS
 from tests.app.status.group_folders import HOSTILE, SPOILT, write_runs
 from tests.group.members import Hosts
 

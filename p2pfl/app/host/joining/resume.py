@@ -33,6 +33,7 @@ from p2pfl.journal.entries import JournalEntry
 from p2pfl.journal.journal import Commit, Journal
 from p2pfl.journal.json_lines import object_of
 from p2pfl.journal.ledger import Ledger
+from p2pfl.text import shell_word
 
 __all__ = [
     "OpenRun", "RunFiles", "StoredRun", "begin", "begun", "concluded", "forget_votes", "interrupted", "left_behind",
@@ -157,7 +158,7 @@ def left_behind(options: ProcessOptions, peer: str, course: Mapping[str, Any], d
         fixes.append("with that file from a backup")
     if options.run or options.fresh:
         kept = name_aside(before.path, "unfinished") if options.run else before.path
-        fixes.append(f"{'with ' if options.fresh else ''}--run {kept.name}")
+        fixes.append(f"{'with ' if options.fresh else ''}--run {shell_word(kept.name)}")
     return (
         f"{before.path} has an unfinished run, which stopped after round {0 if last is None else last.rounds}; "
         f"{' and '.join(reasons)}, so a new run begins at round 1; to resume the old run, stop this node and start it "

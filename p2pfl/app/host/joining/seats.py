@@ -19,6 +19,7 @@ from p2pfl.node.events import Trouble
 from p2pfl.node.membership import Grant, Membership
 from p2pfl.node.overlay.seats import default_seat
 from p2pfl.node.peer import Peer
+from p2pfl.text import shell_word
 from p2pfl.wire.message import Message, Request
 from p2pfl.wire.reveals import Reveals
 
@@ -280,8 +281,8 @@ class SeatAllocator:
             return "" if holder is None else f"seat {seat} is taken; leave --seat out to get a free one"
         if reserved != name:
             return (
-                f"seat {seat} is reserved for {reserved!r}; use --name {reserved} if this is that node, or leave "
-                "--seat out"
+                f"seat {seat} is reserved for {reserved!r}; use --name {shell_word(reserved)} if this is that node, "
+                "or leave --seat out"
             )
         if owner is not None and owner != peer_id:
             return (

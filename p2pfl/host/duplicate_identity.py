@@ -80,7 +80,7 @@ class HostNode(RelayedNode):
         """Accept a link. If the peer is linked as another process, ask whether that one still runs."""
         peer, word = self.peer(link.remote), link.remote_caps.get(_PROCESS)
         old = peer.active
-        if old is not None and old.may_ask and isinstance(word, str) and word != old.link.remote_caps.get(_PROCESS):
+        if old is not None and old.may_ask() and isinstance(word, str) and word != old.link.remote_caps.get(_PROCESS):
             self._compare(peer, old, link, word)
         super().accept(link)
 
@@ -92,7 +92,7 @@ class HostNode(RelayedNode):
             if peer.line_ending() is not None:
                 self.emit(IdentityShared(peer.id, found.first, found.second))
             for connection in peer.connections:
-                if connection.link is new and connection.may_tell:
+                if connection.link is new and connection.may_tell():
                     connection.tell(encode(found))
 
         old.ask(encode(DenyProcess(word)), (TwinProof,), answered)

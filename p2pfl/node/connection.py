@@ -97,7 +97,7 @@ class Connection:
     A message is heavy if it has tensors, or if it is a request whose reply has some. The number of handlers that work
     on heavy messages at once is limited, because each may hold a model. Other messages are limited by the session's
     windows only: they start at once, unless a heavy message before them has not started. Handlers that wait for another
-    node do not count; see `handling`.
+    node do not count; see `handling`. A program's own messages and p2pfl's are counted and ordered separately.
     """
 
     __slots__ = (
@@ -121,7 +121,7 @@ class Connection:
         # messages that wait to be handled; the session limits their number
         self._queue: deque[tuple[Handling, Incoming]] = deque()
         self._running: dict[asyncio.Task[None], Handling] = {}
-        self._heavy = 0  # running handlers of heavy messages
+        self._heavy = [0, 0]  # running handlers of heavy messages, by `Handling.is_own`
         self._heavy_most = settings.heavy_handlers
         self._paused = 0  # handlers that wait for another node
         self.tell_turns = Turns(self.session, "tells_left")
@@ -143,28 +143,21 @@ class Connection:
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
-    @property
-    def may_tell(self) -> bool:
-        """Whether the caller may send a statement now."""
-        left = self.session.tells_left
-        return left > 0 or left + min(beyond(), self.session.limits.tells) > 0
+    def may_tell(self, *, is_own: bool = False) -> bool:
+        """Whether the caller may send a statement now. `is_own`: whether its type is one of the program's own."""
+        return self.session.tells_left + self.session.allowance(self.session.limits.tells, beyond(), is_own=is_own) > 0
 
-    @property
-    def may_ask(self) -> bool:
+    def may_ask(self, *, is_own: bool = False) -> bool:
         """Whether the caller may send a request now."""
-        left = self.session.asks_left
-        return left > 0 or left + min(beyond(), self.session.limits.asks) > 0
+        return self.session.asks_left + self.session.allowance(self.session.limits.asks, beyond(), is_own=is_own) > 0
 
-    async def turn_to_tell(self) -> bool:
-        """Wait until a statement may be sent. The caller must then send it at once.
+    async def turn_to_tell(self, *, is_own: bool) -> bool:
+        """Wait for a place for a statement, which the caller must use at once. False: use another connection."""
+        return await self.tell_turns.wait(self.session.allowance(self.session.limits.tells, beyond(), is_own=is_own))
 
-        False: this connection no longer sends; use another one.
-        """
-        return await self.tell_turns.wait(min(beyond(), self.session.limits.tells))
-
-    async def turn_to_ask(self) -> bool:
+    async def turn_to_ask(self, *, is_own: bool) -> bool:
         """Wait until a request may be sent. See `turn_to_tell`."""
-        return await self.ask_turns.wait(min(beyond(), self.session.limits.asks))
+        return await self.ask_turns.wait(self.session.allowance(self.session.limits.asks, beyond(), is_own=is_own))
 
     def tell(self, body: Body) -> Packet:
         """Send a statement; check `may_tell` before. Raises MessageError if it is over the link's limits."""
@@ -351,7 +344,8 @@ class Connection:
     def _arrived(self, number: int | None, content: Incoming) -> None:
         if self._condemned:
             return
-        if number is None and (not self._queue or self._dispatch.overtakes(content)):
+        is_own = self._dispatch.is_own(content)
+        if number is None and (not self._is_behind(is_own) or self._dispatch.overtakes(content)):
             try:
                 done = self._home.context().run(self._dispatch.run_now, self.peer, content)
             except RemoteProtocolError as error:
@@ -360,26 +354,31 @@ class Connection:
             if done:
                 self._give_credit()
                 return
-        asked = number is not None
         heavy = self._dispatch.is_heavy(content)
-        handling = Handling(self, number, self.session.beyond(asked=asked), heavy=heavy)
-        if self._queue or not self._has_place(handling):
+        excess = self.session.beyond(asked=number is not None)
+        self._offer(Handling(self, number, excess, heavy=heavy, is_own=is_own), content)
+
+    def _is_behind(self, is_own: bool) -> bool:
+        return bool(self._queue) and any(handling.is_own == is_own for handling, _ in self._queue)
+
+    def _offer(self, handling: Handling, content: Incoming) -> None:
+        is_full = handling.heavy and self._heavy[handling.is_own] >= self._heavy_most
+        if is_full or self._is_behind(handling.is_own):
             self._queue.append((handling, content))
         else:
             self._launch(handling, content)
 
-    def _has_place(self, handling: Handling) -> bool:
-        return not handling.heavy or self._heavy < self._heavy_most
-
     def _launch(self, handling: Handling, content: Incoming) -> None:
-        self._heavy += handling.heavy
+        self._heavy[handling.is_own] += handling.heavy
         task = self.loop.create_task(self._handle(handling, content), context=self._home.context())
         self._running[task] = handling
         task.add_done_callback(self._handled)
 
     def _launch_more(self) -> None:
-        while self._queue and self._has_place(self._queue[0][0]):
-            self._launch(*self._queue.popleft())
+        waiting = [*self._queue]
+        self._queue.clear()
+        for handling, content in waiting:
+            self._offer(handling, content)
 
     def paused(self, handling: Handling) -> None:
         """A handler waits for another node.
@@ -390,13 +389,13 @@ class Connection:
         if (credit := self.session.credit()) is not None:
             self.link.send(credit)
         if handling.heavy:
-            self._heavy -= 1
+            self._heavy[handling.is_own] -= 1
             self._launch_more()
 
     def resumed(self, handling: Handling) -> None:
         """The handler continues. For a while there may be one heavy handler too many."""
         self._paused -= 1
-        self._heavy += handling.heavy
+        self._heavy[handling.is_own] += handling.heavy
 
     async def _handle(self, handling: Handling, content: Incoming) -> None:
         begin(handling)
@@ -434,7 +433,7 @@ class Connection:
         """Clean up after a handler. It may never have started: a task can be cancelled before its first step."""
         handling = self._running.pop(task)
         handling.end()
-        self._heavy -= handling.heavy
+        self._heavy[handling.is_own] -= handling.heavy
         number = handling.number
         if number is None:
             self._give_credit()
@@ -481,7 +480,7 @@ class Connection:
         self._condemned = True
         self.cancel_handlers()
         self._send_away()
-        if self.may_tell:
+        if self.may_tell():
             self.tell(notice)
         self.peer.spawn(self.link.close())
 

@@ -37,6 +37,7 @@ from p2pfl.wire.message import (
     Vocabulary,
     answer_of,
     handlers_of,
+    is_own_type,
     task_in,
     wire_tag_of,
 )
@@ -166,6 +167,11 @@ class Dispatch:
     def overtakes(self, content: Incoming) -> bool:
         """Whether a message may be handled before earlier ones have been started."""
         return self.streams.takes(content)
+
+    def is_own(self, content: Incoming) -> bool:
+        """Whether a message has a handler, and its type is one of the program's own."""
+        entry = self._table.get(content.wire_tag)
+        return entry is not None and is_own_type(entry.kind)
 
     def is_heavy(self, content: Incoming) -> bool:
         """Whether a message has tensors, or its reply may have some. Its handler may then hold a model."""

@@ -197,7 +197,7 @@ class _Outlet:
             return
         try:
             connection = straight(self._peer)
-            while (behind := self._behind) and connection.session.tells_left > 0:
+            while (behind := self._behind) and connection.may_tell():
                 connection.tell(encode(self._next()))
         except LinkError:
             self._left(self._peer)

@@ -144,7 +144,7 @@ class Peer:
         linked or is lost meanwhile, and MessageError for a request that cannot be sent.
         """
         body, kinds = encode(request), replies_to(request)
-        connection = await self.room_to_ask()
+        connection = await self.room_to_ask(is_own=body.is_own)
         answer: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
 
         def sink(result: Message | P2pflError) -> None:
@@ -197,27 +197,27 @@ class Peer:
             raise LinkClosed(f"{self.label} is not linked{self._loss and ': '}{self._loss}")
         return self.active
 
-    async def room_to_tell(self) -> Connection:
+    async def room_to_tell(self, *, is_own: bool = False) -> Connection:
         """Wait until a statement can be sent; gives the connection for it. Raises LinkClosed."""
         self.node.home.check()
-        while not (connection := self.connection()).may_tell:
+        while not (connection := self.connection()).may_tell(is_own=is_own):
             self.node.watch_waits()
-            if await patiently(connection.turn_to_tell()) and connection is self.active:
+            if await patiently(connection.turn_to_tell(is_own=is_own)) and connection is self.active:
                 break
         return connection
 
-    async def room_to_ask(self) -> Connection:
+    async def room_to_ask(self, *, is_own: bool = False) -> Connection:
         """Wait until a request can be sent; gives the connection for it. Raises LinkClosed."""
         self.node.home.check()
-        while not (connection := self.connection()).may_ask:
+        while not (connection := self.connection()).may_ask(is_own=is_own):
             self.node.watch_waits()
-            if await patiently(connection.turn_to_ask()) and connection is self.active:
+            if await patiently(connection.turn_to_ask(is_own=is_own)) and connection is self.active:
                 break
         return connection
 
     async def tell_encoded(self, body: Body) -> None:
         """Send an encoded statement. See `tell`."""
-        connection = await self.room_to_tell()
+        connection = await self.room_to_tell(is_own=body.is_own)
         await connection.drain(connection.tell(body))
 
     @property
@@ -432,7 +432,7 @@ async def tell_all(peers: Iterable[Peer], body: Body) -> list[Peer]:
         connection = peer.active
         if connection is None:
             missed.append(peer)
-        elif connection.may_tell:
+        elif connection.may_tell(is_own=body.is_own):
             sent.append((connection, connection.tell(body)))
         else:
             behind.append(peer)

@@ -40,7 +40,7 @@ class StreamSource(Sender, Protocol):
     def label(self) -> str: ...
     @property
     def dispatch(self) -> Dispatch: ...
-    async def room_to_ask(self) -> Connection: ...
+    async def room_to_ask(self, *, is_own: bool = False) -> Connection: ...
     def waiting(self, what: str) -> AbstractContextManager[Any]: ...
 
 
@@ -66,7 +66,8 @@ class Reading(Generic[PartT]):
     async def __aenter__(self) -> Stream[PartT]:
         if self._open is not None:
             raise UserError("a stream can be read only once; call peer.stream(...) again")
-        streams, connection = self._peer.dispatch.streams, await self._peer.room_to_ask()
+        streams = self._peer.dispatch.streams
+        connection = await self._peer.room_to_ask(is_own=self._body.is_own)
         stream = streams.read(self, self._peer)
         try:
             request = connection.ask(_numbered(self._body, stream), STREAMED, self.ended)

@@ -193,7 +193,7 @@ class Replies(Asking[ReplyT]):
             else:
                 self._settle(peer, error)
         else:
-            if connection.may_ask:
+            if connection.may_ask(is_own=body.is_own):
                 self._ask(peer, connection, body)
             else:
                 self._later(self._ask_later(peer, body))
@@ -225,7 +225,7 @@ class Replies(Asking[ReplyT]):
 
     async def _ask_later(self, peer: Peer, body: Body) -> None:
         try:
-            self._ask(peer, await peer.room_to_ask(), body)
+            self._ask(peer, await peer.room_to_ask(is_own=body.is_own), body)
         except P2pflError as error:
             self._settle(peer, error)
 

@@ -97,6 +97,8 @@ _CAUSES: dict[str, type[RemoteError]] = {
 MAX_PAUSE_SECONDS = 3600
 """The longest silence that a peer can announce."""
 
+_OWN_WINDOWS = 2  # the places that a program's own messages can take: a window, and another for those of handlers
+_ALL_WINDOWS = 2 * _OWN_WINDOWS
 _PINGS = 32  # a peer may send this many at once, because those sent while it was blocked arrive together ...
 _PINGS_PER_SECOND = 10.0  # ... and this many per second; the default of 5 s of silence needs one every 1.25 s
 
@@ -105,8 +107,8 @@ _PINGS_PER_SECOND = 10.0  # ... and this many per second; the default of 5 s of 
 class SessionLimits:
     """Limits that both ends must use.
 
-    Handlers may exceed the windows of tells and asks, so that they cannot block each other in a circle. A peer that
-    exceeds twice a window breaks the protocol.
+    Handlers may exceed the windows of tells and asks, so that they cannot block each other in a circle. So may p2pfl's
+    messages; see `Session.allowance`. A peer that exceeds four times a window breaks the protocol.
     """
 
     tells: int = 32  # sent but not handled yet
@@ -122,8 +124,9 @@ class Session:
     """
 
     __slots__ = (
-        "_alive_at", "_arriving", "_cancelled", "_handled", "_heard_at", "_last_out", "_open_in", "_open_out",
-        "_pause", "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits", "tells_left",
+        "_alive_at", "_arriving", "_cancelled", "_handled", "_has_own", "_heard_at", "_last_out", "_open_in",
+        "_open_out", "_pause", "_ping_at", "_pinged_at", "_pings", "_tells_open", "asks_left", "limits",
+        "tells_left",
     )  # fmt: skip
 
     def __init__(self, now: float, limits: SessionLimits | None = None) -> None:
@@ -131,6 +134,7 @@ class Session:
         self.tells_left = self.limits.tells
         self.asks_left = self.limits.asks
         self._last_out = 0
+        self._has_own = False  # whether this end has sent a message of the program's own
         self._open_out: set[int] = set()  # this node's asks without an answer
         self._cancelled: set[int] = set()  # those of them that were cancelled
         self._open_in: set[int] = set()  # the peer's asks without an answer
@@ -151,16 +155,26 @@ class Session:
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
+    def allowance(self, window: int, beyond: int, *, is_own: bool) -> int:
+        """The number of messages by which a sender may exceed a window. `beyond`: see node/flow/handling.py.
+
+        A program's own handlers may hang, so p2pfl's messages get places that its messages cannot take.
+        """
+        reserve = _OWN_WINDOWS * window if self._has_own and not is_own else 0
+        return reserve + min(beyond, window)
+
     def tell(self, body: Body) -> Packet:
-        """Create the packet for a tell. The window may be exceeded by at most its size."""
-        assert self.tells_left > -self.limits.tells
+        """Create the packet for a tell. The window may be exceeded by the `allowance`."""
+        assert self.limits.tells - self.tells_left < _ALL_WINDOWS * self.limits.tells
+        self._has_own |= body.is_own
         self.tells_left -= 1
         self._last_out += 1
         return body.packet("tell", self._last_out)
 
     def ask(self, body: Body) -> tuple[int, Packet]:
-        """Create the packet for an ask; gives its id as well. The window may be exceeded by at most its size."""
-        assert self.asks_left > -self.limits.asks
+        """Create the packet for an ask; gives its id as well. The window may be exceeded by the `allowance`."""
+        assert self.limits.asks - self.asks_left < _ALL_WINDOWS * self.limits.asks
+        self._has_own |= body.is_own
         self.asks_left -= 1
         self._last_out += 1
         self._open_out.add(self._last_out)
@@ -226,15 +240,15 @@ class Session:
         match kind:
             case "tell":
                 self._tells_open += 1
-                if self._tells_open > 2 * self.limits.tells:
-                    raise RemoteProtocolError(f"more than {2 * self.limits.tells} tells were sent without credit")
+                if self._tells_open > _ALL_WINDOWS * self.limits.tells:
+                    raise RemoteProtocolError(f"more than {_ALL_WINDOWS * self.limits.tells} tells have no credit")
                 return content
             case "ask":
                 if number in self._open_in:
                     raise RemoteProtocolError(f"ask {number} was repeated while it was open")
                 self._open_in.add(number)
-                if len(self._open_in) > 2 * self.limits.asks:
-                    raise RemoteProtocolError(f"more than {2 * self.limits.asks} asks are open")
+                if len(self._open_in) > _ALL_WINDOWS * self.limits.asks:
+                    raise RemoteProtocolError(f"more than {_ALL_WINDOWS * self.limits.asks} asks are open")
                 return Asked(number, content)
             case "reply":
                 return Replied(number, content) if self._answered(number) else Credited()

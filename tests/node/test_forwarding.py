@@ -38,6 +38,9 @@ class End:
             raise LinkClosed("gone")
         return self
 
+    def may_tell(self) -> bool:
+        return bool(self.session.tells_left > 0)
+
     async def room_to_tell(self) -> End:
         while not self.connection().session.tells_left:
             self._more.clear()

@@ -11,6 +11,7 @@ import pytest
 from p2pfl.link.memory.network import MemoryNetwork
 from p2pfl.node.membership import MAX_RECORDS
 from p2pfl.node.node import Node
+from p2pfl.wire.codec import encode
 from tests.node.kit import QUIET, Echo, Gated, Note, Stranger, linked, make, steps, until
 
 
@@ -81,8 +82,8 @@ async def test_more_records_than_a_message_takes() -> None:
 async def test_a_peer_that_is_behind_is_told_the_newest_record_once() -> None:
     far = Gated()
     async with linked(far=(far,)) as (a, b):
-        for n in range(a.peer("b").connection().session.tells_left):
-            await a.peer("b").tell(Note(n))
+        while (connection := a.peer("b").connection()).may_tell():
+            connection.tell(encode(Note(0)))
         for seat in range(100):
             await a.members.announce(seat=seat)
         sent = a.peer("b").statistics().messages_sent

@@ -259,7 +259,7 @@ async def test_more_asks_than_the_window_end_the_link() -> None:
     network, role = MemoryNetwork(), Gated()
     async with make(network, "a", role):
         stranger = await Stranger.dial(network, "s", "a")
-        for number in range(129):
+        for number in range(257):
             stranger.send("ask", number, "Ping", {"n": number})
         assert isinstance(await stranger.inbox.closed(), LinkError)
         await steps()

@@ -261,15 +261,15 @@ def test_a_pong_that_was_not_asked_for_says_nothing() -> None:
 
 def test_too_many_tells() -> None:
     far = session()
-    for number in range(2 * LIMITS.tells):
+    for number in range(4 * LIMITS.tells):
         far.receive(pack("tell", number, body()), 0)
-    with pytest.raises(RemoteProtocolError, match="more than 8 tells"):
+    with pytest.raises(RemoteProtocolError, match="more than 16 tells"):
         far.receive(pack("tell", 99, body()), 0)
 
 
 def test_handled_tells_give_no_room_before_the_credit_has_gone() -> None:
     far = session()
-    for number in range(2 * LIMITS.tells):
+    for number in range(4 * LIMITS.tells):
         far.receive(pack("tell", number, body()), 0)
     assert far.handled() is None
     with pytest.raises(RemoteProtocolError):
@@ -278,9 +278,9 @@ def test_handled_tells_give_no_room_before_the_credit_has_gone() -> None:
 
 def test_too_many_asks() -> None:
     far = session()
-    for number in range(2 * LIMITS.asks):
+    for number in range(4 * LIMITS.asks):
         far.receive(pack("ask", number, body()), 0)
-    with pytest.raises(RemoteProtocolError, match="more than 6 asks are open"):
+    with pytest.raises(RemoteProtocolError, match="more than 12 asks are open"):
         far.receive(pack("ask", 99, body()), 0)
 
 

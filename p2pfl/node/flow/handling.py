@@ -10,8 +10,8 @@ and that node's handlers wait in the same way. Two rules prevent this.
   of K. D. Günther, Prevention of deadlocks in packet-switched data transport systems, IEEE Transactions on
   Communications 29 (4), 1981.
 
-A link takes at most twice its window, so a chain of messages can be as long as the window. A longer chain, or handlers
-that ask each other in a circle, can still block. Then `Waiting` events report it.
+A handler exceeds the window by at most its size, so a chain of messages can be as long as the window. A longer chain,
+or handlers that ask each other in a circle, can still block. Then `Waiting` events report it.
 """
 
 from __future__ import annotations
@@ -38,15 +38,17 @@ class _Owner(Protocol):
 class Handling:
     """One message of a peer, from its arrival until its handler has ended."""
 
-    __slots__ = ("_owner", "_pauses", "beyond", "heavy", "number")
+    __slots__ = ("_owner", "_pauses", "beyond", "heavy", "is_own", "number")
 
-    def __init__(self, owner: _Owner, number: int | None, beyond: int, *, heavy: bool) -> None:
+    def __init__(self, owner: _Owner, number: int | None, beyond: int, *, heavy: bool, is_own: bool = False) -> None:
         self.number = number
         """The number of the request; None for a statement."""
         self.beyond = beyond
         """The number of messages that the peer had sent beyond its window when this one came."""
         self.heavy = heavy
         """Whether the message or its reply has tensors; the number of such handlers is limited."""
+        self.is_own = is_own
+        """Whether the message's type is one of the program's own."""
         self._owner: _Owner | None = owner
         self._pauses = 0  # a handler may wait in several tasks at once
 

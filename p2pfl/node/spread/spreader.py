@@ -131,7 +131,7 @@ class _Gathering:
 
 def tell_if_ready(peer: Peer, body: Body) -> None:
     """Send a statement, unless the peer is away or behind. It then asks the leader, so no queue grows here."""
-    if peer.active is not None and peer.active.may_tell:
+    if peer.active is not None and peer.active.may_tell():
         try:
             peer.active.tell(body)
         except MessageError as error:

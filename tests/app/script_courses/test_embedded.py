@@ -97,6 +97,62 @@ async def test_a_program_and_its_role_run_in_each_topology(topology):
     await check_roles("memory", topology)
 
 
+class Batch(p2pfl.Message):
+    values: np.ndarray
+
+
+class Store(p2pfl.Request[Hello]):
+    values: np.ndarray
+
+
+@dataclass(eq=False)
+class Stuck:
+    begun: int = 0
+
+    @Hello.handler
+    async def hear(self, hello, peer):
+        self.begun += 1
+        await asyncio.Future()
+
+    @Batch.handler
+    async def take(self, batch, peer):
+        await self.hear(batch, peer)
+
+    @Store.handler
+    async def store(self, request, peer):
+        await self.hear(request, peer)
+
+
+@everywhere
+@pytest.mark.parametrize(
+    ("message", "most"),
+    [
+        pytest.param(Hello(0), 32, marks=pytest.mark.costly, id="statements"),
+        pytest.param(Batch(np.zeros(4)), 8, marks=pytest.mark.costly, id="tensors"),
+        pytest.param(Store(np.zeros(4)), 8, id="requests"),
+    ],
+)
+async def test_a_handler_that_hangs_holds_up_no_round(topology, message, most):
+    roles = [Stuck() for _ in range(SITES + 1)]
+
+    async def flood_and_train(group):
+        sends = [peer.ask if isinstance(message, Store) else peer.tell for peer in group.neighbours]
+        flood = [asyncio.create_task(send(message)) for send in sends for _ in range(150)]
+        await asyncio.sleep(1)
+        assert sum(task.done() for task in flood) <= 32 * len(sends), "the others wait at their sender"
+        began = asyncio.get_running_loop().time()
+        weight = await train(group)
+        assert asyncio.get_running_loop().time() - began < 30
+        for task in flood:
+            if not task.cancel():
+                task.exception()  # A neighbour may have left already.
+        return weight
+
+    async with places("memory") as where:
+        assert await whole_run(where, topology, flood_and_train, lambda number: {"roles": [roles[number]]}) == ALL_FINAL
+    assert 0 < max(role.begun for role in roles) <= SITES * most
+
+
 @sockets
 @everywhere
 @pytest.mark.parametrize("kind", ["own", "mounted"])

@@ -54,7 +54,7 @@ from __future__ import annotations
 
 import errno
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Literal
@@ -90,6 +90,11 @@ class P2pflError(Exception):
     def problem(self) -> str:
         """The message without `remedy`, for a caller that has better advice."""
         return printable(self._problem) or str(self)
+
+    def reword(self, words: Callable[[str], str]) -> None:
+        """Change the message and its advice, for a reader who knows the settings by other names."""
+        self.args = tuple(words(each) if isinstance(each, str) else each for each in self.args)
+        self.remedy = words(self.remedy)
 
     def __str__(self) -> str:
         """The message without terminal control characters, because it may quote a peer."""

@@ -24,6 +24,7 @@ from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_name, checked_patience, checked_weight
 from p2pfl.group.loop.stay import GroupStay, ProcessEntry
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.places.argument_words import advice_in_arguments
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
 from p2pfl.group.status.pooled import PooledNumber
@@ -496,7 +497,8 @@ async def _entry_for(options: GroupOptions) -> GroupStay:
 
 def _course_entry(options: GroupOptions) -> ProcessEntry[Any]:
     """The stay in a course. Courses are built on the core, which therefore loads it by its name, as a plug-in."""
-    entry: ProcessEntry[Any] = import_module("p2pfl.app.script_courses.entry").CourseEntry(options)
+    with advice_in_arguments(options):
+        entry: ProcessEntry[Any] = import_module("p2pfl.app.script_courses.entry").CourseEntry(options)
     return entry
 
 

@@ -59,7 +59,10 @@ async def keep_told(node: Node, letters: Callable[[], Iterable[tuple[Peer, Messa
 
 def objection_to(request: SeatScript, course: ScriptCourse, *, has_begun: bool) -> str:
     """The reason why a node can have no seat in a run of this course; empty if it can."""
-    said = disagreement(course.at_own_size(request.settings) if has_begun else request.settings, course.settings)
+    both = course.at_own_size(request.settings) if has_begun else request.settings, course.settings
+    # Another topology brings dozens of other settings, which would hide it.
+    families = [{name: value for name, value in each.items() if name == "topology.family"} for each in both]
+    said = disagreement(*families) or disagreement(*both)
     if said:
         return f"the hub has another course ({said}); give all nodes the same settings and --unmasked"
     return ""

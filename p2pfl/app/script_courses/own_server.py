@@ -14,12 +14,18 @@ from p2pfl.app.script_courses.seat import ScriptSeat
 from p2pfl.errors import CourseError, require
 from p2pfl.group.loop.group_roles import GroupRoles
 from p2pfl.group.member.site import GroupOptions
+from p2pfl.group.places.argument_words import advice_in_arguments
 
 __all__ = ["serve"]
 
 
 async def serve(given: GroupOptions) -> None:
     """Raises UserError, ListenFailed and CourseError."""
+    with advice_in_arguments(given):
+        await _serve(given)
+
+
+async def _serve(given: GroupOptions) -> None:
     place = CoursePlace(given, trains=False)
     require(bool(place.course.coordinators), "this topology has no server; enter the group at every site instead")
     require(bool(given.node or given.listen or given.relays), "listen is missing; give one such as 0.0.0.0:7700")

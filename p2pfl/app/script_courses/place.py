@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -23,6 +24,7 @@ from p2pfl.errors import ConfigError, require
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.site import GroupOptions, users_node
 from p2pfl.group.member.site_rules import given_policy
+from p2pfl.group.places.argument_words import in_arguments
 from p2pfl.host.access_files import ACCESS
 from p2pfl.host.launched import Launched
 from p2pfl.host.status.status_file import is_of_group
@@ -111,6 +113,12 @@ class CoursePlace:
 
     def process(self, options: NodeOptions) -> NodeProcess:
         """Raises UserError."""
+        process = self._new_process(options)
+        if self.options.is_course_own:
+            process.node.observers.words = process.display.words = partial(in_arguments, self.options)
+        return process
+
+    def _new_process(self, options: NodeOptions) -> NodeProcess:
         if self.options.node is None:
             # The commands that manage a host look in the working folder. A program's own course has none of them.
             access = self.folder / ACCESS.name if self.options.is_course_own else ACCESS

@@ -43,7 +43,7 @@ from p2pfl.app.script_courses.record import RunHome
 from p2pfl.app.script_courses.referee import LoopReferee
 from p2pfl.app.script_courses.results import ScriptResults
 from p2pfl.app.script_courses.whereabouts import Whereabouts
-from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, RunReplaced
+from p2pfl.errors import ConfigError, CourseError, JournalError, LinkClosed, P2pflError, RunReplaced
 from p2pfl.group.loop.first_comparison import FirstComparison
 from p2pfl.host.interruption import interrupted_by
 from p2pfl.host.known_addresses import dial_remembered
@@ -246,6 +246,8 @@ class ScriptSeat:
         self._tasks.append(asyncio.create_task(guarded(), context=self._context.copy()))
 
     def _fail(self, error: Exception) -> None:
+        if isinstance(error, P2pflError):
+            error.reword(self.process.display.words)
         # The first error is kept, unless it is LinkClosed. That only follows from a stop, whose cause may come later.
         if self._failure is None or isinstance(self._failure, LinkClosed):
             self._failure = error

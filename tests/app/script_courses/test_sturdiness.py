@@ -28,11 +28,11 @@ class Run(Hosts):
 
     def start_all(self, program):
         if self.topology == "star":
-            self.tasks[SERVER] = asyncio.create_task(self._serve())
+            self.tasks[SERVER] = asyncio.create_task(self.serve())
         for number in range(3):
             self.start(number, program)
 
-    async def _serve(self):
+    async def serve(self):
         async with self.node(SERVER) as node:
             await Group(node, **self.options_of(SERVER, {"peers": ()})).serve()
 
@@ -111,7 +111,7 @@ def is_needed(name, topology):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("harm", ["cut", "delete", full("empty")])
+@pytest.mark.parametrize("harm", ["cut", full("delete"), full("empty")])
 @pytest.mark.parametrize(("topology", "host"), [("star", SERVER), ("star", 1), ("ring", 0), ("ring", 1), ("peers", 1)])
 def test_any_other_file_than_a_pledge_or_the_last_round_may_be_damaged(topology, host, harm, stopped_runs, tmp_path):
     folder = stopped_runs(topology, tmp_path / "listed").folder

@@ -123,7 +123,9 @@ class Stuck:
         await self.hear(request, peer)
 
 
-@everywhere
+@pytest.mark.parametrize(
+    "topology", ["star", *(pytest.param(each, marks=pytest.mark.costly) for each in ("peers", "ring"))]
+)
 @pytest.mark.parametrize(
     ("message", "most"),
     [

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pfl.app.course.shape import OWN_MODEL
-from p2pfl.app.runs.verdict_lines import OWN_MODELS, OWN_MODELS_NOTE
+from p2pfl.app.runs.verdict_lines import OWN_MODELS_NOTE
 from p2pfl.app.status.curve import metric_title
 from p2pfl.app.status.facts import CourseFacts
 from p2pfl.group.status.census import PeerCensus
@@ -30,7 +30,7 @@ def add_sentences(
     status.about, status.round_text = _about(status, facts), _round_text(status, facts)
     status.curve_title = _curve_title(status, facts)
     status.curve_note = "" if status.curve else _curve_note(status, facts)
-    if status.curve and _pools_own_models(facts):
+    if status.curve and facts.is_of_script and facts.view == "gossip":
         status.verdict = [f"note: {OWN_MODELS_NOTE}"]
     reason = reason and as_sentence(reason)
     match status.state:
@@ -236,10 +236,6 @@ def _is_pooled(facts: CourseFacts) -> bool:
     return facts.shape.model_name == OWN_MODEL and facts.shape.settings.never_evaluates
 
 
-def _pools_own_models(facts: CourseFacts) -> bool:
-    return facts.is_of_script and facts.view == "gossip"
-
-
 def _metric_name(metric: str) -> str:
     return metric.removeprefix("client_").replace("train_", "training ")
 
@@ -249,8 +245,6 @@ def _curve_title(status: NodeStatus, facts: CourseFacts) -> str:
     if facts.measures_here:
         is_common = status.metric != "train_loss" and not facts.shape.has_personal_models
         return f"{name}{' of the global model' * is_common} on this peer's own data"
-    if _pools_own_models(facts):
-        return f"{name} of {OWN_MODELS}"
     if _is_pooled(facts):
         return name
     if status.view == "gossip" and not facts.rotates:

@@ -16,7 +16,7 @@ from p2pfl.app.policy.readers import who_can_read
 from p2pfl.app.runs.method_results import shown_result
 from p2pfl.app.runs.script_folders import is_of_script, run_title
 from p2pfl.app.runs.summaries import Result, labelled
-from p2pfl.app.runs.verdict_lines import OWN_MODELS, common_hash, verdict_value
+from p2pfl.app.runs.verdict_lines import common_hash, verdict_value
 from p2pfl.app.status.curve import MetricCurve, add_pooled, expected_metric, metric_title
 from p2pfl.app.status.stored_job import job_status
 from p2pfl.errors import ConfigError
@@ -184,8 +184,6 @@ def _add_curve(status: NodeStatus, result: Result) -> None:
             status.curve_title = metric_title(curve.metric)
         status.metric, status.curve = curve.metric, curve.points
     add_pooled(status, result.loops)
-    if status.metric in result.of_own_models:
-        status.curve_title = f"{metric_title(status.metric)} of {OWN_MODELS}"
     status.curve_note = "" if status.curve else "This folder has no measured value"
 
 

@@ -91,7 +91,7 @@ def test_a_ring_names_a_neighbour_that_dies_after_its_last_model(watch, straggle
 @pytest.mark.parametrize("topology", [RING, STAR], ids=["ring", "star"])
 def test_only_the_curves_of_rounds_in_gossip_are_said_to_describe_own_models(watch, topology, tmp_path, capsys):
     live = watch(topology, straggler=1)
-    texts = {"live page": live.curve_title, "live status": status_text(live)}
+    texts = {"live page": live.pooled[0].models, "live status": status_text(live)}
     folders = {"simulation": tmp_path / "run", "site": tmp_path / "run/site-0/state"}
     for name, folder in folders.items():
         page = tmp_path / "report.html"
@@ -101,7 +101,7 @@ def test_only_the_curves_of_rounds_in_gossip_are_said_to_describe_own_models(wat
     simulation, site = (read_result(folder, name) for name, folder in folders.items())
     within, after = status_of(simulation).pooled
     texts["view of a simulation"] = within.models
-    texts["view of a site"] = status_of(site).curve_title
+    texts["view of a site"] = status_of(site).pooled[0].models
     texts["summary"] = " ".join(simulation.simulation_summary)
     texts["comparison"] = comparison_of([simulation, site], Goal("loss")).detail
     assert {name: OWN_MODELS in text for name, text in texts.items()} == dict.fromkeys(texts, topology is RING)

@@ -22,6 +22,11 @@ groups:
         for: 5m
         annotations:
           summary: The node has no link to its coordinator, a client or a neighbour.
+      - alert: RunWaitsForSite
+        expr: p2pfl_waits_for_site > 0
+        for: 5m
+        annotations:
+          summary: The run cannot go on without a node that is missing. p2pfl status names it, and says what to do.
       - alert: UpdatesMissing
         expr: increase(p2pfl_updates_missing_total[15m]) > 0
         annotations:

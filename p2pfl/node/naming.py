@@ -75,6 +75,8 @@ def called(peer_id: str, members: Membership) -> str:
     place = "" if seat is None else members.name_of_seat(seat)
     if member is None or not member.name:
         return members.address_of(peer_id) or place
+    if f"{place} (".startswith(f"{plain(member.name)} ("):  # a script's course has made these names distinct
+        return place
     shared = any(other.name == member.name and other.id != peer_id for other in members)
     return f"{plain(member.name)} ({place or peer_id[:10]})" if shared else plain(member.name)
 

@@ -83,6 +83,8 @@ class Rehearsal(msgspec.Struct, frozen=True):
     """The number of restarts after outages, by the name of each node without a script."""
     of_own_models: list[str] = []
     """The names of the numbers that were pooled within rounds of gossip, where each site has its own model."""
+    failure: str = ""
+    """The error that has ended the simulation, if any."""
 
     @property
     def sent_bytes(self) -> int:

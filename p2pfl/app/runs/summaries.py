@@ -22,7 +22,7 @@ from p2pfl.journal.json_lines import object_of, rows_of
 from p2pfl.learn.evaluation.fairness import spread_names, spreads
 from p2pfl.learn.specs import CLIENT
 from p2pfl.rounds.stopping import USUAL, Goal
-from p2pfl.text import shell_word
+from p2pfl.text import plain, shell_word
 
 if TYPE_CHECKING:
     from p2pfl.app.runs.rehearsals import Rehearsal
@@ -94,7 +94,9 @@ class Result:
 
     @property
     def unfinished(self) -> str:
-        """The reason why a fetched job has ended before its script did, or else empty."""
+        """The reason why a fetched job or a simulation has ended before its script did, or else empty."""
+        if self.rehearsal is not None and not self.rehearsal.has_ended:
+            return plain(self.rehearsal.failure) or "it was interrupted"
         return self.job.origin.unfinished if self.job and self.job.origin else ""
 
     @property

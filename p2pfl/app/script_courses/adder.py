@@ -114,7 +114,7 @@ class ScriptAdder:
         await self._act()
         while True:
             awaited = self._awaited
-            shown = self._node.waiting(awaited) if awaited else nullcontext()
+            shown = self._node.waiting(awaited, kind=self._attendance.wait_kind) if awaited else nullcontext()
             with shown:
                 while self._awaited == awaited:  # One wait has one block, so that the status shows its true length.
                     # `Whereabouts.note` ends this wait with each report, and `_act` after each step. A change of a link

@@ -14,6 +14,7 @@ from p2pfl.app.script_courses.meeting import ScriptMeeting
 from p2pfl.app.script_courses.messages import LastingAbsence, ScriptPlace
 from p2pfl.app.script_courses.whereabouts import Whereabouts
 from p2pfl.errors import JournalError
+from p2pfl.node.events import WaitKind
 from p2pfl.node.naming import seat_called
 from p2pfl.node.peer import Peer
 from p2pfl.sums.absences.exchange import ConsentExchange, RunPlace
@@ -63,6 +64,11 @@ class StarAttendance:
     def first_sites(self) -> int:
         """The number of sites without which a run does not begin, unless a script's patience is over."""
         return self._course.shape.settings.min_clients or len(self._course.first_sites)
+
+    def wait_kind(self) -> WaitKind:
+        """The kind of the adder's waits. Before the loop, nothing else shows a site that has not come."""
+        is_early = self._meeting.home.facts.rounds is None and self._places.adder() == self._meeting.node.id
+        return "too_few" if is_early and len(self._places.present) < self.first_sites else "other"
 
     @property
     def lacks_founders(self) -> bool:

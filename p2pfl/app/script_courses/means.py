@@ -95,6 +95,8 @@ class MeanRecord(Message, reveals=Reveals.RANGES):
     """The number of the scripts' rounds that have a mean so far."""
     tally: MissTally | None = None
     """Up to this round. None if the course has none; see `ScriptCourse.has_tally`."""
+    lost: int = 0
+    """The number of the mean's absent sites that have no link to the server."""
 
     def without(self, idle: set[int]) -> MeanRecord:
         """The same without these seats, whose models have been mixed, but not changed."""
@@ -247,6 +249,17 @@ class MeanBook(StoredMeans):
         self._meeting.roll.note_mean(seats)
         if seats and entry.maker not in self._course.sites and set(seats) <= set(self._course.sites):
             self._results.note_mean(mean.round, seats, self.absent_from(mean.round, seats))
+            self._results.curves.missing["lost"] += self._lost_in(mean.round, seats)
+
+    def _lost_in(self, round: int, seats: tuple[int, ...]) -> int:
+        """A site that is linked may only have had no weight. If it was late, an UpdateMissing has said so."""
+        own = self._meeting.seat
+        absent = self.absent_from(round, seats) - {own} if seats else ()
+        return sum(self.server_of(seat) == own and self._node.at(seat) is None for seat in absent)
+
+    def _record_with_losses(self, seat: int, round: int) -> MeanRecord:
+        record = self.record_for(seat, round)
+        return replace(record, lost=self._lost_in(round, record.seats))
 
     def absent_from(self, round: int, seats: tuple[int, ...]) -> set[int]:
         """The sites that belong in a mean with these seats, and are not in it. A retired one belongs in none."""
@@ -263,7 +276,7 @@ class MeanBook(StoredMeans):
         """The record for this site's script. Call it with a later model in hand, so that the round is committed."""
         if self._course.has_server and self._meeting.seat:
             return await self._meeting.ask_hub(AskRecord(round))
-        return self.record_for(self._meeting.seat, round)
+        return self._record_with_losses(self._meeting.seat, round)
 
     def _ids_at(self, seats: tuple[int, ...]) -> tuple[str, ...]:
         return tuple(member.id for member in map(self._node.members.last_at, seats) if member is not None)
@@ -294,4 +307,4 @@ class MeanBook(StoredMeans):
 
     @AskRecord.handler
     async def give_record(self, request: AskRecord, peer: Peer) -> MeanRecord:
-        return self.record_for(self._meeting.site_of(peer), request.round)
+        return self._record_with_losses(self._meeting.site_of(peer), request.round)

@@ -193,6 +193,7 @@ class ScriptMeeting:
             self._seats = SeatAllocator("", self._seat_count, 0, {}, node.members, journal, self._options.gone)
             self._seats.linked = lambda peer_id: node.peer(peer_id).connected
             self._seats.warn_of_unknown_gone()
+            self.roll.note_name(0, node.id)
             self._note_members()
             if self.course.has_server:
                 node.is_passing = self._is_passing
@@ -372,6 +373,7 @@ class ScriptMeeting:
                     self.home.update(name=request.run)
                 self._note_members()
                 self.roll.note_seat(answer.seat)
+                self.roll.note_name(answer.seat, peer.id)
                 self._welcome(peer)
                 return ScriptSeated(self.home.facts.run, answer.seat, nodes=self.course.shape.seats)
             refusal = self._why_seatless(seats, request, answer.refusal)
@@ -447,6 +449,7 @@ class ScriptMeeting:
             seat=facts.seat,
             size=0 if facts.seat else facts.size,
             outside=() if facts.seat else facts.outside,
+            names=() if facts.seat else tuple(facts.names.items()),
             may_be_left_out=self._options.may_be_left_out,
         )
 
@@ -478,6 +481,7 @@ class ScriptMeeting:
         seat = self.seat_of(peer)
         if is_hub:
             self.roll.adopt(news.size, news.outside)
+            self.home.update(names={seat: plain(name) for seat, name in news.names})
             self.is_over_at_hub = news.is_over
             self.is_closed = news.is_closed
             if len(news.members) == len(self.course.sites):
@@ -490,6 +494,7 @@ class ScriptMeeting:
             return
         elif self._seats is not None:
             self.roll.note_link(seat, peer)
+            self.roll.note_name(seat, peer.id)  # A site may restart with another one.
         self.hear_patience(math.inf if news.patience is None else news.patience)
         if news.end is not None:
             self.end_after(max(0, news.end))

@@ -234,7 +234,8 @@ class RunNews(Message, reveals=Reveals.NOTHING):
     """The sender's, for a hub whose folder comes from a backup that lacks it."""
     size: int = 0
     outside: tuple[int, ...] = ()
-    """These two come from the hub; see ScriptFacts."""
+    names: tuple[tuple[int, str], ...] = ()
+    """These three come from the hub; see ScriptFacts."""
     may_be_left_out: bool = False
     """The sender's setting. It counts only without masks, where no consent is signed."""
 

@@ -11,7 +11,6 @@ from p2pfl.app.script_courses.updates import SentUpdate
 from p2pfl.errors import P2pflError
 from p2pfl.group.calls.misses import MeanMissed, MissReason, last_means
 from p2pfl.group.status.counts import MeansCounted
-from p2pfl.host.launched import site_name
 from p2pfl.node.connection import Connection
 
 __all__ = ["OwnMisses"]
@@ -38,7 +37,7 @@ class OwnMisses:
         total = self._tally.total
         misses = dict(self._tally.misses)
         seats = set(self._seat.means.sites_beside(self._seat.meeting.seat))
-        names = {seat: site_name(index) for index, seat in enumerate(self._course.sites) if seat in seats}
+        names = {seat: self._seat.node.members.name_of_seat(seat) for seat in self._course.sites if seat in seats}
         return MeansCounted(total, {name: total - misses.get(seat, 0) for seat, name in names.items()}, "means")
 
     def begin_round(self) -> None:

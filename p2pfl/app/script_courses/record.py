@@ -61,6 +61,8 @@ class ScriptFacts:
     """On a star that can grow: the number of its indexes."""
     outside: tuple[int, ...] = ()
     """There, the seats for which nobody waits; see roll.py."""
+    names: dict[int, str] = field(default_factory=dict)
+    """The names that nodes have given themselves, by seat, as the hub has told them. All differ."""
     lacks_final_model: bool = False
     """Whether the run has ended without this site, and has left it only its own last model."""
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 
 import numpy as np
 
+from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.messages import CallOutcome, PooledCall, ScriptPlace, ScriptStage
 from p2pfl.app.script_courses.record import RunHome, digest_of
 from p2pfl.bounds import ENDLESS
@@ -15,7 +16,7 @@ from p2pfl.group.loop.recorder import numbers_in
 from p2pfl.group.status.curves import PooledCurves
 from p2pfl.group.status.history_file import HistoryFile, HistoryReader
 from p2pfl.group.status.pooled import MEAN, MissedMeans, PooledHistory, PooledResult
-from p2pfl.host.launched import site_name
+from p2pfl.node.node import Node
 from p2pfl.sums.exact.messages import bulk, bytes_of
 from p2pfl.wire.tensor import Tensors
 
@@ -27,7 +28,7 @@ _RECENT = 64  # outcomes for sites that are some calls behind
 class ScriptResults:
     """The folder has each result outside of rounds, and the latest one of each call within them."""
 
-    def __init__(self, home: RunHome, sites: Sequence[int]) -> None:
+    def __init__(self, node: Node, home: RunHome, course: ScriptCourse) -> None:
         reader = HistoryReader(home.path)
         reader.update()
         self.history = PooledHistory(reader.history.results)
@@ -35,9 +36,10 @@ class ScriptResults:
         self.history.follow(self.curves.add)
         self.step = max((each.step for each in self.history.results), default=0)
         self._home = home
-        self._sites = sites
+        self._node = node
+        self._course = course
         self._file = HistoryFile(home.path, self.history, is_equal=not reader.fault)
-        self._means = {each.round: each.counted for each in self.history.results if MEAN in each.numbers}
+        self._means = {each.round for each in self.history.results if MEAN in each.numbers}
         self._recent: dict[ScriptPlace, CallOutcome] = {}
 
     def latest(self, place: ScriptPlace, call: PooledCall) -> CallOutcome | None:
@@ -77,10 +79,9 @@ class ScriptResults:
         missed = MissedMeans(self._names([self._home.facts.seat])[0], misses) if misses else None
         self._add(ScriptPlace(ScriptStage.LOOP, round), {MEAN: len(seats)}, seats, absent, missed=missed)
 
-    def seats_in_mean(self, round: int) -> tuple[int, ...]:
-        """The seats that `note_mean` was given for this round before a restart; empty if it was given none."""
-        counted = self._means.get(round + 1, ())
-        return tuple(seat for index, seat in enumerate(self._sites) if site_name(index) in counted)
+    def had_mean(self, round: int) -> bool:
+        """Whether `note_mean` was given this round before a restart."""
+        return round + 1 in self._means
 
     @property
     def last_mean(self) -> int:
@@ -115,7 +116,7 @@ class ScriptResults:
             self._file.add(result)
 
     def _names(self, seats: Collection[int]) -> tuple[str, ...]:
-        return tuple(site_name(index) for index, seat in enumerate(self._sites) if seat in seats)
+        return tuple(self._node.members.name_of_seat(seat) for seat in self._course.site_seats if seat in seats)
 
     def close(self) -> None:
         self._file.close()

@@ -12,6 +12,7 @@ from p2pfl.app.script_courses.course import ScriptCourse
 from p2pfl.app.script_courses.record import RunHome
 from p2pfl.node.node import Node
 from p2pfl.node.peer import Peer
+from p2pfl.text import plain
 
 __all__ = ["SiteRoll"]
 
@@ -28,6 +29,23 @@ class SiteRoll:
         self._linked: dict[int, Peer] = {}
         self._leaving: set[int] = set()  # They have retired since the last mean, which stores that.
         course.grow_to(home.facts.size)
+        node.members.name_of_seat = self._name_of_seat
+
+    def _name_of_seat(self, seat: int) -> str:
+        """It is the same at all nodes and after a restart, also for a site that is away, so the history uses it."""
+        names = self._home.facts.names
+        usual = self._course.name_of_seat(seat)
+        return names.get(seat) or (f"{usual} (seat {seat})" if usual in names.values() else usual)
+
+    def note_name(self, seat: int, peer_id: str) -> None:
+        """At the hub: store the name of the node in a seat, unless the seat implies it."""
+        member = self._node.members.get(peer_id)
+        name = "" if member is None else plain(member.name)
+        usual = self._course.name_of_seat(seat)
+        names = {other: each for other, each in self._home.facts.names.items() if other != seat}
+        if name not in ("", usual):
+            names[seat] = f"{name} ({usual})" if name in names.values() else name
+        self._home.update(names=dict(sorted(names.items())))
 
     def adopt(self, size: int, outside: Collection[int]) -> None:
         """Store the number of the run's indexes, and the seats that are outside."""

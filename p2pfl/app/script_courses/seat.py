@@ -105,7 +105,6 @@ class ScriptSeat:
         self.course = course
         self.process = process
         self.node = process.node
-        self.node.members.name_of_seat = course.name_of_seat
         self.home = RunHome(options.runs)
         self.home.on_unsaved = self._tell_of_unsaved
         self.was_finished = self.home.facts.has_left
@@ -115,7 +114,7 @@ class ScriptSeat:
             if refusal:
                 raise ConfigError(refusal)
         self.meeting = ScriptMeeting(self.node, course, self.home, options)
-        self.results = ScriptResults(self.home, course.site_seats)
+        self.results = ScriptResults(self.node, self.home, course)
         self.comparison = FirstComparison(self.node, lambda: [*filter(self.meeting.is_here, self.node.peers)])
         self.means = MeanBook(self.meeting, self.results)
         self.desk = ModelDesk(self.meeting)
@@ -393,7 +392,7 @@ class ScriptSeat:
 
     async def planned(self) -> int:
         """Wait until enough scripts have reached their loops. Returns the number of the course's rounds."""
-        with self.node.waiting(self.referee.awaited_for_loop):
+        with self.node.waiting(self.referee.awaited_for_loop, kind=self.attendance.wait_kind):
             # `ScriptMeeting.begin` stores it: at the hub for `LoopReferee.decide`, and elsewhere for the hub's news.
             await self.until(lambda: self.home.facts.rounds)
         assert self.home.facts.rounds is not None, "see above"

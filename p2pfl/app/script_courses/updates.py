@@ -166,9 +166,10 @@ class UpdateSender:
             record = self._with_pooled_weights(record, sent)
         if not record.seats:
             return record
-        if not seat.results.seats_in_mean(round):  # A round that a restart repeats may be in the history already.
+        if not seat.results.had_mean(round):  # A round that a restart repeats may be in the history already.
             misses = dict(record.tally.misses).get(seat.meeting.seat, 0) if record.tally else 0
             seat.results.note_mean(round, record.seats, seat.means.absent_from(round, record.seats), misses)
+            seat.results.curves.missing["lost"] += max(0, record.lost)
         return record
 
     def _with_pooled_weights(self, record: MeanRecord, sent: SentUpdate) -> MeanRecord:

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import threading
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -299,6 +300,10 @@ class StatusBoard:
             sent_count=sent.count,
             sent_since=sent.since,
         )
+
+    def missing_updates(self) -> Counter[str]:
+        """See `StatusSource`."""
+        return self.curves.missing
 
     def times_round(self, status: NodeStatus) -> bool:
         """Whether this node leads the round. Others do not hear when a round ends without them."""

@@ -44,7 +44,7 @@ class PeerWatch:
 def seat_name(node: Node, seat: int) -> str:
     """The name of the node in a seat, or of the last one that had it."""
     member = node.members.at(seat) or node.members.last_at(seat)
-    return member.name if member is not None and member.name else f"seat {seat}"
+    return member.name if member is not None and member.name else node.members.name_of_seat(seat)
 
 
 def _now() -> float:

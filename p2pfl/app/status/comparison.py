@@ -86,7 +86,7 @@ class RunComparison(Struct, frozen=True, kw_only=True):
     columns: list[ComparedColumn]
     notes: list[ComparedNote]
     warnings: list[str] = []
-    """The reasons why fetched jobs may not be comparable."""
+    """The reasons why the runs may not be comparable."""
     jobs: list[ComparedNote] = []
     """The origin of each fetched job."""
 
@@ -152,9 +152,10 @@ def comparison_of(results: Sequence[Result], goal: Goal) -> RunComparison:
 
 
 def job_warnings(results: Sequence[Result]) -> list[str]:
-    """The sentences that a reader needs before comparing the numbers of fetched jobs."""
+    """The sentences that a reader needs before comparing the numbers of fetched jobs or unfinished runs."""
     jobs = {result.name: result.job for result in results if result.job is not None}
-    unfinished = [f'"{result.name}" is unfinished.' for result in results if result.unfinished]
+    reasons = {result.name: result.unfinished.rstrip(".") for result in results}
+    unfinished = [f'"{name}" is unfinished: {reason}.' for name, reason in reasons.items() if reason]
     warned = [f'"{label}" has warnings, which are listed below.' for label, job in jobs.items() if job.warnings]
     return [*code_warnings(jobs), *unfinished, *warned]
 

@@ -21,7 +21,8 @@ from p2pfl.group.status.history_file import HistoryReader
 from p2pfl.group.status.pooled import MEAN, PooledNumber, PooledResult, shown_name
 from p2pfl.host.status.status import GroupSummary, NodeStatus, Phrase, PooledLoop, PrivacyAnswer, PrivacyStatus
 from p2pfl.host.status.status_file import GROUP_STATUS, read_status
-from p2pfl.host.status.words import counted
+from p2pfl.host.status.words import as_sentence, counted
+from p2pfl.text import plain
 
 __all__ = ["script_result", "with_baselines"]
 
@@ -39,8 +40,11 @@ def script_result(folder: Path, name: str) -> Result:
     status = _simulated(name, group, loops, PrivacyStatus() if saved is None else saved.privacy)
     status.about = f"A simulation of {rehearsal.script} with {counted(len(rehearsal.sites), 'site')}."
     status.state = "finished" if rehearsal.has_ended else "stopped"
-    status.sentence = [Phrase(f"{status.state.capitalize()} after {counted(status.round, group.unit)}")]
+    ending = "Failed" if rehearsal.failure else status.state.capitalize()
+    status.sentence = [Phrase(f"{ending} after {counted(status.round, group.unit)}")]
     status.detail = f"The numbers are those of {rehearsal.rows}."
+    if rehearsal.failure:
+        status.detail = f"{as_sentence(plain(rehearsal.failure).rstrip('.'))} {status.detail}"
     status.ends = (folder / REHEARSAL).stat().st_mtime
     status.verdict = summary_lines(rehearsal)
     totals = {"virtual_seconds": rehearsal.virtual_seconds, "bytes": rehearsal.sent_bytes}

@@ -21,7 +21,7 @@ __all__ = ["MissingCallers", "SeatsMissing"]
 
 
 class SeatsMissing(Message, tag="group/missing", reveals=Reveals.CALL):
-    """The pooled result with this version lacks the members in these seats."""
+    """The result with this version lacks the members in these seats."""
 
     version: int
     seats: tuple[int, ...]

@@ -276,7 +276,7 @@ class StepMaker:
             outcome = await adding
             result = await self._result(step, outcome)
             after = self._commits.state_after(result)
-            if step.call.is_pooling:
+            if step.call.is_pooling or step.call.operation == "round.average":
                 self.missing.announce(after.results[step.call.key], self.reports)
             await self._propose(step, after, outcome.recipe)
         # The first three errors are kinds of AggregationAborted, so they stand before it.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from msgspec.structs import replace
 
 from p2pfl.bounds import ENDLESS
 from p2pfl.consensus.host_list import HostList
@@ -102,8 +102,12 @@ class GroupBoard(Bystander, Observer):
             self.record.follow(seated.commits.state, seated.commits.consensus.seats.values(), self.script.entered)
 
     def times_round(self, status: NodeStatus) -> bool:
-        """Every member hears of each result."""
-        return True
+        """Every member hears of each result. But an endless loop may have no data, and then awaits nobody."""
+        return self.script.count != ENDLESS or bool(self._awaited)
+
+    def missing_updates(self) -> Counter[str]:
+        """See `StatusSource`."""
+        return self.script.curves.missing
 
     def end(self) -> None:
         """Make the last status."""
@@ -370,8 +374,7 @@ class GroupBoard(Bystander, Observer):
         meaning, advice = "It has had no link since this site began.", "See whether it runs."
         if loss is not None:
             meaning, advice = loss_words(loss.fault, loss.reason)
-        row = gone_row(member, meaning, advice, (), ())
-        return replace(row, command=f"{row.command} FOLDER") if row.command else row  # a group has no default folder
+        return gone_row(member, meaning, advice, (), ())
 
     def _left_out(self, host: AbsentHost) -> TroubleRow:
         words = ABSENCE_WORDS[host.reason]

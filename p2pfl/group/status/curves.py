@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from itertools import groupby
 from operator import attrgetter
 
@@ -23,6 +23,8 @@ class PooledCurves:
     """Collects results in the order of their steps."""
 
     def __init__(self) -> None:
+        self.missing: Counter[str] = Counter()
+        """The updates that means have lacked, by cause. `add` cannot count them: it gets old results too."""
         self._loops: dict[int, _LoopCurves] = {}
         self._outside = _LoopCurves()
 

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from p2pfl.errors import JournalError, LinkClosed
 from p2pfl.group.status.board import GroupBoard
 from p2pfl.host.status.saving import keep_saving
+from p2pfl.host.status.status_file import GROUP_STATUS
 from p2pfl.host.token_file import MonitorOptions
 from p2pfl.journal.disk import Folder
 
-__all__ = ["GROUP_EPSILON", "GROUP_STATUS", "watched"]
+__all__ = ["GROUP_EPSILON", "watched"]
 
-GROUP_STATUS = "group.status"  # the folder may hold a status.json of the user's
 GROUP_EPSILON = "group.epsilon"  # in the home of a run with RecordNoise
 
 

@@ -20,7 +20,7 @@ from prometheus_client.core import GaugeMetricFamily as Gauge
 from prometheus_client.core import InfoMetricFamily, Metric, SummaryMetricFamily
 
 from p2pfl.host.status.progress import CourseProgress
-from p2pfl.host.status.status import AbsenceReason, GroupSummary, NodeStatus
+from p2pfl.host.status.status import AbsenceReason, GroupSummary, MemberStatus, NodeStatus, PooledLoop
 from p2pfl.node.diagnostics.loop_lag import LoopLag
 from p2pfl.node.events import (
     Bystander,
@@ -39,6 +39,7 @@ __all__ = ["CONTENT_TYPE", "NodeMetrics", "StatusSource"]
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 MAX_PEERS = 100  # peers with metrics of their own; the others count in the totals only
+MAX_POOLED = 100  # numbers of a script; later names get no sample
 MAX_WORDS = 30  # names of one kind that roles choose: metrics of a round, reasons to wait
 
 _HAPPENED: Mapping[type[Event], tuple[str, str]] = {
@@ -56,6 +57,9 @@ class StatusSource(Protocol):
 
     def times_round(self, status: NodeStatus) -> bool:
         """Whether the node will hear of the end of the current round."""
+
+    def missing_updates(self) -> Counter[str]:
+        """The number of updates that a script's means have lacked since the node's start, by cause."""
 
 
 class NodeMetrics(Bystander):
@@ -76,6 +80,7 @@ class NodeMetrics(Bystander):
         self._missing: Counter[Cause] = Counter(dict.fromkeys(get_args(Cause), 0))
         self._suspects: set[str] = set()  # ids of peers that may be in quarantine
         self._metric_names: dict[str, None] = {}
+        self._pooled_names: dict[str, None] = {}
         self._waits: dict[str, None] = {}
         ProcessCollector(registry=self.registry)
         self.registry.register(self)
@@ -106,7 +111,12 @@ class NodeMetrics(Bystander):
         yield from self._of_peers()
         yield from self._of_course()
         if self._board is not None:
-            yield from _of_status(self._board)
+            status = self._board.status()
+            is_quiet = self._node.is_waiting("quiet")  # an endless loop may get no data for days
+            yield from _of_status(status, is_due=not is_quiet and self._board.times_round(status))
+            is_held_up = not is_quiet and (_waits_for_site(status) or self._node.is_waiting("too_few"))
+            yield Gauge("p2pfl_waits_for_site", "1 while the run waits for a missing node.", is_held_up)
+            yield self._of_pooled(status.pooled)
         waiting = Gauge("p2pfl_waiting_seconds", "Time since the node began to wait for something.", labels=["what"])
         for what, seconds in self._longest_waits().items():
             waiting.add_metric([what], seconds)
@@ -167,9 +177,20 @@ class NodeMetrics(Bystander):
                 metrics.add_metric([plain(name)], value)
         yield metrics
         missing = Total("p2pfl_updates_missing", "Updates that were missing in a round.", labels=["cause"])
+        of_means = Counter[str]() if self._board is None else self._board.missing_updates()
+        # Events and means may tell of the same update, so the larger count holds, and not their sum.
         for name, count in self._missing.items():
-            missing.add_metric([name], count)
+            missing.add_metric([name], max(count, of_means[name]))
         yield missing
+
+    def _of_pooled(self, loops: list[PooledLoop]) -> Metric:
+        pooled = Gauge("p2pfl_pooled", "The latest value of a number that a script has pooled.", labels=["name", "in"])
+        for place, loop in enumerate(loops):
+            if loop.loop is None or place == 0:  # only the latest loop counts
+                for curve in loop.curves:
+                    if _admitted(self._pooled_names, curve.name, MAX_POOLED):
+                        pooled.add_metric([curve.name, "rounds" if loop.loop else "outside"], curve.points[-1].value)
+        return pooled
 
     def _quarantined(self) -> int:
         outside = {peer_id for peer_id in self._suspects if self._node.peer(peer_id).quarantine_seconds}
@@ -180,19 +201,21 @@ class NodeMetrics(Bystander):
         now = asyncio.get_running_loop().time()
         longest: dict[str, float] = {}
         for what, since in self._node.waits(without=("end", "unfinished", "quiet")):  # these are ordinary
-            words = re.sub(r"\d+", "N", plain(what).partition(" from ")[0])
+            words = re.sub(r"\d+", "N", re.split(r" from |\. ", plain(what))[0])  # advice may have local paths
             words = words if _admitted(self._waits, words, MAX_WORDS) else "something else"
             longest[words] = max(longest.get(words, 0.0), now - since)
         return longest
 
 
-def _of_status(board: StatusSource) -> Iterator[Metric]:
-    """The metrics from the node's status. One whose value is not known has no sample."""
-    status = board.status()
+def _of_status(status: NodeStatus, *, is_due: bool) -> Iterator[Metric]:
+    """The metrics from the node's status. One whose value is not known has no sample.
+
+    `is_due`: whether this node expects to hear of the end of a round.
+    """
     members, budget = [*filter(None, (status.coordinator, *status.members))], status.privacy.budget
     running = status.state in ("running", "waiting")
-    gone = [member for member in members if member.state == "missing" and member.link == "none"]
-    due = running and board.times_round(status)
+    gone = _gone(status)
+    due = running and is_due
     for name, documentation, value in (
         ("rounds", "The number of rounds of the course.", status.rounds),
         ("round_start_timestamp_seconds", "When the latest round began.", status.round_started),
@@ -215,6 +238,18 @@ def _of_status(board: StatusSource) -> Iterator[Metric]:
     yield lost
     if status.group is not None:
         yield from _of_group(status, status.group)
+
+
+def _gone(status: NodeStatus) -> list[MemberStatus]:
+    members = filter(None, (status.coordinator, *status.members))
+    return [member for member in members if member.state == "missing" and member.link == "none"]
+
+
+def _waits_for_site(status: NodeStatus) -> bool:
+    """A site that is linked does not count, since it may only be slow."""
+    if status.group is not None or any(member.awaited for member in status.members):
+        return any(member.awaited for member in _gone(status))
+    return status.state in ("starting", "waiting") and bool(_gone(status))
 
 
 def _of_group(status: NodeStatus, group: GroupSummary) -> Iterator[Metric]:

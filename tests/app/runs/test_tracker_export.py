@@ -120,6 +120,28 @@ def test_wandb_is_offline_unless_the_user_says_otherwise(folder: Path) -> None:
     assert [(row["_step"], row["eval/f1"]) for row in rows] == [(1, 0.25), (2, 0.5), (3, 0.75)]
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize(("error", "status", "code"), [(ValueError, "FAILED", 1), (KeyboardInterrupt, "KILLED", 255)])
+def test_a_script_that_has_not_finished_is_marked(folder, monkeypatch, error, status, code) -> None:
+    where = folder.parents[1].as_uri() + "/store"
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", where)
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    mlflow = pytest.importorskip("mlflow")
+    records = pytest.importorskip("wandb.proto.wandb_internal_pb2")
+    (folder / "group.history.jsonl").touch()
+    with pytest.raises(error), tracked(folder, ("mlflow", "wandb"), print) as listening:
+        raise error
+    for thread in listening:
+        thread.join()
+    client = mlflow.MlflowClient(where)
+    [run] = client.search_runs([client.get_experiment_by_name("p2pfl").experiment_id])
+    assert run.info.status == status
+    [stored] = Path("wandb").glob("offline-run-*/*.wandb")
+    found = map(records.Record.FromString, records_of(stored.read_bytes()))
+    assert [each.exit.exit_code for each in found if each.HasField("exit")] == [code]
+
+
 LATEST = {
     "mlflow": "mlflow.get_run(tracker.id).data.metrics",
     "tensorboard": "{v.tag: v.simple_value for e in Loader(*glob.glob('*/*/events*')).Load() for v in e.summary.value}",

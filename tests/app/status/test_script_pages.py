@@ -122,9 +122,9 @@ def outage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @contextmanager
-def viewing(folder: Path) -> Iterator[str]:
+def viewing(*folders: Path) -> Iterator[str]:
     """Run `p2pfl view`, and give the address of its page."""
-    command = [sys.executable, "-m", "p2pfl", "view", str(folder)]
+    command = [sys.executable, "-m", "p2pfl", "view", *map(str, folders)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process.stdout.readline().split()[1]

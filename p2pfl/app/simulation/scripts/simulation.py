@@ -62,12 +62,16 @@ class ScriptSimulation:
         """Raises ScriptFailed, Stalled and UserError. The folder then has the run so far."""
         baselines: list[Baseline] = []
         has_ended = False
+        failure = ""
         try:
             with _ONE_AT_A_TIME, self._taking_ctrl_c(), self._worlds() as worlds:
                 baselines = self._run_all(worlds, folder)
             has_ended = True
+        except Exception as error:
+            failure = _words_for(error)
+            raise
         finally:
-            rehearsal = self._rehearsal(baselines, has_ended=has_ended)
+            rehearsal = self._rehearsal(baselines, failure, has_ended=has_ended)
             Folder(folder).store(REHEARSAL, msgspec.json.encode(rehearsal))
         if not rehearsal.member:
             raise UserError(f"{self._script} has ended without joining a group; train within `with p2pfl.Group():`")
@@ -119,11 +123,8 @@ class ScriptSimulation:
         settings = replace(self._settings, nodes=size, availability=AvailabilitySpec())
         try:
             self._run_group(worlds, record, settings, folder)
-        except ScriptFailed as failure:
-            error = " ".join(traceback.format_exception_only(failure.error)[0].split())
-            return f"the script of {failure.site} has failed with {error}"
-        except Stalled as error:
-            return str(error)
+        except (ScriptFailed, Stalled) as error:
+            return _words_for(error)
         return ""
 
     def _run_group(self, worlds: _Worlds, record: GroupRecord, settings: ScriptSettings, folder: Path) -> None:
@@ -137,7 +138,7 @@ class ScriptSimulation:
         if self.stop.is_set():
             raise KeyboardInterrupt
 
-    def _rehearsal(self, baselines: list[Baseline], *, has_ended: bool) -> Rehearsal:
+    def _rehearsal(self, baselines: list[Baseline], failure: str, *, has_ended: bool) -> Rehearsal:
         record = self.record
         course = self._settings.course_settings
         is_gossip = bool(course) and CourseShape(course).flow == "peers"
@@ -153,6 +154,7 @@ class ScriptSimulation:
             baselines=baselines,
             member=max(record.sites, key=lambda site: (site.reached, site.ended_at is not None)).folder,
             has_ended=has_ended,
+            failure=failure,
             notes=list(self._notes(baselines)),
             course=self._course_words(),
             coordinator_bytes=sum(node.sent_bytes for node in record.coordinators),
@@ -172,6 +174,13 @@ class ScriptSimulation:
             yield from less_training(pooled, together)
         if not self._settings.train_seconds:
             yield "the time of a training is only a guess from weight= in the script; give it with --train-seconds"
+
+
+def _words_for(failure: Exception) -> str:
+    if not isinstance(failure, ScriptFailed):
+        return str(failure)
+    error = " ".join(traceback.format_exception_only(failure.error)[0].split())
+    return f"the script of {failure.site} has failed with {error}"
 
 
 def _modules_of(settings: ScriptSettings) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -55,7 +56,8 @@ def test_a_note_names_an_own_option_that_the_script_gets(tmp_path, monkeypatch, 
     monkeypatch.chdir(tmp_path)
     Path("train.py").touch()
     assert main(["launch", "2", "train.py", "--lr", "1", "--topology.family=star", "--", "--fresh"]) == 0
-    [note] = capsys.readouterr().err.splitlines()
+    note, hint = capsys.readouterr().err.splitlines()
+    assert re.search(r"p2pfl status runs/\S+ --watch$", hint)
     assert note.startswith("note: --topology.family ")
 
 

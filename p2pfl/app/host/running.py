@@ -88,6 +88,7 @@ async def run_roles(
     began = time.monotonic()
     recording = _Recording(node, kept.folder, display, classes, {} if reported is None else reported)
     recording.losses.add(row["metrics"] for row in kept.folder.earlier)
+    del kept.folder.earlier[:-1]  # The status has read them too, and they would fill megabytes until the run ends.
     node.observe(recording)
     display.log_to(kept.folder.log)
     all_roles = tuple(roles)

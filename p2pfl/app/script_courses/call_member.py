@@ -65,8 +65,6 @@ class CallMember(HoldingMember):
         self, meeting: ScriptMeeting, places: Whereabouts, floors: SiteMinimums, on_held: Callable[[RevealedSum], None]
     ) -> None:
         """`on_held`: is called once this site has helped to reveal a sum with the value of its open call."""
-        if not floors.sessions_per_hour:  # only that rule needs the record, which costs a sync for each sum
-            floors = replace(floors, record=None)
         super().__init__(Pledges(None, floors, is_endless=True, reads_given=False))
         self._meeting = meeting
         self._places = places

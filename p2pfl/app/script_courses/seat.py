@@ -153,7 +153,8 @@ class ScriptSeat:
     def floors(self) -> SiteMinimums:
         """The site's rules for the sums that it enters. Read it after `take_seat`, since it needs the run and hub."""
         floors = self.policy.floors(terms_of(self.course.config()), self.home.facts.run, self.home.facts.hub)
-        return replace(floors, all_read=not self.course.has_server)
+        record = floors.record if floors.sessions_per_hour else None  # Only that rule needs it for pooled calls.
+        return replace(floors, all_read=not self.course.has_server, record=record)
 
     # -- the node ----------------------------------------------------------------------------------------------------
 

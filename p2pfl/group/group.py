@@ -23,8 +23,8 @@ from p2pfl.group.loop.program import TreeCall
 from p2pfl.group.loop.rounds import GroupRounds
 from p2pfl.group.loop.settings import LoopSettings, Outliers, checked_name, checked_patience, checked_weight
 from p2pfl.group.loop.stay import GroupStay, ProcessEntry
+from p2pfl.group.member.argument_words import advice_in_arguments
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.argument_words import advice_in_arguments
 from p2pfl.group.places.placing import placed
 from p2pfl.group.places.simulated import GroupThread, simulated_host
 from p2pfl.group.status.pooled import PooledNumber

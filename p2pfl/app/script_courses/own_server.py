@@ -13,8 +13,8 @@ from p2pfl.app.script_courses.record import RunHome
 from p2pfl.app.script_courses.seat import ScriptSeat
 from p2pfl.errors import CourseError, require
 from p2pfl.group.loop.group_roles import GroupRoles
+from p2pfl.group.member.argument_words import advice_in_arguments
 from p2pfl.group.member.site import GroupOptions
-from p2pfl.group.places.argument_words import advice_in_arguments
 
 __all__ = ["serve"]
 

@@ -21,10 +21,10 @@ from p2pfl.app.script_courses.seat import at_home, make_home
 from p2pfl.crypto.identity import is_peer_id, written_id
 from p2pfl.crypto.keyfile import try_to_lock
 from p2pfl.errors import ConfigError, require
+from p2pfl.group.member.argument_words import in_arguments
 from p2pfl.group.member.own_node import GroupNetwork
 from p2pfl.group.member.site import GroupOptions, users_node
 from p2pfl.group.member.site_rules import given_policy
-from p2pfl.group.places.argument_words import in_arguments
 from p2pfl.host.access_files import ACCESS
 from p2pfl.host.launched import Launched
 from p2pfl.host.status.status_file import is_of_group

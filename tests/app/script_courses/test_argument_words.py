@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl import ConfigError, Group, Policy
-from p2pfl.group.places.argument_words import in_arguments
+from p2pfl.group.member.argument_words import in_arguments
 from tests.app.script_courses.test_sturdiness import SERVER, Run
 
 pytestmark = pytest.mark.slow

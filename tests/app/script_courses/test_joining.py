@@ -254,6 +254,6 @@ async def test_a_site_beyond_the_last_seat_is_refused_at_once(tmp_path, monkeypa
     monkeypatch.setattr(course, "MOST_MEMBERS", 2)
     async with Star(tmp_path, 2, masked=False).running() as star:
         await star.start(2)
-        with pytest.raises(ConfigError, match=r"all 2 seats are taken.*--gone"):
+        with pytest.raises(ConfigError, match=r"all 2 seats are taken.*gone="):
             async with asyncio.timeout(3):
                 await star.tasks[2]

@@ -17,7 +17,6 @@ from p2pfl.privacy.policy import Policy
 
 __all__ = ["advice_in_arguments", "in_arguments"]
 
-_RULES = "|".join(each.name.replace("_", "-") for each in fields(Policy))
 _OF_OPTIONS = {
     r"(add )?--unmasked or (pass )?masked=False": r"\2masked=False",
     r"and --unmasked": "and masked=",
@@ -54,7 +53,8 @@ def in_arguments(options: GroupOptions, text: str) -> str:
     for pattern, replacement in words.items():
         # The lookahead spares a command within backticks, which must run as it is.
         text = re.sub(rf"(?<!\w[/-])(?:{pattern})(?=[^`]*(?:`[^`]*`[^`]*)*$)", replacement, text)
-    return re.sub(rf"(?<= )--({_RULES})\b(?![^`]*`)", lambda rule: f"the policy's {rule[1].replace('-', '_')}", text)
+    rules = "|".join(each.name.replace("_", "-") for each in fields(Policy))
+    return re.sub(rf"(?<= )--({rules})\b(?![^`]*`)", lambda rule: f"the policy's {rule[1].replace('-', '_')}", text)
 
 
 def _without_server(sizes: re.Match[str]) -> str:

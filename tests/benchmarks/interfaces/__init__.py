@@ -1,0 +1,1 @@
+"""The fixed costs of what users run, each beside a plain baseline."""

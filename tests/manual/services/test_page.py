@@ -16,7 +16,7 @@ from tests.manual.services.page import FILES, write
 
 pytestmark = pytest.mark.slow
 NAMES = ["north", "south", "east"]
-ROWS = [([-1.0, 0.0], 0), ([1.0, 0.0], 1)]
+ROWS = [([-1.0, 0.0], 0), ([1.0, 0.0], 1)] * 5
 
 
 @cache
@@ -115,6 +115,10 @@ def after_one_step(model, state, rate):
     return {name: each.detach() - rate * each.grad for name, each in model.named_parameters()}
 
 
+def warnings_in(caplog):
+    return [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+
+
 def assert_close(state, expected):
     torch.testing.assert_close(dict(state), dict(expected), rtol=0, atol=1e-5)
 
@@ -143,4 +147,24 @@ async def test_a_service_takes_a_new_rate_a_larger_model_and_an_older_one(topolo
 
     async with deployed(topology, {"second": from_round_1}) as learners:
         assert_close(await train_once(learners["second"]), after_one_step(small(), older, 0.1))
-    assert not [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize("topology", ["peers", "star"])
+async def test_no_row_is_lost_when_a_site_is_quiet_in_two_rounds_or_far_busier(topology, folder, caplog):
+    async with deployed(topology, {"first": small}) as learners:
+        busy, quiet, other = sites = learners["first"]
+        model = await train_once(sites)
+        for _ in range(2):
+            busy.rows += ROWS * 1000
+            quiet.rows += ROWS[:1]
+            await asyncio.sleep(200)
+            assert len(quiet.rows) == 1
+            quiet.rows.clear()
+            before = model
+            model = await train_once([quiet, other])
+            assert_close(model, after_one_step(small(), before, 0.1))
+            assert not busy.rows
+        await train_once(sites)
+        await train_once(sites)
+    assert not warnings_in(caplog)

@@ -15,7 +15,7 @@ import uvicorn
 
 from p2pfl.group.loop.rounds import GroupRound
 
-FEW_ROWS = 3
+FEW_ROWS = 10
 
 
 def numbers(model):
@@ -41,7 +41,7 @@ def watch_means():
 async def feed(rows):
     while True:
         if len(rows) < FEW_ROWS and not Path("quiet").exists():  # noqa: ASYNC240 - a file in memory
-            points = [[random.gauss(0, 1), random.gauss(0, 1)] for _ in range(random.randint(FEW_ROWS, 20))]
+            points = [[random.gauss(0, 1), random.gauss(0, 1)] for _ in range(random.randint(FEW_ROWS, 40))]
             rows += [(point, int(point[0] + random.gauss(0, 1) > point[1])) for point in points]
         await asyncio.sleep(0.004)
 

@@ -90,7 +90,7 @@ def predict_command(arguments: list[str]) -> int:
 def _write(found: PredictedRows, to: Path | None, only: str | None) -> None:
     """Write to a file, or to standard output. `only`: the one column of the data to keep."""
     from p2pfl.app.course.building.file_cells import FileCells  # noqa: PLC0415 - --help needs none of it
-    from p2pfl.app.inference.predicted_rows import write_table  # noqa: PLC0415 - --help needs none of it
+    from p2pfl.app.inference.predicted_file import write_table  # noqa: PLC0415 - --help needs none of it
 
     cells = found.cells
     marks = (cells.separator, cells.decimal) if isinstance(cells, FileCells) else (",", ".")

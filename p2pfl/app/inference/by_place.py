@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 import torch
@@ -18,7 +18,7 @@ from p2pfl.learn.tasks.task import WrappedTask
 
 __all__ = ["mask_chances", "pixel_predictions", "token_predictions"]
 
-_Columns = Mapping[str, Sequence[object]]
+_Columns = Mapping[str, Collection[object]]
 _Notes = tuple[str, ...]
 
 
@@ -39,7 +39,9 @@ def pixel_predictions(source: str, trained: TrainedModel) -> PredictedRows:
         return found.byte() if len(classes) <= 256 else found
 
     found, cells, notes = _each(source, trained, said)
-    arrays = {name: np.array(values) for name, values in cells.items()} | {"predicted": torch.stack(found).numpy()}
+    arrays = {name: np.array(list(values)) for name, values in cells.items()} | {
+        "predicted": torch.stack(found).numpy()
+    }
     arrays |= {"classes": np.array(classes)} if classes else {}
     return PredictedRows(cells, {}, np.ones(len(found), np.bool_), notes, arrays)
 

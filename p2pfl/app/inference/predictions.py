@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -34,7 +34,7 @@ def outputs_of(trained: TrainedModel, x: Tensor) -> Tensor:
     return trained.in_label_units(trained.model.task.logits(torch.cat(found)))
 
 
-def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[object]]:
+def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, Collection[object]]:
     """Columns with the predicted class and the probability of each class; without classes, with the numbers.
 
     A single output is the logit of the second of two classes.
@@ -43,7 +43,7 @@ def predictions(outputs: Tensor, classes: Sequence[str]) -> dict[str, list[objec
     return class_columns(chances_of(outputs, classes).numpy(), classes) if classes else number_columns(outputs.numpy())
 
 
-def named_outputs(outputs: Tensor, trained: TrainedModel) -> dict[str, list[object]]:
+def named_outputs(outputs: Tensor, trained: TrainedModel) -> dict[str, Collection[object]]:
     """The `predictions` of a network, which may have several labels."""
     if trained.kind.task != "multilabel" and not trained.config.data.targets:
         return predictions(outputs, trained.kind.classes)

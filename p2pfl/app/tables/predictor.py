@@ -43,7 +43,7 @@ class _TablePredictor(Predictor):
         lacking = f"{len(whole) - whole.sum()} rows have empty cells, and get no prediction"
         outputs = scores[whole]
         if run.model.predicts == "cluster":
-            found: dict[str, list[object]] = {"cluster": outputs.astype(np.int64).tolist()}
+            found: dict[str, Collection[object]] = {"cluster": outputs.astype(np.int64)}
         elif not whole.any():
             found = {"relative risk" if run.model.predicts == "risk" else "predicted": []}
         elif run.model.predicts == "risk":

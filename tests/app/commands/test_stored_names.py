@@ -14,7 +14,8 @@ import orjson
 import pytest
 
 from p2pfl.app.commands.main import main
-from p2pfl.app.inference.predicted_rows import PredictedRows, write_table
+from p2pfl.app.inference.predicted_file import write_table
+from p2pfl.app.inference.predicted_rows import PredictedRows
 
 BAD = "\x1b]0;title\x07\x1b[2J\x9b1m\u202e\x08"
 CONTROL = re.compile(r"[\x00-\x09\x0b-\x1f\x7f-\x9f\u202e]")

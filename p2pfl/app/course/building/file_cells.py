@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection
 
 from p2pfl.data.tables.cells import Grid
 from p2pfl.data.tables.numerals import numerals_of, possible_decimals
@@ -12,12 +12,12 @@ __all__ = ["FileCells"]
 _SAMPLE = 1000  # rows that show the decimal mark; searching all would slow down each prediction
 
 
-class FileCells(dict[str, Sequence[object]]):
+class FileCells(dict[str, Collection[object]]):
     """The columns of a table by name, with the `separator` and the `decimal` mark for a file that repeats them."""
 
     def __init__(self, grid: Grid, decimal: str = "") -> None:
         """`decimal`: the value of `data.decimal`."""
-        super().__init__({name: column.to_list() for name, column in grid.columns.items()})
+        super().__init__(grid.columns)
         # Spaces cannot separate the empty cells of a row without a prediction.
         self.separator = grid.separator if grid.separator.strip(" ") else ","
         self.decimal = "." if self.separator == "," else _shown_decimal(grid) or decimal

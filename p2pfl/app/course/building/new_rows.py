@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,7 @@ class NewRows:
     """The rows of a table, or other examples, as inputs of a model."""
 
     x: Tensor  # from `read_rows`: (rows, features), not scaled
-    cells: Mapping[str, Sequence[object]]
+    cells: Mapping[str, Collection[object]]
     """The identifiers of the rows: the columns of a table, the paths of images, or numbers of rows."""
     whole: npt.NDArray[np.bool_]  # (rows,) false for rows with an empty cell, if the course leaves them out
     labels: Column | None = None  # the column to predict, if it was asked for
@@ -91,7 +91,7 @@ class NewTable:
     """The rows of a table, for the model of a method on tables."""
 
     table: SiteTable
-    cells: Mapping[str, Sequence[object]]
+    cells: Mapping[str, Collection[object]]
     """The columns of the file, by name."""
     notes: tuple[str, ...]
 

@@ -491,3 +491,23 @@ async def test_a_member_shows_that_it_has_consented(tmp_path, boards):
     await asyncio.sleep(20)
     assert ["has consented" in status.privacy.readers.detail for status in statuses(boards)] == [True] + [False] * 3
     await stop(hosts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("consents", [True, False])
+async def test_a_site_that_retires_from_an_endless_loop_is_no_trouble(consents, boards, tmp_path):
+    async def endless(group, number):
+        async for round in group.rounds({"w": np.zeros(2)}):
+            await asyncio.sleep(10)
+            round.state["w"] += 1
+            await round.average()
+
+    hosts = Hosts(4, tmp_path, may_be_left_out=consents)
+    for number in range(4):
+        hosts.start(number, endless)
+    await asyncio.sleep(25)
+    await hosts.kill(3)
+    await asyncio.sleep(12)
+    for status in statuses(boards, but="host3"):
+        assert (status.troubles == []) == consents
+    await stop(hosts)

@@ -36,6 +36,7 @@ from p2pfl.node.events import (
     UpdateMissing,
 )
 from p2pfl.node.naming import with_name
+from p2pfl.sums.absences.exchange import exchange_of
 from p2pfl.sums.thresholds import FEWEST_MASKED
 from p2pfl.text import plain
 
@@ -342,15 +343,24 @@ class GroupBoard(Bystander, Observer):
         else:
             member.link = "direct"
         seated = self._attendance.seated
-        if seated is not None and member.id in seated.departures.left:
+        if (seated is not None and member.id in seated.departures.left) or self._has_retired(member):
             member.note = "has left"
+
+    def _has_retired(self, member: MemberStatus) -> bool:
+        """Whether a site has stopped in order, and an endless loop can do without it."""
+        _, loss = self._links.get(member.id, (0.0, None))
+        if self.script.count != ENDLESS or loss is None or loss.fault != "goodbye" or member.awaited:
+            return False
+        exchange = exchange_of(self.node)
+        return exchange is None or exchange.rule.excuses(member.id)
 
     # -- the troubles ------------------------------------------------------------------------------------------------
 
     def _troubles(self, status: NodeStatus, absent: list[AbsentHost]) -> Iterator[TroubleRow]:
         explained = {host.id for host in absent}
         others = [member for member in status.members if member.id and member.id not in explained]
-        yield from (self._gone(member) for member in others if member.state == "missing")
+        missing = [member for member in others if member.state == "missing"]
+        yield from (self._gone(member) for member in missing if not self._has_retired(member))
         yield from map(self._left_out, absent)
         awaited = self._awaited
         usual_seconds = self.record.usual_seconds if self.record.curve else _STALLED_SECONDS

@@ -95,7 +95,8 @@ def spread_stage(
         for peer, request in requests.items():
             if not peer.connected:  # the leader's own member, or one that may return later
                 continue
-            if isinstance(request, Mask):
+            # Only `SpreadShare` makes the neighbours send their shares. Without them, each member would have to fetch.
+            if isinstance(request, Mask) and spreader.has_spread(Share):
                 notice = offers.enter_context(spreader.withhold(request, peer))
                 own = {owner: sealed for owner, sealed in request.sealed.items() if owner == peer.node.id}
                 short[peer] = SpreadMask(notice, runs_of(request.sharers), replace(request, sharers=[], sealed=own))

@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.consensus.spread_sums import SpreadMask, SpreadReveal, SpreadShare
 from p2pfl.consensus.spread_votes import SpreadFollow
+from p2pfl.group.calls import commits
 from p2pfl.node.dispatch import Dispatch
 from p2pfl.node.spread import spreader
 from p2pfl.node.spread.pieces import FetchPieces
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.smoke
 async def test_a_group_spreads_its_requests_and_gets_its_sums(monkeypatch):
     monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", 4)
+    monkeypatch.setattr(commits, "_DIRECT_BYTES", 0)
     tags = Counter()
     monkeypatch.setattr(Dispatch, "release", lambda dispatch, peer, body: tags.update([body.tag]))
 

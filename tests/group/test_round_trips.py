@@ -6,13 +6,22 @@ import pytest
 
 from p2pfl.group.calls.caller import GroupCaller
 from p2pfl.group.calls.steps import StepLeader
+from p2pfl.node.spread import spreader
 from tests.group.members import Hosts
 
 pytestmark = pytest.mark.slow
 LATENCY = 0.05
 
 
-async def test_a_masked_step_takes_seven_round_trips():
+@pytest.mark.parametrize(
+    ("members", "spread_from"),
+    [(4, None), (6, 4), pytest.param(32, None, marks=pytest.mark.costly)],
+    ids=["few", "enough to spread", "many"],
+)
+async def test_a_masked_step_takes_seven_round_trips(monkeypatch, members, spread_from):
+    if spread_from is not None:
+        monkeypatch.setattr(spreader, "SPREAD_FROM_RECEIVERS", spread_from)
+
     async def program(group, number):
         clock = asyncio.get_running_loop().time
         await group.sum(1)
@@ -21,7 +30,7 @@ async def test_a_masked_step_takes_seven_round_trips():
         await group.sum(1)
         return clock() - began
 
-    seconds = await Hosts(4, latency=LATENCY).run(program)
+    seconds = await Hosts(members, latency=LATENCY).run(program)
     assert max(seconds) == pytest.approx(7 * 2 * LATENCY, abs=LATENCY / 2)
 
 

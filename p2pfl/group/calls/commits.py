@@ -64,6 +64,7 @@ FOUNDER = 0
 """The seat of the founder, who is the only voter of the first round."""
 RESILIENCE = Resilience(adversaries=0.05, dropouts=0.1, active=False)  # the defaults of a course
 _LONG = 1 << 18  # words or entries of a sum that is worked on in a thread
+_DIRECT_BYTES = 1 << 19  # at 40 Mbit/s, a leader sends them as quickly as a spread request makes two hops of 50 ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +134,8 @@ class Commits:
         self.consensus = ConsensusDriver(
             run, seat, [FOUNDER], self._keep_vote, self.replica.hold, vote, is_open=True, journal=journal
         )
+        # A script waits for each of its many small calls, so a round trip counts for more than the leader's traffic.
+        self.consensus.spreader.direct_bytes = _DIRECT_BYTES
         self.slicer = PieceSlicer(self.consensus)
         if self.consensus.committed is None:
             self.replica.add(snapshot)

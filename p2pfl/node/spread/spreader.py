@@ -146,8 +146,11 @@ class Spreader:
     def __init__(self, group: SpreadingGroup) -> None:
         self.deadline_seconds = 0.0
         """The leader's time for an answer, if the course sets one. A member that hangs must not use it up."""
+        self.direct_bytes = 0
+        """A request goes to each member directly if all its copies together are no longer. That saves two hops."""
         self._group = group
         self._offered: list[_Offered] = []
+        self._was_spread: dict[type[Message], bool] = {}  # the last request of each kind
         self._gatherings: list[_Gathering] = []  # in the order of their notices
         self._early: deque[_EarlyPiece] = deque()
         self._silent: set[Peer] = set()  # have let us wait in vain, and have passed nothing on since
@@ -158,6 +161,10 @@ class Spreader:
         """Whether a request to these peers is worth spreading, if it is long."""
         return len(_reachable(peers)) >= SPREAD_FROM_RECEIVERS
 
+    def has_spread(self, kind: type[Message]) -> bool:
+        """Whether `spread` has sent the last request of this kind in pieces."""
+        return self._was_spread.get(kind, False)
+
     @contextmanager
     def spread(self, request: Message, peers: Iterable[Peer]) -> Iterator[dict[Peer, SpreadNotice]]:
         """Send the pieces of a request to these peers, and keep them during the block.
@@ -166,7 +173,10 @@ class Spreader:
         """
         receivers = _reachable(peers)
         content = packed(encode(request)) if len(receivers) >= SPREAD_FROM_RECEIVERS else b""
-        if not content or not SPREAD_FROM_BYTES <= len(content) <= MAX_SPREAD_BYTES:
+        all_copies = len(content) * len(receivers)
+        is_worth_it = all_copies > self.direct_bytes and SPREAD_FROM_BYTES <= len(content) <= MAX_SPREAD_BYTES
+        self._was_spread[type(request)] = is_worth_it
+        if not is_worth_it:
             yield {}
             return
         notice = SpreadNotice(packed_hash(content), len(content), runs_of(receivers))

@@ -59,6 +59,7 @@ def _texts(column: Collection[Any], guard: Callable[[str], str], decimal: str) -
         if series.dtype in (pl.String, pl.Categorical, pl.Enum):
             texts = series.cast(pl.String)
             return _respelt(texts, ~texts.str.contains(_HARMLESS), guard)
+        column = series.to_list()  # iterating would give a series for a cell with a list
     spelt = (guard(each) if isinstance(each, str) else "" if each is None else str(each) for each in column)
     # The name of an image may have bytes that are not UTF-8, which polars refuses.
     return pl.Series([each.encode(errors="backslashreplace").decode() or None for each in spelt], dtype=pl.String)

@@ -51,6 +51,7 @@ def data_columns(random, count):
         pl.Series(floats(random, count)).cast(pl.Float32),
         pl.Series(random.integers(-(2**62), 2**62, count)),
         pl.Series(random.random(count) < 0.5),
+        pl.Series(random.random((count, 2)).tolist()),
         *(pl.Series([each] * count) for each in (date(812, 1, 2), datetime(2024, 1, 2, 3), Decimal("-1.50"))),
     ]
     gaps = [pl.select(pl.when(pl.Series(random.random(count) < 0.9)).then(each)).to_series() for each in columns]
@@ -70,9 +71,10 @@ def by_hand(cells, found, whole, separator, decimal):
     file = io.StringIO()
     writer = csv.writer(file, delimiter=separator, lineterminator="\n")
     writer.writerow([guarded(name, name_cell) for name in (*cells, *found)])
+    lists = [column.to_list() if isinstance(column, pl.Series) else column for column in cells.values()]
     predictions = zip(*found.values(), strict=True)
     for place, is_whole in enumerate(whole):
-        data = [column[place] for column in cells.values()]
+        data = [column[place] for column in lists]
         row = [guarded(printable(each) if CONTROL.search(str(each)) else each, cell) for each in data]
         for each in next(predictions) if is_whole else [""] * len(found):
             row.append(str(each).replace(".", decimal) if isinstance(each, float) else guarded(each, name_cell))
